@@ -7,12 +7,16 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
+from copy import deepcopy
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from kubernetes_validate import utils as schemas
 
 from infra.kubernetes.exports.start import describe_pool
 from tests.infra.checkers import INFRA, planted, run
@@ -65,29 +69,35 @@ def copied(directory: Path) -> Path:
     return copy
 
 
-def check(folder: Path, directory: Path) -> tuple[bool, str]:
-    """Build a folder and validate it against the schemas; return whether it passed, and the output."""
+@cache
+def validate(text: str) -> str:
+    """Return what is wrong with one resource, or nothing. Cached, because a planted fault changes few resources."""
+    try:
+        schemas.validate(yaml.safe_load(text), schemas.latest_version(), strict=True)
+    except schemas.SchemaNotFoundError as exc:
+        return "" if exc.kind in OPERATORS else exc.message
+    except schemas.ValidationError as exc:
+        return str(exc.message)
+    return ""
+
+
+def find_problems(folder: Path) -> list[str]:
+    """Build a folder, and validate its resources against their schemas."""
     built = run("kubectl", "kustomize", folder)
     if built.returncode:
-        return False, built.stderr
-    file = directory / "built.yaml"
-    file.write_text(built.stdout)
-    done = run("kubernetes-validate", "--strict", file)
-    return done.returncode == 0, done.stdout + done.stderr
+        return [built.stderr]
+    return [problem for problem in map(validate, built.stdout.split("\n---\n")) if problem]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", [".", "base", "stores"])
-def test_linters_pass(folder: str, tmp_path: Path) -> None:
-    is_well, said = check(MANIFESTS / folder, tmp_path)
-    assert is_well, said
-    assert set(re.findall(r"schema for kind (\w+)", said)) == (OPERATORS if folder == "stores" else set())
+def test_linters_pass(folder: str) -> None:
+    assert find_problems(MANIFESTS / folder) == []
 
 
 @pytest.mark.slow
 def test_linters_pass_on_the_components(tmp_path: Path) -> None:
-    is_well, said = check(copied(tmp_path), tmp_path)
-    assert is_well, said
+    assert find_problems(copied(tmp_path)) == []
 
 
 @pytest.mark.slow
@@ -95,13 +105,13 @@ def test_linters_pass_on_the_components(tmp_path: Path) -> None:
 def test_linters_find_an_injected_fault(name: str, tmp_path: Path) -> None:
     copy = copied(tmp_path)
     planted(copy / name, *FAULTS[name], (copy / name).parent)
-    assert not check(copy / "stores" if name.startswith("stores") else copy, tmp_path)[0]
+    assert find_problems(copy / "stores" if name.startswith("stores") else copy)
 
 
-@pytest.fixture
-def built(tmp_path: Path) -> list[dict[str, Any]]:
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     """Everything in the namespace `tiering`, with each component."""
-    done = run("kubectl", "kustomize", copied(tmp_path))
+    done = run("kubectl", "kustomize", copied(tmp_path_factory.mktemp("manifests")))
     assert done.returncode == 0, done.stderr
     return list(yaml.safe_load_all(done.stdout))
 
@@ -189,13 +199,14 @@ def test_long_export_becomes_a_valid_job(built: list[dict[str, Any]], packages: 
     (container,) = worker["spec"]["template"]["spec"]["containers"]
     document = yaml.safe_load((ROOT / "prefect.yaml").read_text())
     entry = next(one for one in document["deployments"] if one["entrypoint"] == "flows.lifecycle.warm_to_cold")
-    given = {"pool": describe_pool(template), "job_variables": entry["work_pool"]["job_variables"]}
+    given = {"pool": describe_pool(deepcopy(template)), "job_variables": entry["work_pool"]["job_variables"]}
     told = {one["name"]: one.get("value", "") for one in container["env"] if "INTEGRATIONS" in one["name"]}
     environment = told | {
         "PREFECT_API_URL": "http://127.0.0.1:9/api",
         "PREFECT_API_AUTH_STRING": "tiering:not-to-be-seen",
         "PREFECT_HOME": str(tmp_path),
-        "PYTHONPATH": str(packages),
+        # Our own copy of Prefect comes first, because it is already compiled.
+        "PYTHONPATH": f"{sysconfig.get_path('purelib')}:{packages}",
     }
     command = [sys.executable, ROOT / "tests" / "infra" / "exporting.py"]
     done = subprocess.run(
@@ -208,9 +219,7 @@ def test_long_export_becomes_a_valid_job(built: list[dict[str, Any]], packages: 
     pod = job["spec"]["template"]["spec"]
     assert [pod.pop(name) for name in ("parallelism", "completions")] == [1, 1]  # see `describe_pool`
     job["metadata"]["name"] = job["metadata"].pop("generateName") + "x1"  # the cluster would generate it
-    (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
-    checked = run("kubernetes-validate", "--strict", tmp_path / "job.yaml")
-    assert checked.returncode == 0, checked.stdout + checked.stderr
+    assert validate(yaml.safe_dump(job)) == ""
     hold_to_rules(pod)
     assert not pod["automountServiceAccountToken"]
     (ours,) = pod["containers"]
@@ -218,7 +227,6 @@ def test_long_export_becomes_a_valid_job(built: list[dict[str, Any]], packages: 
     assert ours["args"] == ["prefect", "flow-run", "execute"]
 
 
-@pytest.mark.slow
 def test_references_in_manifests_resolve(built: list[dict[str, Any]]) -> None:
     """No schema checks references to file keys and named ports, and a pod would wait for them forever."""
     files = {one["metadata"]["name"]: one["data"].keys() for one in built if one["kind"] == "ConfigMap"}
