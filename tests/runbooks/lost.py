@@ -14,6 +14,7 @@ from dotenv import dotenv_values
 from deployments.runtime import bringup
 from tests.runbooks.pages import Shell
 from tests.runbooks.unscheduled import write_unscheduled_deployments
+from tests.support.logins import make_logins_cheap
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.backup.api import backups_of
@@ -76,6 +77,7 @@ def live_and_lose(parent):
     site.set_policy(POLICY)
     write_unscheduled_deployments(site.directory)
     with Stack(site.directory / ".stack") as stack, ExitStack() as services:
+        make_logins_cheap(stack)
         stack.write_env(site.directory / ".env")
         site.ok("backups", "init")
         site.ok("install")

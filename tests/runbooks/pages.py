@@ -16,23 +16,25 @@ block is one command for `psql`. The only changes to the text are those that a t
 from __future__ import annotations
 
 import functools
-import io
 import os
 import re
 import shlex
 import sys
 import tempfile
 import textwrap
-from contextlib import chdir, redirect_stderr, redirect_stdout
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE, Popen, TimeoutExpired
 
+from tests.support.commands import run_in_process
 from tests.support.setups.installation import CommandResult
-from tests.support.wait import run_program
-from tiering.cli import commands as cli
+from tiering.embedded.progress import POLL_SECONDS, WaitProgress
+from tiering.embedded.state import StackState
 
 RUNBOOKS = Path(__file__).parents[2] / "docs" / "runbooks"
 SETUP = ("README", "Runbooks")
+FIND_PROGRAMS = "$(tiering servers install | tail -n 1)"
 
 NOT_RUN = {
     "pip install": "it needs a package index; `make installed` tests the wheel",
@@ -156,7 +158,7 @@ class Shell:
         self.variables = inherited | {"PATH": path, "PWD": str(directory), "COLUMNS": "200"} | (variables or {})
         self._definitions = ""  # aliases, and variables that are not exported
         if prepared:
-            self.follow(*SETUP)
+            self.follow(*SETUP, fill=None if installed else {FIND_PROGRAMS: _server_programs()})
 
     def follow(self, page, heading, *, only="", fill=None, codes=None, database="hot"):
         """Run the commands under a heading, in order, and return a `CommandResult` for each.
@@ -192,21 +194,15 @@ class Shell:
     def run(self, text, code=0):
         """Run any command, and check its exit code unless `code` is None."""
         words = _plain_words(text)
-        is_plain = len(words) > 1 and words[0] == "tiering" and words[1] not in OWN_PROCESS
+        is_plain = len(words) > 1 and words[0] == "tiering" and not _needs_own_process(words[1:])
         ran = self._in_process(words[1:]) if is_plain and not self._installed else self._in_bash(text)
         print(f"$ {text}\n{ran.out}{ran.err}")
         assert code in (None, ran.code), f"`{text}` exited with {ran.code}, not {code}:\n{ran.err}\n{ran.out}"
         return ran
 
     def _in_process(self, words):
-        out, err, before = io.StringIO(), io.StringIO(), dict(os.environ)
-        _set_environment(self.variables)
-        try:
-            with chdir(self.variables["PWD"]), redirect_stdout(out), redirect_stderr(err):
-                code = cli.run(words)
-        finally:
-            _set_environment(before)
-        return CommandResult(code, out.getvalue(), err.getvalue())
+        done = run_in_process(self.variables, self.variables["PWD"], *words)
+        return CommandResult(done.returncode, done.stdout, done.stderr)
 
     def _in_bash(self, text):
         with tempfile.TemporaryDirectory() as name:
@@ -214,10 +210,29 @@ class Shell:
             (state / "psqlrc").write_text("\\set ON_ERROR_STOP on\n")  # or an error in its input exits with 0
             (state / "script").write_text(_SCRIPT.format(definitions=self._definitions, state=state, command=text))
             variables = self.variables | {"PSQLRC": str(state / "psqlrc")}
-            done = run_program(["bash", state / "script"], Path(self.variables["PWD"]), variables)
+            ran = _run_script(state / "script", Path(self.variables["PWD"]), variables)
             self._definitions = (state / "definitions").read_text()
             self.variables = dict(line.split("=", 1) for line in (state / "variables").read_text().split("\0")[:-1])
-        return CommandResult(done.returncode, done.stdout, done.stderr)
+        return ran
+
+
+def _run_script(script, directory, variables):
+    """Run it to its end. The work of the directory's stack counts as progress, because `--watch` only waits for it."""
+    stack_pids = [process.pid for process in StackState(directory / ".stack").processes().values()]
+    with Popen(["bash", script], cwd=directory, env=variables, stdout=PIPE, stderr=PIPE, text=True) as bash:
+        progress = WaitProgress(lambda: [bash.pid, *stack_pids])
+        while not (cause := progress.stall_reason()):
+            with suppress(TimeoutExpired):
+                out, err = bash.communicate(timeout=POLL_SECONDS)
+                return CommandResult(bash.returncode, out, err)
+        bash.kill()
+    raise AssertionError(f"{cause}, and it has not ended: {script.read_text().splitlines()[-1]}")
+
+
+def _needs_own_process(words):
+    if words[0] == "rebuild" and {"--dry-run", "--no-start"} & set(words):
+        return False
+    return words[0] in OWN_PROCESS
 
 
 def _filled(text, fill):
@@ -229,13 +244,16 @@ def _filled(text, fill):
 
 def _plain_words(text):
     """Return the words of a command if the shell would do nothing but split it; otherwise none."""
+    text = text.replace(" \\\n", " ")
     unquoted = re.sub(r"""'[^']*'|"[^"$`\\]*"|\s#.*""", "", text)
     return [] if re.search(r"""[|&;<>()$`\\"*?~{\n]""", unquoted) else shlex.split(text, comments=True)
 
 
-def _set_environment(variables):
-    os.environ.clear()
-    os.environ.update(variables)
+@functools.cache
+def _server_programs():
+    """Run the slowest part of the shell setup only once: its answer is the same in every directory."""
+    with tempfile.TemporaryDirectory() as directory:
+        return Shell(directory, prepared=False).run(f'echo "{FIND_PROGRAMS}"').out.strip()
 
 
 def _configures(name):

@@ -75,9 +75,9 @@ def test_the_runbook_leads_from_nothing_to_a_running_platform(machine, lost):
     assert site.sweep_at_once().code == 0
     assert {dataset: site.count(dataset) for dataset in ROWS} == ROWS
 
-    assert "has the data of an installation" in shell.run("tiering rebuild", code=1).err
-    (machine / "second").mkdir()
-    assert "still archiving" in shell.run("cd ../second && tiering rebuild", code=1).err
+    assert "has the data of an installation" in shell.run("tiering rebuild --no-start", code=1).err
+    shell.run("mkdir ../second && cd ../second")
+    assert "still archiving" in shell.run("tiering rebuild --no-start", code=1).err
 
 
 def test_a_killed_rebuild_to_an_earlier_point_continues(machine, lost):
@@ -94,7 +94,7 @@ def test_a_killed_rebuild_to_an_earlier_point_continues(machine, lost):
             run.kill()
         assert run.returncode == -signal.SIGKILL
         assert "has not restored all stores" in site.tiering("stack", "up").err
-    assert "is unfinished" in shell.run("tiering rebuild", code=2).err
+    assert "is unfinished" in shell.run("tiering rebuild --no-start", code=2).err
 
     shell.run(f"tiering {' '.join(words)}")
 
@@ -160,12 +160,14 @@ def test_external_servers_are_filled_if_they_are_empty(machine, lost):
 
 def test_bad_input_is_refused_before_anything_is_written(machine, lost):
     shell, new = shell_with_kit(machine, lost), machine / "new"
-    assert "is recoverable from" in shell.run("tiering rebuild --to 2020-01-01T00:00Z", code=2).err
+    assert "is recoverable from" in shell.run("tiering rebuild --to 2020-01-01T00:00Z --no-start", code=2).err
     external = "postgresql://me@127.0.0.1:1/mine"
-    assert "external PostgreSQL" in shell.run(f"env TIERING_HOT_PG_URL={external} tiering rebuild", code=2).err
+    shell.run(f"export TIERING_HOT_PG_URL={external}")
+    assert "external PostgreSQL" in shell.run("tiering rebuild --no-start", code=2).err
+    shell.run("unset TIERING_HOT_PG_URL")
     assert not list(new.iterdir())
     (new / ".env").write_text(f"TIERING_HOT_PG_URL={external}\n")
-    assert "may still be in use" in shell.run("tiering rebuild", code=1).err
+    assert "may still be in use" in shell.run("tiering rebuild --no-start", code=1).err
     assert [path.name for path in new.iterdir()] == [".env"]
 
 
