@@ -11,7 +11,7 @@ import psycopg2
 import pytest
 
 from tests.support.seeds import choose_seed
-from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
+from tests.support.setups.shop import EVENTS, FAMILY
 
 pytestmark = pytest.mark.slow
 
@@ -60,20 +60,14 @@ def write_until(stop, shop, statements):
     return outcomes
 
 
-@pytest.mark.parametrize(
-    ("layout", "settings"),
-    [("ordinary", "fresh_two_database_settings"), ("partitioned", "fresh_settings"), ("family", "fresh_settings")],
-)
-def test_tables_equal_the_log_of_a_racing_writer(layout, settings, request, tmp_path):
-    shop = OrdersInstallation.configured(request.getfixturevalue(settings), tmp_path)
-    shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
-    shop.both(TABLES)
+@pytest.mark.parametrize("layout", ["ordinary", "partitioned", "family"])
+def test_tables_equal_the_log_of_a_racing_writer(open_shop, layout):
+    tables = FAMILY if layout == "family" else EVENTS
     if layout == "partitioned":
-        shop.both(PARTITIONED_EVENTS)
-        shop.set_policy(("time_column: at, key: [id]", "time_column: at, key: [id, at]"))
-    shop.ok("install")
+        shop = open_shop(tables, PARTITIONED_EVENTS, ("key: [id]", "key: [id, at]"))
+    else:
+        shop = open_shop(tables, two_databases=layout == "ordinary")
     dice = random.Random(choose_seed())
-    tables = FAMILY if layout == "family" else ("events",)
     statements = family_statements(dice) if layout == "family" else event_statements(dice)
     stop = threading.Event()
     with ThreadPoolExecutor(1) as pool:

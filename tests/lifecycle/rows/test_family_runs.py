@@ -4,7 +4,9 @@ import pytest
 
 from tests.lifecycle.rows.failures import TRIGGER, require_positive
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY
+from tests.support.setups.shop import FAMILY, PARENT_AND_CHILD
+
+pytestmark = pytest.mark.slow
 
 SHORT_RETENTION = ("retention: 10y", "retention: 16mo")
 """January expires, and February stays."""
@@ -28,8 +30,8 @@ def expire_january_in_twin(shop):
                  DELETE FROM orders WHERE created_at < '2025-02-01'""")
 
 
-def test_an_expiry_that_fails_for_one_member_removes_no_row_and_later_removes_all(any_shop):
-    shop = any_shop
+def test_an_expiry_that_fails_for_one_member_removes_no_row_and_later_removes_all(open_shop):
+    shop = open_shop(FAMILY, two_databases=True)
     shop.move("orders", "hot-to-warm", "warm-to-cold")
     shop.set_policy(SHORT_RETENTION)
     for member in ("notes", "orders"):
@@ -41,17 +43,17 @@ def test_an_expiry_that_fails_for_one_member_removes_no_row_and_later_removes_al
 
     receipts = shop.ok("run", "expire", "--dataset", "items", "--at", NOW, "--json").json["receipts"]
     assert [(receipt["unit"]["dataset"], receipt["row_count"]) for receipt in receipts] == [
-        ("orders", 371),
-        ("items", 742),
-        ("notes", 247),
+        ("orders", 600),
+        ("items", 1200),
+        ("notes", 400),
     ]
     expire_january_in_twin(shop)
     shop.assert_same_answer(*FAMILY)
     shop.ok("fsck", "--at", NOW)
 
 
-@pytest.mark.slow
-def test_the_trash_of_an_unusual_expiry_is_kept_undone_and_accepted_for_the_whole_family(shop):
+def test_the_trash_of_an_unusual_expiry_is_kept_undone_and_accepted_for_the_whole_family(open_shop):
+    shop = open_shop(FAMILY)
     kept = "SELECT count(DISTINCT dataset) FROM tiering.trash WHERE keep_until IS NOT NULL AND reclaimed_at IS NULL"
     shop.move("orders", "hot-to-warm")
     shop.set_policy(SHORT_RETENTION)
@@ -68,8 +70,8 @@ def test_the_trash_of_an_unusual_expiry_is_kept_undone_and_accepted_for_the_whol
     assert shop.sql(kept) == [(0,)]
 
 
-@pytest.mark.slow
-def test_a_quarantined_child_keeps_its_family_from_expiring(shop):
+def test_a_quarantined_child_keeps_its_family_from_expiring(open_shop):
+    shop = open_shop(FAMILY)
     shop.both("UPDATE notes SET id = -1 WHERE id = 1")
     require_positive(shop, "notes", "id")
     assert shop.run("orders").code == 3
@@ -79,27 +81,28 @@ def test_a_quarantined_child_keeps_its_family_from_expiring(shop):
     shop.assert_same_answer(*FAMILY)
 
 
-@pytest.mark.slow
-def test_children_do_not_overtake_a_parent_whose_export_failed(shop):
+def test_children_do_not_overtake_a_parent_whose_export_failed(open_shop):
+    shop = open_shop(PARENT_AND_CHILD, months=2)
     shop.move("orders", "hot-to-warm")
     on_unit_change(shop, "NEW.dataset = 'orders' AND NEW.begin_at = '2025-01-01Z'", "RAISE 'refused'")
     assert shop.run("orders", "warm-to-cold").code == 1
-    assert january_tiers(shop) == dict.fromkeys(FAMILY, "warm")
-    assert shop.sql("SELECT count(*) FROM tiering.unit WHERE tier = 'cold'") == [(3,)]
+    assert january_tiers(shop) == dict.fromkeys(PARENT_AND_CHILD, "warm")
+    assert shop.sql("SELECT count(*) FROM tiering.unit WHERE tier = 'cold'") == [(2,)]
 
 
-@pytest.mark.slow
-def test_a_saved_plan_takes_the_children_along(shop):
+def test_a_saved_plan_takes_the_children_along(open_shop):
+    shop = open_shop(PARENT_AND_CHILD, months=2)
     for replacements, tier in [([], "warm"), ([SHORT_RETENTION], "expired")]:
         shop.set_policy(*replacements)
         shop.ok("plan", "--dataset", "orders", "--at", NOW, "--out", "plan.json")
         shop.ok("plan", "--apply", "plan.json", "--at", NOW)
-        assert january_tiers(shop) == dict.fromkeys(FAMILY, tier)
+        assert january_tiers(shop) == dict.fromkeys(PARENT_AND_CHILD, tier)
     expire_january_in_twin(shop)
-    shop.assert_same_answer(*FAMILY)
+    shop.assert_same_answer(*PARENT_AND_CHILD)
 
 
-def test_late_rows_that_arrive_during_every_merge_do_not_hold_a_unit_back(shop):
+def test_late_rows_that_arrive_during_every_merge_do_not_hold_a_unit_back(open_shop):
+    shop = open_shop(PARENT_AND_CHILD)
     shop.move("orders", "hot-to-warm")
     shop.sql(";".join(LATE_ORDER.format(schema, "'late'") for schema in ('"Shop"', "twin")))
     trickle = ";".join(LATE_ORDER.format(schema, "NEW.generation") for schema in ('"Shop"', "twin"))
@@ -108,13 +111,13 @@ def test_late_rows_that_arrive_during_every_merge_do_not_hold_a_unit_back(shop):
     )
 
     shop.move("orders", "warm-to-cold")
-    assert january_tiers(shop) == dict.fromkeys(FAMILY, "cold")
+    assert january_tiers(shop) == dict.fromkeys(PARENT_AND_CHILD, "cold")
     assert shop.own("SELECT number FROM orders WHERE created_at < '2025-02-01'") == [("2",)]
-    shop.assert_same_answer(*FAMILY)
+    shop.assert_same_answer(*PARENT_AND_CHILD)
 
     shop.set_policy(SHORT_RETENTION)
     shop.move("orders", "expire")
-    assert january_tiers(shop) == dict.fromkeys(FAMILY, "expired")
+    assert january_tiers(shop) == dict.fromkeys(PARENT_AND_CHILD, "expired")
     shop.move("orders", "expire")  # the order that arrived during the last merge
     expire_january_in_twin(shop)
-    shop.assert_same_answer(*FAMILY)
+    shop.assert_same_answer(*PARENT_AND_CHILD)

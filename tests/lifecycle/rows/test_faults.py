@@ -9,7 +9,7 @@ import pytest
 
 from tests.lifecycle.rows.failures import TRIGGER, interrupt, require_positive
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
 from tests.support.wait import wait_until
 from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
@@ -33,7 +33,8 @@ def migrating(shop, statement):
     shop.own("DROP TRIGGER pause ON events")
 
 
-def test_every_obstacle_is_named_before_a_row_moves(shop):
+def test_every_obstacle_is_named_before_a_row_moves(open_shop):
+    shop = open_shop(FAMILY)
     shop.own(TRIGGER.format("audit", "AFTER DELETE ON notes FOR EACH ROW", "RETURN NULL"))
     shop.own("CREATE PUBLICATION warehouse FOR TABLE orders")
     shop.own("CREATE TABLE refunds (item int CONSTRAINT refund_of REFERENCES items ON DELETE CASCADE)")
@@ -45,7 +46,8 @@ def test_every_obstacle_is_named_before_a_row_moves(shop):
 
 
 @slow
-def test_acknowledged_triggers_and_publications_let_rows_move(shop):
+def test_acknowledged_triggers_and_publications_let_rows_move(open_shop):
+    shop = open_shop(EVENTS)
     shop.own(TRIGGER.format("audit", "AFTER DELETE ON events FOR EACH ROW", "RETURN NULL"))
     shop.own("CREATE PUBLICATION everything FOR ALL TABLES")
     shop.add_key("events", "acknowledge: [audit, everything]")
@@ -54,7 +56,8 @@ def test_acknowledged_triggers_and_publications_let_rows_move(shop):
 
 
 @slow
-def test_a_role_needs_four_rights_and_every_row_but_not_ownership(shop, caplog):
+def test_a_role_needs_four_rights_and_every_row_but_not_ownership(open_shop, caplog):
+    shop = open_shop(PARENT_AND_CHILD)
     role, url = f"mover_{secrets.token_hex(4)}", urlsplit(shop.setting("hot_pg_url"))
     shop.sql(f"""CREATE ROLE {role} LOGIN PASSWORD 'secret'; GRANT CREATE ON DATABASE {url.path[1:]} TO {role};
                  DROP SCHEMA hot, warm, live, tiering, tiering_stage, tier_trash CASCADE;
@@ -64,6 +67,7 @@ def test_a_role_needs_four_rights_and_every_row_but_not_ownership(shop, caplog):
     mover.directory.mkdir()
     settings = (shop.directory / ".env").read_text().replace(url.netloc, f"{role}:secret@{url.hostname}:{url.port}")
     (mover.directory / ".env").write_text(settings)
+    mover.policy = shop.policy
     mover.set_policy()
     error = " ".join(mover.tiering("install").err.split())
     assert "GRANT INSERT, UPDATE, DELETE" in error
@@ -78,7 +82,9 @@ def test_a_role_needs_four_rights_and_every_row_but_not_ownership(shop, caplog):
     assert "it belongs to" in mover.tiering("shrink", "orders", "--apply").err
 
 
-def test_rows_that_a_long_transaction_holds_stay_and_follow_with_the_next_merge(shop):
+@slow
+def test_rows_that_a_long_transaction_holds_stay_and_follow_with_the_next_merge(open_shop):
+    shop = open_shop(FAMILY + EVENTS)
     writes = """UPDATE events SET n = 0 WHERE id = 7; DELETE FROM events WHERE id = 900;
                 UPDATE events SET at = '2026-06-01Z' WHERE id = 1500;
                 INSERT INTO items VALUES (5000, 3, 'new'); UPDATE notes SET note = 'changed' WHERE id = 100"""
@@ -92,7 +98,8 @@ def test_rows_that_a_long_transaction_holds_stay_and_follow_with_the_next_merge(
 
 
 @slow
-def test_a_unit_of_locked_rows_is_reported_and_its_move_ends_when_they_are_deleted(shop):
+def test_a_unit_of_locked_rows_is_reported_and_its_move_ends_when_they_are_deleted(open_shop):
+    shop = open_shop(EVENTS)
     with shop.uncommitted("DELETE FROM events WHERE id > 0"):
         assert "long transaction" in shop.run("events").err
     shop.move("events", "hot-to-warm")
@@ -101,18 +108,19 @@ def test_a_unit_of_locked_rows_is_reported_and_its_move_ends_when_they_are_delet
 
 
 @slow
-def test_a_migration_between_two_batches_reaches_the_rows_that_have_left(any_shop):
+def test_a_migration_between_two_batches_reaches_the_rows_that_have_left(open_shop):
+    shop = open_shop(EVENTS)
     change = """ALTER TABLE events ADD channel text NOT NULL DEFAULT 'web'; ALTER TABLE events RENAME n TO amount"""
-    with migrating(any_shop, change) as ran:
+    with migrating(shop, change) as ran:
         assert ran.code == 0, ran.err
-    any_shop.both("ALTER TABLE events ALTER id TYPE bigint, DROP amount")
-    any_shop.move("events", "warm-to-cold")
-    assert any_shop.count("events") == 1
-    any_shop.assert_same_answer("events")
+    shop.both("ALTER TABLE events ALTER id TYPE bigint, DROP amount")
+    shop.move("events", "warm-to-cold")
+    assert shop.count("events") == 1
+    shop.assert_same_answer("events")
 
 
-@slow
-def test_a_foreign_key_added_between_two_batches_stops_the_move(shop):
+def test_a_foreign_key_added_between_two_batches_stops_the_move(open_shop):
+    shop = open_shop(EVENTS)
     change = "CREATE TABLE tags (id int REFERENCES events ON DELETE CASCADE); INSERT INTO tags VALUES (1999)"
     with migrating(shop, change) as ran:
         assert "tags_id_fkey" in ran.err
@@ -121,12 +129,12 @@ def test_a_foreign_key_added_between_two_batches_stops_the_move(shop):
 
 
 @slow
-def test_an_interrupted_seal_continues_after_writes_and_migrations(any_shop):
-    shop = any_shop
+def test_an_interrupted_seal_continues_after_writes_and_migrations(open_shop):
+    shop = open_shop(FAMILY, two_databases=True)
     interrupt(shop, "orders", 300)
     shop.both("ALTER TABLE items ADD size int DEFAULT 3; ALTER TABLE orders RENAME total TO amount")
     shop.both("UPDATE orders SET amount = 0 WHERE id = 300; UPDATE orders SET created_at = '2025-01-01' WHERE id = 605")
-    shop.own("INSERT INTO orders OVERRIDING SYSTEM VALUE VALUES (1, 'again', 1, '', 1, DEFAULT, '2025-01-01 02:00')")
+    shop.own("INSERT INTO orders OVERRIDING SYSTEM VALUE VALUES (1, 'again', 1, '', 1, DEFAULT, '2025-01-01 01:00')")
     shop.twin("UPDATE orders SET number = 'again', buyer = '' WHERE id = 1")
     shop.assert_same_answer(*FAMILY)
     shop.move("orders", "hot-to-warm")
@@ -135,7 +143,8 @@ def test_an_interrupted_seal_continues_after_writes_and_migrations(any_shop):
 
 
 @slow
-def test_a_reused_key_and_a_trigger_keep_only_their_rows_from_returning(shop):
+def test_a_reused_key_and_a_trigger_keep_only_their_rows_from_returning(open_shop):
+    shop = open_shop(EVENTS)
     require_positive(shop, "events", "n")
     shop.both("UPDATE events SET n = -1 WHERE id = 5")
     interrupt(shop, "events", 1000)

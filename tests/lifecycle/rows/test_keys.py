@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
+from tests.support.setups.shop import EVENTS, PARENT_AND_CHILD
 
 APPEND_ONLY = ("time_column: at, key: [id]", "time_column: at, append_only: true, subject: n")
 DUPLICATES = "ALTER TABLE events DROP CONSTRAINT events_pkey; INSERT INTO events SELECT * FROM events WHERE id < 50;"
@@ -13,20 +13,6 @@ PARTITIONS = """ALTER TABLE events RENAME TO old; CREATE TABLE events (LIKE old)
                 CREATE TABLE rest PARTITION OF events DEFAULT; INSERT INTO events TABLE old"""
 
 
-@pytest.fixture
-def open_shop(fresh_settings, tmp_path):
-    def open_changed(change, *replacements):
-        shop = OrdersInstallation.configured(fresh_settings, tmp_path)
-        shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
-        shop.both(TABLES)
-        shop.both(change)
-        shop.set_policy(*replacements)
-        shop.ok("install")
-        return shop
-
-    return open_changed
-
-
 def quarantine_problem(shop, transition="hot-to-warm"):
     result = shop.run("events", transition)
     assert result.code == 3, result
@@ -34,7 +20,8 @@ def quarantine_problem(shop, transition="hot-to-warm"):
     return problem
 
 
-def test_a_quiet_month_moves(shop):
+def test_a_quiet_month_moves(open_shop):
+    shop = open_shop(EVENTS)
     shop.move("events", "hot-to-warm")
     shop.both("INSERT INTO events VALUES (5000, 1, '2025-02-10Z')")
     shop.move("events", "hot-to-warm")
@@ -42,9 +29,10 @@ def test_a_quiet_month_moves(shop):
     shop.assert_same_answer("events")
 
 
-@pytest.mark.parametrize("layout", ["", pytest.param(PARTITIONS, marks=pytest.mark.slow)], ids=["rows", "partitions"])
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["", PARTITIONS], ids=["rows", "partitions"])
 def test_an_append_only_table_keeps_its_duplicates(open_shop, layout):
-    shop = open_shop(DUPLICATES + layout, APPEND_ONLY, ("warm_to_cold: 6mo", "warm_to_cold: 6y"))
+    shop = open_shop(EVENTS, DUPLICATES + layout, APPEND_ONLY, ("warm_to_cold: 6mo", "warm_to_cold: 6y"))
     shop.move("events", "hot-to-warm", "compress")
     shop.both(LATE_DUPLICATES)
     assert shop.sql("TABLE live.events ORDER BY id") == shop.twin("TABLE events ORDER BY id")
@@ -63,7 +51,7 @@ def test_an_append_only_table_keeps_its_duplicates(open_shop, layout):
 
 @pytest.mark.slow
 def test_an_append_only_table_is_erased_and_refuses_what_needs_a_key(open_shop):
-    shop = open_shop(DUPLICATES + "UPDATE events SET n = 987654321 WHERE n = 7", APPEND_ONLY)
+    shop = open_shop(EVENTS, DUPLICATES + "UPDATE events SET n = 987654321 WHERE n = 7", APPEND_ONLY)
     shop.move("events", "hot-to-warm", "warm-to-cold")
     shop.both(LATE_DUPLICATES)
     shop.ok("erase", "--user", "987654321", "--reason", "asked")
@@ -78,17 +66,18 @@ def test_an_append_only_table_is_erased_and_refuses_what_needs_a_key(open_shop):
 
 @pytest.mark.slow
 def test_a_child_can_be_append_only(open_shop):
-    change = "ALTER TABLE notes DROP CONSTRAINT notes_pkey; INSERT INTO notes TABLE notes"
-    shop = open_shop(change, ("Shop.notes, key: [id]", "Shop.notes, append_only: true"))
+    change = "ALTER TABLE items DROP CONSTRAINT items_pkey CASCADE; INSERT INTO items TABLE items"
+    shop = open_shop(PARENT_AND_CHILD, change, ("Shop.items, key: [id]", "Shop.items, append_only: true"))
     shop.move("orders", "hot-to-warm", "warm-to-cold")
-    shop.assert_same_answer("notes")
+    shop.assert_same_answer("items")
     shop.ok("untier", "orders")
-    shop.assert_all_in_place(*FAMILY)
+    shop.assert_all_in_place(*PARENT_AND_CHILD)
 
 
 @pytest.mark.slow
-def test_forced_duplicates_return_and_move_as_append_only(any_shop):
-    shop = any_shop
+@pytest.mark.parametrize("two_databases", [False, True])
+def test_forced_duplicates_return_and_move_as_append_only(open_shop, two_databases):
+    shop = open_shop(EVENTS, two_databases=two_databases)
     shop.both(DUPLICATES)
     assert "append_only" in quarantine_problem(shop)
     shop.ok("release", "events", "--force", "--reason", "they are real")
@@ -96,7 +85,7 @@ def test_forced_duplicates_return_and_move_as_append_only(any_shop):
     shop.assert_all_in_place("events")
     shop.ok("untier", "events")
     shop.set_policy(APPEND_ONLY)
-    if shop.sql("SELECT to_regclass('tiering.move')") == [(None,)]:
+    if two_databases:
         assert "one database" in shop.tiering("install").err
         return
     shop.ok("install")
@@ -106,9 +95,10 @@ def test_forced_duplicates_return_and_move_as_append_only(any_shop):
     shop.assert_same_answer("events")
 
 
-@pytest.mark.parametrize("index", ["(n, at)", pytest.param("((n % 5000)) WHERE n > 0", marks=pytest.mark.slow)])
-def test_a_repeated_import_is_reported_until_the_older_rows_are_deleted(any_shop, index):
-    shop = any_shop
+@pytest.mark.slow
+@pytest.mark.parametrize(("index", "two_databases"), [("(n, at)", False), ("((n % 5000)) WHERE n > 0", True)])
+def test_a_repeated_import_is_reported_until_the_older_rows_are_deleted(open_shop, index, two_databases):
+    shop = open_shop(EVENTS, two_databases=two_databases)
     shop.both(f"CREATE UNIQUE INDEX natural_key ON events {index}; UPDATE events SET n = NULL WHERE id > 1990")
     shop.move("events", "hot-to-warm", "warm-to-cold")
     shop.both(f"""INSERT INTO events SELECT 5000 + id, n, at FROM twin.events WHERE id IN (1, 2, 1999)
@@ -122,20 +112,22 @@ def test_a_repeated_import_is_reported_until_the_older_rows_are_deleted(any_shop
     shop.assert_same_answer("events")
 
 
+@pytest.mark.slow
 def test_rows_that_refer_to_each_other_move_together_or_stay(open_shop):
-    shop = open_shop("""
+    links = """
         ALTER TABLE orders ADD follows int REFERENCES orders ON DELETE SET NULL,
                            ADD last_item int REFERENCES items ON DELETE SET NULL;
         ALTER TABLE items ADD exchanged_in int REFERENCES orders ON DELETE SET NULL;
         UPDATE orders SET last_item = 2 * id,
                           follows = CASE WHEN id <= 300 THEN 301 - id WHEN id = 605 THEN 1 WHEN id = 310 THEN 500 END;
-        UPDATE items SET exchanged_in = CASE id WHEN 1 THEN 320 WHEN 4 THEN 370 END""")
+        UPDATE items SET exchanged_in = CASE id WHEN 1 THEN 320 WHEN 4 THEN 370 END"""
+    shop = open_shop(PARENT_AND_CHILD, links, months=2)
     shop.move("orders", "hot-to-warm", "warm-to-cold")
     assert shop.own("SELECT array_agg(id ORDER BY id) FROM orders WHERE id <= 600") == [([1, 300, 310, 320, 500],)]
     assert shop.sql("SELECT DISTINCT tier FROM tiering.unit") == [("cold",)]
-    shop.assert_same_answer(*FAMILY)
+    shop.assert_same_answer(*PARENT_AND_CHILD)
     shop.ok("untier", "orders")
-    shop.assert_all_in_place(*FAMILY)
+    shop.assert_all_in_place(*PARENT_AND_CHILD)
 
 
 @pytest.mark.slow
@@ -147,7 +139,8 @@ def test_rows_that_refer_to_each_other_move_together_or_stay(open_shop):
     ],
     ids=["a chain through all units", "rows that outlive"],
 )
-def test_a_refusal_has_the_statement_that_helps(shop, change):
+def test_a_refusal_has_the_statement_that_helps(open_shop, change):
+    shop = open_shop(EVENTS)
     shop.both(change)
     refusal = shop.run("events")
     assert (refusal.code, "parent:" in refusal.err) == (1, False)
@@ -160,7 +153,7 @@ def test_a_refusal_has_the_statement_that_helps(shop, change):
 
 @pytest.mark.slow
 def test_a_repeated_value_in_a_partitioned_table_is_deleted_or_forced(open_shop):
-    shop = open_shop(PARTITIONS + "; CREATE UNIQUE INDEX natural_key ON events (n, at)")
+    shop = open_shop(EVENTS, PARTITIONS + "; CREATE UNIQUE INDEX natural_key ON events (n, at)")
     repeat = "INSERT INTO events VALUES (5001, 1, '2025-01-01 00:10Z')"
     shop.move("events", "hot-to-warm")
     shop.own(repeat)
@@ -179,7 +172,7 @@ def test_a_repeated_value_in_a_partitioned_table_is_deleted_or_forced(open_shop)
 def test_a_rewrite_of_an_append_only_table_is_no_migration(open_shop):
     readings = """INSERT INTO events SELECT 5000 + n, n, timestamptz '2026-06-01Z' + n / 10 * interval '1 h'
                   FROM generate_series(0, 2999) n"""
-    shop = open_shop(readings, APPEND_ONLY)
+    shop = open_shop(EVENTS, readings, APPEND_ONLY)
     shop.move("events", "hot-to-warm")
     shop.both("ALTER TABLE events ALTER id TYPE int USING id + 0")
     shop.ok("untier", "events")
@@ -188,7 +181,7 @@ def test_a_rewrite_of_an_append_only_table_is_no_migration(open_shop):
 
 @pytest.mark.slow
 def test_a_natural_key_may_allow_null(open_shop):
-    shop = open_shop("CREATE UNIQUE INDEX ON events (n, at)", (APPEND_ONLY[0], "time_column: at, key: [n, at]"))
+    shop = open_shop(EVENTS, "CREATE UNIQUE INDEX ON events (n, at)", (APPEND_ONLY[0], "time_column: at, key: [n, at]"))
     remedies = [remark["remedy"] for remark in shop.tiering("doctor", "--json").json["remarks"]]
     assert 'Run `ALTER TABLE "Shop"."events" ALTER "n" SET NOT NULL`.' in remedies
     shop.move("events", "hot-to-warm")

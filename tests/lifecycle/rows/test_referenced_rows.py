@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.setups.shop import EVENTS
+
 
 def move_events(shop, action):
     """Move events that refer to eight owners. Those that stay are of many days, as a migration's evidence must be."""
@@ -16,7 +18,8 @@ def move_events(shop, action):
 
 
 @pytest.mark.parametrize("action", ["SET NULL", pytest.param("SET DEFAULT", marks=pytest.mark.slow)])
-def test_untier_follows_the_deletion_of_a_referenced_row(shop, action):
+def test_untier_follows_the_deletion_of_a_referenced_row(open_shop, action):
+    shop = open_shop(EVENTS)
     move_events(shop, action)
     shop.both("DELETE FROM owners WHERE id = 3")
     shop.ok("untier", "events")
@@ -27,7 +30,8 @@ def test_untier_follows_the_deletion_of_a_referenced_row(shop, action):
 @pytest.mark.parametrize(
     ("update", "is_migration"), [("n = NULL WHERE n = 3", False), ("n = NULL", True), ("n = 4 WHERE n = 3", True)]
 )
-def test_other_updates_of_a_reference_are_still_noticed(shop, update, is_migration):
+def test_other_updates_of_a_reference_are_still_noticed(open_shop, update, is_migration):
+    shop = open_shop(EVENTS)
     move_events(shop, "NO ACTION")
     shop.own(f"UPDATE events SET {update}")
     assert ("updated throughout" in shop.tiering("doctor", "--json").out) == is_migration

@@ -8,8 +8,9 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.servers.older_postgres import older_postgres
+from tests.support.setups.document_dataset import NewsInstallation
 from tests.support.setups.installation import NOW, days_ago
-from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
 from tests.support.wait import wait_until
 from tiering.context import open_current_stores
 from tiering.lifecycle.api import begin_moves, plan_dataset
@@ -37,7 +38,9 @@ def waiting(result):
     return result.code, sum(wait["unit_count"] for wait in result.json["waiting"])
 
 
-def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(shop):
+@pytest.mark.slow
+def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(open_shop):
+    shop = open_shop(EVENTS)
     shop.both(BACKLOG)
     limit(shop, "disk_budget: 2MB")
     plan, first_file = shop.ok("plan", "--dataset", "events", "--at", NOW, "--json"), shop.own(FILE)
@@ -66,7 +69,8 @@ def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(shop):
 
 
 @pytest.mark.slow
-def test_a_budget_holds_for_planned_moves_saved_plans_and_other_runs(shop):
+def test_a_budget_holds_for_planned_moves_saved_plans_and_other_runs(open_shop):
+    shop = open_shop(FAMILY + EVENTS, months=2)
     shop.both(BACKLOG)
     with shop.entered(), open_current_stores() as stores:  # as a run leaves them that has filled the disk
         plan = plan_dataset(stores, stores.policies.dataset("events"), NOW)
@@ -84,9 +88,9 @@ def test_a_budget_holds_for_planned_moves_saved_plans_and_other_runs(shop):
 
 
 @pytest.mark.slow
-def test_a_family_gets_through_a_small_budget_and_shrinks(any_shop):
-    shop = any_shop
-    limit(shop, f"disk_budget: {220 if shop.setting('hot_pg_url') == shop.setting('warm_pg_url') else 340}kB")
+def test_a_family_gets_through_a_small_budget_and_shrinks(open_shop):
+    shop = open_shop(FAMILY, months=2, two_databases=True)
+    limit(shop, "disk_budget: 340kB")
     assert waiting(run(shop, 0, "orders")) == (0, 1)
     shop.ok("sweep", "--at", NOW + timedelta(2))
     assert waiting(run(shop, 2, "orders")) == (0, 0)
@@ -97,16 +101,16 @@ def test_a_family_gets_through_a_small_budget_and_shrinks(any_shop):
 
 
 @pytest.fixture
-def packaged_shop(fresh_settings, tmp_path):
-    """The shop on a server of its own, which archives its WAL."""
+def packaged_server(fresh_settings):
+    """The settings of a private server, which archives its WAL."""
     with older_postgres(15, None, "-c", "archive_mode=on") as url:
         urls = dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("shop")))
-        yield OrdersInstallation.open(fresh_settings.model_copy(update=urls), tmp_path)
+        yield fresh_settings.model_copy(update=urls)
 
 
 @pytest.mark.slow
-def test_moves_wait_for_a_slot_and_for_the_archive(packaged_shop):
-    shop = packaged_shop
+def test_moves_wait_for_a_slot_and_for_the_archive(open_shop, packaged_server):
+    shop = open_shop(EVENTS, settings=packaged_server)
 
     def archive_with(command, condition):
         shop.sql(f"ALTER SYSTEM SET archive_command = '{command}'")
@@ -129,8 +133,8 @@ def test_moves_wait_for_a_slot_and_for_the_archive(packaged_shop):
 
 
 @pytest.mark.slow
-def test_pg_repack_is_used_where_installed_and_is_no_migration(packaged_shop):
-    shop = packaged_shop
+def test_pg_repack_is_used_where_installed_and_is_no_migration(open_shop, packaged_server):
+    shop = open_shop(PARENT_AND_CHILD, settings=packaged_server)
     if not shop.sql("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_repack'"):
         pytest.skip("pg_repack is not installed here")
     shop.sql("CREATE EXTENSION pg_repack")
@@ -141,7 +145,12 @@ def test_pg_repack_is_used_where_installed_and_is_no_migration(packaged_shop):
     shop.both("INSERT INTO orders (number, total, created_at) VALUES ('late', 1, '2025-01-05')")
     shop.move("orders", "merge")
     assert shop.count("orders") == 10
-    shop.assert_same_answer(*FAMILY)
+    shop.assert_same_answer(*PARENT_AND_CHILD)
+
+
+@pytest.fixture
+def site(fresh_settings, tmp_path):
+    return NewsInstallation.on(fresh_settings, tmp_path)
 
 
 @pytest.fixture

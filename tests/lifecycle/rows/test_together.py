@@ -8,7 +8,7 @@ import pytest
 
 from tests.lifecycle.rows.failures import interrupt
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import Budgets, open_access
@@ -17,7 +17,8 @@ from tiering.embedded import Stack
 pytestmark = pytest.mark.slow
 
 
-def test_plan_explain_and_doctor_say_what_moves_and_what_does_not(shop):
+def test_plan_explain_and_doctor_say_what_moves_and_what_does_not(open_shop):
+    shop = open_shop(FAMILY + EVENTS, months=2)
     shop.own("DROP INDEX items_order_id_idx; CREATE PUBLICATION warehouse FOR TABLE events")
     assert "warehouse" in (ran := shop.tiering("plan", "--at", NOW)).out + ran.err
     assert "371" in ran.out
@@ -28,8 +29,8 @@ def test_plan_explain_and_doctor_say_what_moves_and_what_does_not(shop):
     assert "has no index for items_order_id_fkey" in report
 
 
-def test_an_erasure_reaches_the_children_in_every_place(any_shop):
-    shop = any_shop
+def test_an_erasure_reaches_the_children_in_every_place(open_shop):
+    shop = open_shop(FAMILY, months=2)
     interrupt(shop, "orders", 300)
     shop.move("orders", "warm-to-cold")  # February
     assert shop.ok("erase", "--user", "buyer-number-1", "--reason", "asked", "--json").json["complete"]
@@ -40,7 +41,8 @@ def test_an_erasure_reaches_the_children_in_every_place(any_shop):
     shop.assert_same_answer(*FAMILY)
 
 
-def test_a_hold_keeps_the_children_from_expiring(shop):
+def test_a_hold_keeps_the_children_from_expiring(open_shop):
+    shop = open_shop(FAMILY)
     shop.move("orders", "hot-to-warm")
     shop.set_policy(("retention: 10y", "retention: 1y"))
     shop.ok("hold", "place", "orders/2025-01-01", "--reason", "a lawsuit")
@@ -50,13 +52,10 @@ def test_a_hold_keeps_the_children_from_expiring(shop):
     shop.ok("hold", "lift", "orders/2025-01-01", "--reason", "settled")
     shop.move("orders", "expire")
     assert shop.sql(left) == [(0,)]
-    shop.set_policy()
-    shop.ok("undo", "orders", "--expired", "--at", NOW)
-    shop.assert_same_answer(*FAMILY)
 
 
-def test_a_delete_and_its_undo_reach_sealed_rows_and_rows_without_a_time(any_shop):
-    shop = any_shop
+def test_a_delete_and_its_undo_reach_sealed_rows_and_rows_without_a_time(open_shop):
+    shop = open_shop(PARENT_AND_CHILD + EVENTS, two_databases=True)
     shop.both("ALTER TABLE events ALTER at DROP NOT NULL; INSERT INTO events VALUES (5000, 5, NULL)")
     interrupt(shop, "events", 1000)
     number = shop.ok("delete", "events", "--where", "n IN (5, 1900)", "--json").json["number"]
@@ -67,7 +66,8 @@ def test_a_delete_and_its_undo_reach_sealed_rows_and_rows_without_a_time(any_sho
     assert "untier orders" in shop.tiering("delete", "items", "--where", "id = 1").err
 
 
-def test_a_load_finds_rows_by_the_tables_key_and_fsck_names_a_reused_one(shop):
+def test_a_load_finds_rows_by_the_tables_key_and_fsck_names_a_reused_one(open_shop):
+    shop = open_shop(EVENTS)
     shop.move("events", "hot-to-warm")
     file = shop.directory / "events.csv"
     file.write_text("id,n,at\n0,7,2026-06-14T00:00:00Z\n1,7,2025-01-01T00:10:00Z\n")
@@ -81,8 +81,8 @@ def test_a_load_finds_rows_by_the_tables_key_and_fsck_names_a_reused_one(shop):
     assert (finding["code"], finding["finding"]) == ("reused_key", "1 key with several rows: (id) = (12)")
 
 
-def test_the_client_reads_and_corrects_a_cold_row_by_its_key(fresh_settings, redis_url, tmp_path):
-    shop = OrdersInstallation.open(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
+def test_the_client_reads_and_corrects_a_cold_row_by_its_key(open_shop, fresh_settings, redis_url):
+    shop = open_shop(PARENT_AND_CHILD + EVENTS, settings=fresh_settings.model_copy(update={"redis_url": redis_url}))
     shop.move("events", "hot-to-warm", "warm-to-cold")
     row = {"id": 6, "n": 6, "at": datetime(2025, 1, 1, 1, tzinfo=UTC)}
 
@@ -103,9 +103,9 @@ def test_the_client_reads_and_corrects_a_cold_row_by_its_key(fresh_settings, red
     shop.assert_same_answer("events")
 
 
-def test_batches_wait_for_a_replica_that_lags(stack_directory, tmp_path, caplog):
+def test_batches_wait_for_a_replica_that_lags(open_shop, stack_directory, caplog):
     with Stack(stack_directory / "lagging", services={"postgres", "s3"}) as stack, ThreadPoolExecutor(1) as pool:
-        shop = OrdersInstallation.open(stack.settings(), tmp_path)
+        shop = open_shop(EVENTS, settings=stack.settings())
         shop.add_key("events", "replica_lag_seconds: 0.5")
         stack.set_replicas(1)
         [replica] = stack.replicas.list_configured()

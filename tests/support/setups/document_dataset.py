@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from pathlib import Path
+from functools import cache
 from typing import Any
 
 import bson
+import yaml
 from pymongo import MongoClient
 from pymongo.collection import Collection
 
-from tests.support.setups.table_dataset import NOW
+from tests.support.setups.installation import SHIPPED, Installation
+from tests.support.setups.table_dataset import NOW, own_policies
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.model import Dataset, Receipt, Transition
+from tiering.model import Dataset, Policies, Receipt, Transition
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -26,7 +28,29 @@ from tiering.stores.opening import Stores, open_stores
 ANCHOR = "anchor"
 """A document dated now. Ages are measured against the newest document, so without it nothing would be old."""
 
-POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
+
+@cache
+def shipped_policy_of(*names: str) -> str:
+    """Return the shipped policy with only these datasets. An installation, sweep or `fsck` visits each dataset."""
+    shipped = yaml.safe_load(SHIPPED.read_text())
+    datasets = {name: shipped["datasets"][name] for name in names}
+    classes = {dataset["class"]: shipped[dataset["class"]] for dataset in datasets.values()}
+    policy = classes | {"sweep": shipped["sweep"], "datasets": datasets}
+    return yaml.safe_dump(policy, default_flow_style=None, sort_keys=False, allow_unicode=True)
+
+
+class NewsInstallation(Installation):
+    """An installation whose policy has only some of the shipped datasets."""
+
+    datasets = ("news",)
+
+    def set_policy(self, *replacements):
+        text = shipped_policy_of(*self.datasets)
+        for old, new in replacements:
+            assert old in text, old
+            text = text.replace(old, new)
+        (self.directory / "deployments").mkdir(exist_ok=True)
+        (self.directory / "deployments" / "policies.yaml").write_text(text)
 
 
 @dataclass
@@ -88,9 +112,11 @@ def raw(documents: Sequence[dict[str, Any]]) -> dict[bytes, list[bytes]]:
 
 
 @contextmanager
-def open_documents(settings: Settings, name: str = "news", **changed: Any) -> Iterator[InstalledCollection]:
+def open_documents(
+    settings: Settings, name: str = "news", policies: Policies | None = None, **changed: Any
+) -> Iterator[InstalledCollection]:
     """Open the stores and install one documents dataset. A second process can open the same one."""
-    policies = parse_policies(POLICIES.read_text(), str(POLICIES))
+    policies = policies or own_policies()
     dataset = policies.dataset(name)
     assert dataset is not None
     dataset = replace(dataset, state="moves", **changed)
@@ -111,3 +137,8 @@ def open_documents(settings: Settings, name: str = "news", **changed: Any) -> It
         finally:
             for client in clients:
                 client.close()
+
+
+def open_news(settings: Settings, **changed: Any) -> AbstractContextManager[InstalledCollection]:
+    """Like `open_documents`, with no other dataset in the policy."""
+    return open_documents(settings, "news", parse_policies(shipped_policy_of("news"), str(SHIPPED)), **changed)

@@ -44,6 +44,13 @@ datasets:
   events: {class: shop, table: Shop.events, time_column: at, key: [id], unit: 1mo}
 """
 FAMILY = ("orders", "items", "notes")
+PARENT_AND_CHILD = ("orders", "items")
+EVENTS = ("events",)
+
+
+def without_mongo(settings):
+    """Return settings for tables only. Every command and every step would otherwise check MongoDB's owner."""
+    return settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
 
 
 def write_suite(file, column):
@@ -53,6 +60,8 @@ def write_suite(file, column):
 
 
 class OrdersInstallation(Installation):
+    policy = POLICY
+
     @classmethod
     def open(cls, settings, directory):
         shop = cls.configured(settings, directory)
@@ -62,7 +71,7 @@ class OrdersInstallation(Installation):
         return shop
 
     def set_policy(self, *replacements):
-        text = POLICY
+        text = self.policy
         for old, new in replacements:
             assert old in text, old
             text = text.replace(old, new)
