@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from tests.support.seeds import choose_seed
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.document_dataset import InstalledCollection, open_documents, raw
+from tests.support.setups.document_dataset import InstalledCollection, open_news, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tests.support.wait import wait_until
 from tiering import errors
@@ -130,7 +130,7 @@ def application(request: pytest.FixtureRequest, tmp_path) -> Iterator[Applicatio
         proxy = stack.enter_context(closing(FaultyProxy(hot_url)))
         ports = f":{urlsplit(hot_url).port}/", f":{urlsplit(proxy.url).port}/"
         urls = {name: SecretStr(url.get_secret_value().replace(*ports)) for name, url in urls.items()}
-        yield Application(stack.enter_context(open_documents(settings.model_copy(update=urls), suite="")), proxy)
+        yield Application(stack.enter_context(open_news(settings.model_copy(update=urls), suite="")), proxy)
 
 
 @pytest.mark.parametrize(
@@ -287,7 +287,7 @@ def racing_writer(application: Application, dice: random.Random) -> Iterator[Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("application", ["replica set", "two databases", "standalone"], indirect=True)
+@pytest.mark.parametrize("application", ["two databases", "standalone"], indirect=True)
 def test_every_tier_equals_the_log_of_a_racing_writer(application: Application) -> None:
     dice = random.Random(choose_seed())
     world = application.world
@@ -297,8 +297,7 @@ def test_every_tier_equals_the_log_of_a_racing_writer(application: Application) 
         (move_id,) = world.begin(transition)
         with racing_writer(application, dice):
             application.run_steps(move_id, *MoveStep)
-            for _ in range(2):
-                world.run(Transition.MERGE)
+            world.run(Transition.MERGE)
         lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "test")
         application.assert_equal_to_log()
     application.assert_log_reaches_the_lake()

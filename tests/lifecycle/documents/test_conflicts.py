@@ -91,6 +91,7 @@ def site(fresh_settings, tmp_path):
         yield site
 
 
+@pytest.mark.slow
 def test_an_upsert_with_operators_costs_no_field(site):
     site.fill(spell="p{}".format).tier()
     for first in (COLD, WARM):
@@ -213,7 +214,6 @@ def test_an_undo_does_not_put_the_kept_version_in_the_trash(site):
     site.require_twin_after_untier()
 
 
-@pytest.mark.slow
 def test_a_stopped_untier_does_not_double_the_other_counters(site):
     site.fill("late: refuse").tier()
     site.count_view(WARM)
@@ -248,6 +248,7 @@ def test_a_field_that_an_adopted_source_drops_is_no_conflict(site):
     site.require_twin_after_untier()
 
 
+@pytest.mark.slow
 def test_equal_ids_of_two_number_types_are_one_document(site):
     site.fill(spell=float).tier()
     for first in (COLD, WARM):

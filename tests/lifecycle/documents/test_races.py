@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_documents, raw
+from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_news, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -29,7 +29,7 @@ STEPS = tuple(MoveStep)
 
 @pytest.fixture
 def world(fresh_settings: Settings) -> Iterator[InstalledCollection]:
-    with open_documents(fresh_settings) as opened:
+    with open_news(fresh_settings) as opened:
         yield opened
 
 
@@ -142,6 +142,7 @@ class Stalled:
             yield batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transition", [Transition.MERGE, Transition.HOT_TO_WARM])
 def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
     world: InstalledCollection, transition: Transition

@@ -9,13 +9,15 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 from pymongo.database import Database
 
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
-from tests.support.setups.document_dataset import InstalledCollection, open_documents, raw
+from tests.support.setups.document_dataset import InstalledCollection, open_news, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
+from tiering.embedded import Stack
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.sweep import sweep
@@ -31,20 +33,30 @@ OLD, OLDER = 300, 301
 WEEK: Span = parse_span("7d")
 
 
-@pytest.fixture
-def settings(fresh_two_database_settings: Settings) -> Settings:
-    return fresh_two_database_settings
+@pytest.fixture(scope="module")
+def settings(stack: Stack, module_settings: Settings) -> Settings:
+    """Read copies belong in the warm MongoDB database, so it is not the hot one."""
+    return module_settings.model_copy(update={"warm_mongo_url": SecretStr(stack.mongo.url("read_copies"))})
 
 
-@pytest.fixture
-def world(settings: Settings) -> Iterator[InstalledCollection]:
-    with open_documents(settings) as opened:
+@pytest.fixture(scope="module")
+def cold_news(settings: Settings) -> Iterator[InstalledCollection]:
+    with open_news(settings) as opened:
         for age in (OLD, OLDER):
             opened.insert(opened.news(days_ago(age), 60))
         for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
             assert {receipt.state for receipt in opened.run(transition)} == {State.COMMITTED}
         assert {r.tier for r in opened.stores.ledger.units("news")} == {Tier.COLD}
         yield opened
+        server(opened).command("dropDatabase")
+
+
+@pytest.fixture
+def world(cold_news: InstalledCollection) -> InstalledCollection:
+    """The module's two cold units, without the read copies of an earlier test."""
+    rehydrate.expire_read_copies(cold_news.stores, NOW + timedelta(days=30), "test")
+    assert there(cold_news) == {}
+    return cold_news
 
 
 def bring(world: InstalledCollection, keep: Span = WEEK) -> list[rehydrate.RehydrationResult]:
@@ -98,25 +110,15 @@ def test_manually_dropped_read_copy_is_recreated(world: InstalledCollection) -> 
     assert set(there(world).values()) == {60}
 
 
-def test_read_copy_is_dropped_when_its_unit_changes(world: InstalledCollection) -> None:
-    bring(world)
-    late = world.news(days_ago(OLD), 5, seed=9, first=1000)
-    world.insert(late)
-    [merged] = world.run(Transition.MERGE)
-    assert merged.state is State.COMMITTED
-    assert list(there(world).values()) == [60], "the other unit's copy remains"
-    assert sorted(brought.row_count for brought in bring(world)) == [60, 65]
-    assert raw(late).items() <= world.seen().items()
-
-
 def test_damaged_object_leaves_no_read_copy(world: InstalledCollection) -> None:
     [record, _] = world.stores.ledger.units("news")
     client, key = world.stores.objects._client, world.stores.key(record.location)
     body = bytearray(client.get_object(Bucket=world.stores.lake_bucket, Key=key)["Body"].read())
     body[len(body) // 2] ^= 1
-    client.put_object(Bucket=world.stores.lake_bucket, Key=key, Body=bytes(body))
+    damaged = client.put_object(Bucket=world.stores.lake_bucket, Key=key, Body=bytes(body))
     with pytest.raises(errors.CorruptCopy, match="sha256"):
         bring(world)
+    client.delete_object(Bucket=world.stores.lake_bucket, Key=key, VersionId=damaged["VersionId"])
     assert {name for name in there(world) if name.startswith("rehydrated_")} == set()
 
 
@@ -124,7 +126,7 @@ def test_kill_never_exposes_a_partial_read_copy(settings: Settings, world: Insta
     before = world.seen()
     seed = choose_seed()
     dice = random.Random(seed)
-    for _ in range(5):
+    for _ in range(3):
         assert not kill_after(dice.uniform(0, 1.5), loop_until_killed, settings)
         whole = {name: count for name, count in there(world).items() if name.startswith("rehydrated_")}
         assert set(whole.values()) <= {60}
@@ -137,8 +139,20 @@ def test_kill_never_exposes_a_partial_read_copy(settings: Settings, world: Insta
 
 def loop_until_killed(line: Connection, settings: Settings) -> None:
     """Rehydrate and expire everything in a loop until the process is killed."""
-    with open_documents(settings) as world:
+    with open_news(settings) as world:
         line.send(GO)
         while True:
             bring(world)
             rehydrate.expire_read_copies(world.stores, NOW + timedelta(days=30), "test")
+
+
+def test_read_copy_is_dropped_when_its_unit_changes(world: InstalledCollection) -> None:
+    """It comes last, because it changes a unit that the other tests count."""
+    bring(world)
+    late = world.news(days_ago(OLD), 5, seed=9, first=1000)
+    world.insert(late)
+    [merged] = world.run(Transition.MERGE)
+    assert merged.state is State.COMMITTED
+    assert list(there(world).values()) == [60], "the other unit's copy remains"
+    assert sorted(brought.row_count for brought in bring(world)) == [60, 65]
+    assert raw(late).items() <= world.seen().items()

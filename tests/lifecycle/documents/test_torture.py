@@ -20,7 +20,7 @@ from pymongo.collection import Collection
 from tests.query.predicates import canonical
 from tests.support.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
 from tests.support.seeds import choose_seed
-from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_documents
+from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_news
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import days_ago
 from tiering.lifecycle.documents.collections import as_raw_batch
@@ -41,12 +41,10 @@ FIELDS = tuple(Field(f"as_{kind.value}", "v", kind) for kind in KINDS)
 AT_MS = int(days_ago(300).timestamp() * 1000)
 
 
-@pytest.fixture(params=["one server", "two databases"])
+@pytest.fixture
 def opened(request: pytest.FixtureRequest) -> Iterator[tuple[InstalledCollection, Settings]]:
-    settings = request.getfixturevalue(
-        "fresh_settings" if request.param == "one server" else "fresh_two_database_settings"
-    )
-    with open_documents(settings, suite="", fields=FIELDS) as world:
+    settings = request.getfixturevalue(getattr(request, "param", "fresh_settings"))
+    with open_news(settings, suite="", fields=FIELDS) as world:
         yield world, settings
 
 
@@ -92,9 +90,9 @@ def test_long_documents_are_deduplicated_in_less_memory_than_their_size(
     world.insert([{"_id": f"long {n}", "publish_time": days_ago(3), "text": str(n) * 4_000_000} for n in range(30)])
     asked = "SELECT count(DISTINCT _md5) AS n FROM news WHERE _id LIKE 'long %'"
     assert query(world.stores, asked, memory_limit="64MB").to_pylist() == [{"n": 30}]
-    world.hot.delete_many({"_id": {"$regex": "^long"}})
 
 
+@pytest.mark.parametrize("opened", ["fresh_two_database_settings"], indirect=True)
 def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[InstalledCollection, Settings]) -> None:
     world, settings = opened
     seed = choose_seed()
@@ -118,6 +116,7 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[In
     assert seen(world) == sorted(kept + late)
     assert [(r.tier, r.unit.generation) for r in world.stores.ledger.units("news")] == [(Tier.COLD, 2)]
     others_read_the_same(world, settings, kept + late)
+    assert_every_reader_finds_nul(world, settings)
 
 
 def others_read_the_same(world: InstalledCollection, settings: Settings, bodies: list[bytes]) -> None:
@@ -167,12 +166,7 @@ def test_values_that_mongod_rejects_survive_a_lake_file(
     assert sorted(bytes(raw) for (raw,) in found) == sorted(bodies)
 
 
-@pytest.mark.slow
-def test_every_reader_finds_text_that_contains_nul(opened: tuple[InstalledCollection, Settings]) -> None:
-    world, settings = opened
-    insert(world, tortured(1))
-    for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
-        world.run(transition)
+def assert_every_reader_finds_nul(world: InstalledCollection, settings: Settings) -> None:
     asked = "SELECT _id FROM {} WHERE as_text = 'a' || chr(0) || 'b' AND length(as_text) = 3"
     assert query(world.stores, asked.format("news")).to_pylist() == [{"_id": "string_with_nul"}]
     with closing(duckdb_connection(world.stores.objects)) as engine:

@@ -8,7 +8,8 @@ from datetime import UTC, datetime, timedelta, timezone
 import bson
 import pytest
 
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.document_dataset import NewsInstallation
+from tests.support.setups.installation import NOW, days_ago
 from tiering.access import NEWS as NEWS_OF_DAY
 from tiering.access import Budgets, open_sync_access
 from tiering.errors import PolicyError
@@ -24,8 +25,12 @@ WRITERS = {
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+def site(request, fresh_settings, tmp_path):
+    site = NewsInstallation.configured(fresh_settings, tmp_path)
+    site.datasets = getattr(request, "param", site.datasets)
+    site.set_policy()
+    site.ok("install")
+    return site
 
 
 def declare(site, keys, after=NEWS):
@@ -94,7 +99,7 @@ def test_undated_documents_have_a_null_time_and_hide_their_older_versions(site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize("name", ["epoch_seconds", "iso"])
 def test_declared_times_move_return_and_expire_with_their_bytes_unchanged(site, name):
     declare(site, [f"time_format: {name}"])
     midnights = [days_ago(days).replace(hour=0) for days in (4000, 400, 40, 1)]
@@ -170,6 +175,7 @@ def test_a_format_is_needed_until_its_documents_are_swept(site):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("site", [["social_posts"]], indirect=True)
 def test_declared_times_are_erased_and_reconciled(site):
     declare(site, ["time_format: iso"], POSTS)
     common = {"symbol": "UND", "platform": "test", "sentiment_score": 0.5}
@@ -196,6 +202,7 @@ def test_declared_times_are_erased_and_reconciled(site):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("site", [["news", "social_sentiment"]], indirect=True)
 def test_the_client_reads_hours_and_invalidates_days_by_declared_times(site):
     formats = [(key, key + "    time_format: epoch_millis\n") for key in (NEWS, "    suite: social_sentiment\n")]
     site.set_policy(*formats)

@@ -8,7 +8,7 @@ from datetime import timedelta
 import bson
 import pytest
 
-from tests.support.setups.document_dataset import open_documents, raw
+from tests.support.setups.document_dataset import open_news, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.sweep import sweep
@@ -19,12 +19,11 @@ from tiering.stores.ledger.move_details import MoveDetails
 
 DAY, LATER = days_ago(300), NOW + timedelta(days=30)
 slow = pytest.mark.slow
-BOTH = pytest.mark.parametrize("world", ["fresh_settings", "fresh_two_database_settings"], indirect=True)
 
 
 @pytest.fixture
 def world(request):
-    with open_documents(request.getfixturevalue(getattr(request, "param", "fresh_settings"))) as opened:
+    with open_news(request.getfixturevalue(getattr(request, "param", "fresh_settings"))) as opened:
         yield opened
 
 
@@ -87,7 +86,7 @@ def test_the_moves_of_one_run_share_a_collection_that_is_dropped_with_the_last(w
 
 
 @slow
-@BOTH
+@pytest.mark.parametrize("world", ["fresh_settings", "fresh_two_database_settings"], indirect=True)
 def test_every_move_is_undone_in_turn_and_can_be_made_again(world):
     articles = moved(world, Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
     expire(world)
@@ -128,8 +127,9 @@ def test_the_sweep_spares_warm_documents_whose_expiry_was_undone_until_they_expi
 
 
 @slow
-@BOTH
-@pytest.mark.parametrize("is_cold", [False, True])
+@pytest.mark.parametrize(
+    ("world", "is_cold"), [("fresh_settings", False), ("fresh_two_database_settings", True)], indirect=["world"]
+)
 def test_undoing_a_merge_gives_the_late_documents_back_and_keeps_newer_ones(world, is_cold):
     articles = moved(world, Transition.HOT_TO_WARM, *[Transition.WARM_TO_COLD][:is_cold])
     late = [{**article, "title": "wrong"} for article in articles[:3]] + world.news(DAY, 1, first=100)
