@@ -9,7 +9,7 @@ import pytest
 from pymongo import MongoClient
 
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import OrdersInstallation
+from tests.support.setups.shop import OrdersInstallation, without_mongo
 from tiering import errors
 from tiering.stores.postgres import locks
 
@@ -21,6 +21,8 @@ TIMES = {
     "bigint": ("(1000 * extract(epoch FROM {}))::bigint", "time_format: epoch_millis"),
     "integer": ("extract(epoch FROM {})::integer", "time_format: epoch_seconds"),
 }
+UNTIL_JANUARY = {"months": ("2025-01", "2026-06"), "rows": 500}
+"""Two due units, one with a partition and one without."""
 JANUARY = """SELECT relacl::text, ARRAY(SELECT split_part(pg_get_indexdef(indexrelid), ' ON ', 2) FROM pg_index
                                        WHERE indrelid = c.oid ORDER BY 1),
                     ARRAY(SELECT pg_get_constraintdef(oid) FROM pg_constraint
@@ -74,12 +76,14 @@ class PartitionedInstallation(OrdersInstallation):
 
 @pytest.fixture
 def owner(fresh_settings, tmp_path):
-    return PartitionedInstallation.configured(fresh_settings, tmp_path)
+    return PartitionedInstallation.configured(without_mongo(fresh_settings), tmp_path)
 
 
-@pytest.mark.parametrize("kind", [kind if kind == "bigint" else pytest.param(kind, marks=slow) for kind in TIMES])
+@pytest.mark.parametrize(
+    "kind", ["bigint", *(pytest.param(kind, marks=slow) for kind in ("timestamp", "date", "integer"))]
+)
 def test_partitions_of_local_months_go_to_the_lake_and_back(owner, kind):
-    owner.create(kind)
+    owner.create(kind, **UNTIL_JANUARY)
     owner.own("""CREATE INDEX by_who ON "P2025-01" (who) WHERE n > 1; GRANT SELECT ON "P2025-01" TO PUBLIC;
                  ALTER TABLE "P2025-01" ADD UNIQUE (id), ADD CONSTRAINT own FOREIGN KEY (page) REFERENCES pages""")
     before, january = owner.partitions(), owner.own(JANUARY)
@@ -138,7 +142,7 @@ def test_migrations_go_on_and_a_partition_may_be_created_again(owner):
 @slow
 @pytest.mark.parametrize("kind", ["timestamp", "bigint"])
 def test_a_saved_plan_undo_and_erasure(owner, kind):
-    owner.create(kind)
+    owner.create(kind, **UNTIL_JANUARY)
     owner.ok("install")
     assert "hot-to-cold" in owner.ok("plan", "--at", NOW, "--out", owner.directory / "plan.json").out
     owner.ok("plan", "--apply", owner.directory / "plan.json", "--at", NOW)
@@ -205,7 +209,8 @@ def test_a_writer_passes_while_a_lock_is_sought_behind_a_long_transaction(owner)
 
 
 @slow
-def test_a_collection_keeps_its_name_and_lends_its_indexes(owner):
+def test_a_collection_keeps_its_name_and_lends_its_indexes(fresh_settings, tmp_path):
+    owner = PartitionedInstallation.configured(fresh_settings, tmp_path)
     owner.set_policy("collection: pageViews, key: [_id], fields: {who: text}, subject: who")
     with MongoClient(owner.setting("hot_mongo_url")) as client:
         database = client.get_default_database()

@@ -5,10 +5,13 @@ import re
 import pytest
 
 from tests.support.setups.installation import NOW, Installation
+from tests.support.setups.shop import without_mongo
 
 pytestmark = pytest.mark.slow
-LOCAL = """  t_local: {class: user_data, time_column: at, key: [id, at], unit: 1mo,
-    overrides: {hot_to_warm: 3mo, compression: 3mo}}
+POLICY = """
+local: {hot_to_warm: 3mo, compression: 3mo, warm_to_cold: 2y, retention: 7y}
+datasets:
+  t_local: {class: local, time_column: at, key: [id, at], unit: 1mo}
 """
 CORRECT = "INSERT INTO hot.t_local SELECT id, at, -1 FROM warm.t_local WHERE at BETWEEN %s AND %s"
 AROUND_MIDNIGHT = ("2025-10-31 21:30Z", "2025-11-01 00:30Z")
@@ -17,8 +20,9 @@ AROUND_MIDNIGHT = ("2025-10-31 21:30Z", "2025-11-01 00:30Z")
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
-    site.set_policy(("\ndatasets:\n", f"\ndatasets:\n{LOCAL}"))
+    site = Installation.configured(without_mongo(fresh_settings), tmp_path)
+    (tmp_path / "deployments" / "policies.yaml").write_text(POLICY)
+    site.sql("CREATE SCHEMA hot")
     site.sql(
         "CREATE TABLE hot.t_local (id bigint, at timestamptz, v int, PRIMARY KEY (id, at)) PARTITION BY RANGE (at)"
     )
@@ -26,12 +30,15 @@ def site(fresh_settings, tmp_path):
 
 
 def fill(site):
-    site.sql("INSERT INTO hot.t_local SELECT n, %s - n * interval '1 h', n FROM generate_series(1, 9000) n", (NOW,))
+    """Insert hourly rows from late October to early December, and a recent one."""
+    site.sql("""INSERT INTO hot.t_local SELECT n, timestamptz '2025-10-25Z' + n * interval '1 h', n
+                FROM generate_series(1, 999) n""")
+    site.sql("INSERT INTO hot.t_local VALUES (0, %s, 0)", (NOW,))
     site.ok("install")
 
 
 def partition_by_local_months(site):
-    for number in range(2025 * 12 + 4, 2026 * 12 + 7):
+    for number in (*range(2025 * 12 + 9, 2026 * 12), 2026 * 12 + 5):
         begin, end = (f"{n // 12}-{n % 12 + 1}-01 Europe/Berlin" for n in (number, number + 1))
         site.sql(
             f"CREATE TABLE hot.t_local_p{number} PARTITION OF hot.t_local FOR VALUES FROM ('{begin}') TO ('{end}')"
@@ -51,7 +58,7 @@ def test_corrections_join_the_units_that_begin_at_local_midnight(site):
 
     site.move("t_local", "merge")
 
-    assert counts(site) == [(9000, 9000, 3)] * 2
+    assert counts(site) == [(1000, 1000, 3)] * 2
     assert site.sql("SELECT count(*) FROM warm.t_local WHERE v = -1") == [(3,)]
     site.move("t_local", "hot-to-warm")
     site.ok("fsck", "--at", NOW)
@@ -88,7 +95,7 @@ def test_reconcile_separates_what_an_earlier_release_let_overlap(site, has_moved
     site.ok("reconcile")
     site.move("t_local", "merge")
 
-    assert counts(site) == [(9000, 9000, 2)] * 2
+    assert counts(site) == [(1000, 1000, 2)] * 2
     site.ok("fsck", "--at", NOW)
 
 
@@ -98,11 +105,11 @@ def test_a_partition_from_minvalue_is_reported_with_a_remedy_that_works(site):
 
     for words in (["doctor"], ["plan", "--dataset", "t_local"], ["explain", "t_local"]):
         said = site.tiering(*words, "--json").out
-        assert "hot.t_local_first has 9,000 rows that can never move" in said, words
+        assert "hot.t_local_first has 1,000 rows that can never move" in said, words
     site.sql(re.search("`(BEGIN.*?)`", said)[1])
     site.ok("install")
     site.move("t_local", "hot-to-warm")
 
-    assert site.sql("SELECT count(*) > 6000 FROM warm.t_local") == [(True,)]
-    assert counts(site) == [(9000, 9000, 0)] * 2
+    assert site.sql("SELECT count(*) FROM warm.t_local") == [(999,)]
+    assert counts(site) == [(1000, 1000, 0)] * 2
     assert site.ok("explain", "t_local", "--json").json["notes"] == []

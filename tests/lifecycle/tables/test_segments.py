@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from tests.support.pg_tables import connect, describe, make_torture, run
+from tests.support.setups.shop import without_mongo
 from tests.support.setups.table_dataset import days_ago, open_world, own_policies
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -61,9 +62,10 @@ def test_arrays_give_the_rows_of_the_plain_table(fresh_settings, series, copies)
     assert expected["_exact"].null_count < expected.num_rows == 19 * copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["symbol ts source", "ts symbol source", "source symbol ts"])
 @pytest.mark.parametrize("source", ["'of ' || symbol", "(n % 2)::text"], ids=["one source each", "two sources"])
-@pytest.mark.parametrize("length", [1000, 2001, pytest.param(66_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("length", [1000, 2001, 66_000])
 def test_every_way_to_build_segments_keeps_the_rows_and_fills_them_in_order(fresh_settings, key, source, length):
     url = fresh_settings.hot_pg_url.get_secret_value()
     run(
@@ -102,7 +104,7 @@ def bits(rows):
 
 @pytest.fixture
 def world(fresh_settings):
-    with open_world(fresh_settings) as opened:
+    with open_world(without_mongo(fresh_settings)) as opened:
         for age in (900, 0):
             opened.insert_day(days_ago(age))
         opened.run(Transition.HOT_TO_WARM)
@@ -128,6 +130,7 @@ CHANGES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_wrong_segments_are_not_committed(world, change):
     rows, move = world.rows(), run_until_copied(world, Transition.COMPRESS, EARLIER)
@@ -137,6 +140,7 @@ def test_wrong_segments_are_not_committed(world, change):
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES[:2])
 def test_segments_that_change_after_their_export_are_noticed(world, change):
     """The file still equals the fingerprint that was taken at compression."""
@@ -150,7 +154,7 @@ def test_segments_that_change_after_their_export_are_noticed(world, change):
 
 @pytest.mark.slow
 def test_a_unit_that_needs_several_readers_reaches_the_lake_unchanged(fresh_settings):
-    with open_world(fresh_settings) as world:
+    with open_world(without_mongo(fresh_settings)) as world:
         for age in (900, 0):
             world.insert_day(days_ago(age))
         more = """INSERT INTO hot.market_bars SELECT symbol || '.' || n, market, timeframe, ts, open, high, low, close,

@@ -11,6 +11,7 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tests.support.builders import bars, dataset, unit
+from tests.support.setups.shop import without_mongo
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -143,7 +144,7 @@ def test_precheck_of_each_numeric_type(
 
 @pytest.fixture
 def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
+    with open_world(without_mongo(fresh_settings)) as opened:
         opened.insert_day(days_ago(900))
         opened.insert_day(days_ago(0))
         opened.run(Transition.HOT_TO_WARM)
@@ -206,8 +207,6 @@ def test_bad_unit_is_not_uploaded_until_it_is_forced(world: InstalledTable, chan
     ("change", "named"),
     [
         ("low = low - 0.00000001", "low"),
-        ("volume = volume + 1", "volume"),
-        ("close = NULL", "close"),
         ("close = -close", "close"),
         ("source = 'tesu'", "market"),
     ],

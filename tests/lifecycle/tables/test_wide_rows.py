@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.pg_tables import connect, run
 from tests.support.setups.installation import NOW, Installation
+from tests.support.setups.shop import without_mongo
 from tiering.lifecycle.tables.large_values import VALUE_BYTES_MAX
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.postgres.read_only_engine import read_rows
@@ -27,7 +28,7 @@ CONTENTS = "SELECT id, md5(body), md5(file), md5(headers::text) FROM {} ORDER BY
 
 
 def install_mails(settings, directory, table=TABLE, policy=None):
-    site = Installation.configured(settings, directory)
+    site = Installation.configured(without_mongo(settings), directory)
     (directory / "deployments" / "policies.yaml").write_text(policy or POLICY.format(""))
     site.sql(table)
     site.sql("CREATE INDEX ON mails (at); INSERT INTO mails VALUES (0, %s), (1, '2024-01-02Z')", (NOW,))
