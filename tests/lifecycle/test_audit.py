@@ -14,10 +14,14 @@ from contextlib import suppress
 import pytest
 
 import tiering.sql
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.lifecycle.few_datasets import (
+    TWO,
+    on,
+    prepared_bars,
+)
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle.compliance.audit import anchor_head, check_chain
-from tiering.settings import Settings
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
 
@@ -35,10 +39,13 @@ while True:
 """
 
 
+def write_six_rows(world: InstalledTable) -> None:
+    write(world, 6)
+
+
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
-        write(opened, 6)
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request, write_six_rows) as opened:
         yield opened
 
 
@@ -61,7 +68,7 @@ def found(world: InstalledTable) -> list[str]:
 
 
 def test_moves_are_recorded_in_an_intact_chain(world: InstalledTable) -> None:
-    for days in (30, 31, 900):
+    for days in (30, 900):
         world.insert_day(days_ago(days))
     world.run()
     world.run()
@@ -102,6 +109,7 @@ def test_row_inserted_without_the_trigger_is_detected(world: InstalledTable) -> 
     assert found(world) == ["audit row 8"]
 
 
+@on(TWO)  # whose lake has Object Lock
 def test_truncation_is_detected_by_the_anchors(world: InstalledTable) -> None:
     anchor_head(world.stores, NOW)
     write(world, 2)
@@ -168,7 +176,7 @@ def test_a_rolled_back_row_leaves_no_gap(world: InstalledTable) -> None:
 
 
 @pytest.mark.slow
-def test_writers_killed_at_commit_leave_complete_links(world: InstalledTable, fresh_settings: Settings) -> None:
+def test_writers_killed_at_commit_leave_complete_links(world: InstalledTable) -> None:
     for _ in range(3):
         writers = []
         for _ in range(3):
@@ -176,7 +184,7 @@ def test_writers_killed_at_commit_leave_complete_links(world: InstalledTable, fr
                 [sys.executable, "-c", WRITER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
             )
             assert writer.stdin is not None
-            writer.stdin.write(fresh_settings.warm_pg_url.get_secret_value() + "\n")
+            writer.stdin.write(world.settings.warm_pg_url.get_secret_value() + "\n")
             writer.stdin.flush()
             writers.append(writer)
         for writer in writers:

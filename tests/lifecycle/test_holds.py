@@ -8,15 +8,18 @@ from datetime import timedelta
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support import undone
 from tests.support.people import WEST, MirrorRegion, contents
-from tests.support.setups.installation import NOW, Installation
+from tests.support.setups.installation import NOW
 from tiering.lifecycle.plan.compliance import HoldChange, holds_in_force
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+def site(saved_stores, tmp_path):
+    return SmallInstallation.prepared(saved_stores, tmp_path, "market_bars", "index_bars", "originals")
 
 
 def reasons(site):
@@ -47,9 +50,9 @@ def test_the_order_of_records_does_not_depend_on_clocks():
 
 
 def test_a_restore_neither_drops_a_hold_nor_revives_a_lifted_one(site):
-    site.ok("hold", "place", "news", "--reason", "lifted later")
+    site.ok("hold", "place", "originals", "--reason", "lifted later")
     with undone.in_postgres(site):
-        site.ok("hold", "lift", "news", "--reason", "closed")
+        site.ok("hold", "lift", "originals", "--reason", "closed")
         site.ok("hold", "place", "market_bars/2024-01-05", "--reason", "replaced later")
         site.ok("hold", "place", "market_bars/2024-01-05", "--reason", "case 12")
     assert reasons(site) == ["lifted later"]
@@ -64,7 +67,7 @@ def test_a_restore_neither_drops_a_hold_nor_revives_a_lifted_one(site):
 def test_the_backup_location_alone_brings_a_hold_back_and_hides_its_reason(site):
     old, new = site.setting("backup_key"), base64.b64encode(os.urandom(32)).decode()
     with undone.in_postgres(site):
-        site.ok("hold", "place", "news", "--reason", "a confidential case")
+        site.ok("hold", "place", "originals", "--reason", "a confidential case")
         set_backup_key(site, new, old)
         site.ok("sweep")
     lose_records(site, site.setting("lake_bucket"))
@@ -76,7 +79,7 @@ def test_the_backup_location_alone_brings_a_hold_back_and_hides_its_reason(site)
     assert len(site.lake_keys("compliance/")) == 1
     stored = contents(site, site.setting("backup_bucket"))
     assert stored
-    assert not [key for key, body in stored if b"confidential" in body or b"news" in body + key.encode()]
+    assert not [key for key, body in stored if b"confidential" in body or b"originals" in body + key.encode()]
 
 
 @pytest.mark.slow
@@ -84,7 +87,7 @@ def test_a_region_that_is_down_blocks_no_hold_and_is_caught_up(site):
     with closing(MirrorRegion(site)) as west:
         with undone.in_postgres(site):
             with west.down():
-                placed = site.ok("hold", "place", "news", "--reason", "case 12", "--json").json
+                placed = site.ok("hold", "place", "originals", "--reason", "case 12", "--json").json
             assert [WEST in text for text in placed["warnings"]] == [True]
             assert reasons(site) == ["case 12"]
             site.ok("sweep")
@@ -99,7 +102,7 @@ def test_a_region_that_is_down_blocks_no_hold_and_is_caught_up(site):
 @pytest.mark.slow
 def test_holds_that_only_the_ledger_knows_are_recorded_on_first_contact(site):
     place = "INSERT INTO tiering.hold (dataset, reason, placed_by) VALUES (%s, %s, 'an earlier release')"
-    site.sql(place, ("news", "lifted later"))
+    site.sql(place, ("originals", "lifted later"))
     with undone.in_postgres(site):
         site.sql("UPDATE tiering.hold SET released_at = now()")
         site.sql(place, ("market_bars", "case 12"))
@@ -113,20 +116,20 @@ def test_holds_that_only_the_ledger_knows_are_recorded_on_first_contact(site):
 @pytest.mark.slow
 def test_a_damaged_record_is_read_from_another_location(site):
     with undone.in_postgres(site):
-        site.ok("hold", "place", "news", "--reason", "case 12")
+        site.ok("hold", "place", "originals", "--reason", "case 12")
     [(key, body)] = contents(site, prefix="compliance/")
-    site.s3().put_object(Bucket=site.setting("lake_bucket"), Key=key, Body=body.replace(b"news", b"mews"))
+    site.s3().put_object(Bucket=site.setting("lake_bucket"), Key=key, Body=body.replace(b"originals", b"marginals"))
 
     site.ok("install")
 
     assert [(h["dataset"], h["reason"]) for h in site.ok("hold", "list", "--json").json["holds"]] == [
-        ("news", "case 12")
+        ("originals", "case 12")
     ]
 
 
 @pytest.mark.slow
 def test_the_mirror_and_backup_retention_delete_no_record(site):
-    site.ok("hold", "place", "news", "--reason", "case 12")
+    site.ok("hold", "place", "originals", "--reason", "case 12")
     site.set_policy(("undo_window: 1d", "undo_window: 0h"))
     lake = site.setting("lake_bucket")
     for key in ("stays", "goes"):

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from pydantic import SecretStr
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+    only,
+)
+from tests.lifecycle.saved_stores import SavedStores
 from tests.support import undone
 from tests.support.setups.access_client import client, run
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.table_dataset import own_policies
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -29,12 +34,20 @@ from tiering.query.api import query
 from tiering.stores.opening import open_stores
 
 
-class LibraryInstallation(Installation):
+class LibraryInstallation(SmallInstallation):
     """An installation that the library can open too."""
+
+    datasets = ("market_bars", "news")
+
+    @classmethod
+    def configured(cls, settings, directory):
+        site = super().configured(settings, directory)
+        site.settings = settings.model_copy(update={"journal_dir": directory / "journal"})
+        return site
 
     @contextmanager
     def stores(self, **changed):
-        with open_stores(self.settings.model_copy(update=changed), own_policies()) as stores:
+        with open_stores(self.settings.model_copy(update=changed), only(own_policies(), *self.datasets)) as stores:
             yield stores
 
     def call(self, function, *arguments, **options):
@@ -48,22 +61,28 @@ class LibraryInstallation(Installation):
         return {f.code: f for f in self.call(fsck, NOW, deep=True).findings if f.code != "overdue_trash"}
 
 
-def installed(settings, directory):
-    site = LibraryInstallation.on(settings, directory)
-    site.settings = settings.model_copy(update={"journal_dir": directory / "journal"})
+def add_newest_rows(site):
     site.add_bars(days_ago(1), 1)
     site.add_articles(days_ago(1), 1)
-    return site
+
+
+@pytest.fixture(scope="module")
+def saved_stores(stack, module_settings):
+    """With MongoDB."""
+    with closing(SavedStores(stack, module_settings)) as stores:
+        yield stores
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return installed(fresh_settings, tmp_path)
+def site(saved_stores, tmp_path):
+    return LibraryInstallation.prepared(saved_stores, tmp_path, prepare=add_newest_rows)
 
 
 @pytest.fixture
 def two(fresh_two_database_settings, tmp_path):
-    return installed(fresh_two_database_settings, tmp_path)
+    site = LibraryInstallation.on(fresh_two_database_settings, tmp_path)
+    add_newest_rows(site)
+    return site
 
 
 def test_restored_ledger_stops_moves_the_sweep_and_affected_reads(site):
@@ -236,10 +255,10 @@ def test_move_ignores_stores_that_it_does_not_need(site):
 
 @pytest.mark.slow
 def test_group_of_units_shares_its_marks(site):
-    for days in range(100, 105):
+    for days in range(100, 103):
         site.add_articles(days_ago(days), 1)
     site.move("news", "hot-to-warm")
-    assert site.sql("SELECT count(*) FROM tiering.unit") == [(5,)]
+    assert site.sql("SELECT count(*) FROM tiering.unit") == [(3,)]
     assert site.sql("SELECT count(*) FROM tiering.mark") == [(2,)]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
@@ -14,6 +14,7 @@ from psycopg2 import sql
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.lake.lake_file import open_lake_file
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset, Policies, Receipt, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
@@ -34,6 +35,7 @@ class InstalledTable:
     stores: Stores
     dataset: Dataset
     now: datetime = NOW
+    settings: Settings | None = field(default=None, kw_only=True)
 
     def insert_day(self, day: datetime, symbols: int = 3, minutes: int = 20, source: str = "test") -> int:
         """Insert bars as an application would: into the hot table, whatever tier the day is in."""
@@ -73,7 +75,7 @@ class InstalledTable:
 
     def cold_rows(self) -> list[tuple[object, ...]]:
         """Read every row of the lake, from the files that the ledger lists."""
-        columns = install.install_dataset(self.stores, self.dataset)
+        columns = read_layout(self.stores, self.dataset).live
         found = []
         for record in self.stores.ledger.units(self.dataset.name):
             if record.tier == "cold":
