@@ -6,7 +6,10 @@ import logging
 
 import pytest
 
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
+from tests.support.setups.installation import NOW, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access
 
@@ -43,8 +46,13 @@ def assert_same_everywhere(site, columns, count=8):
     assert site.count("market_bars", "channel = 'web' AND fee > 1 AND flag AND plain IS NULL") == count
 
 
+@pytest.fixture
+def site(saved_stores, tmp_path):
+    return SmallInstallation.prepared(saved_stores, tmp_path, prepare=spread)
+
+
 def test_the_default_counts_in_a_sum_before_the_next_install(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path, "technical_indicators")
     file = tmp_path / "rows.csv"
     file.write_text("symbol,indicator,timeframe,ts,value\nDEF,sma,1d,2024-01-10,50\nDEF,sma,1d,2024-06-10,60\n")
     site.ok("load", file, "--dataset", "technical_indicators")
@@ -56,7 +64,7 @@ def test_the_default_counts_in_a_sum_before_the_next_install(fresh_settings, tmp
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", ["fresh_settings", "fresh_two_database_settings"])
 def test_older_rows_have_the_default_in_every_tier_and_keep_it(servers, request, tmp_path):
-    site = Installation.on(request.getfixturevalue(servers), tmp_path)
+    site = SmallInstallation.on(request.getfixturevalue(servers), tmp_path)
     for database in {site.setting(f"{name}_pg_url"): name for name in ("hot", "warm")}.values():
         site.sql(DOMAINS, database=database)
     spread(site)
@@ -89,9 +97,7 @@ def test_older_rows_have_the_default_in_every_tier_and_keep_it(servers, request,
 
 
 @pytest.mark.slow
-def test_values_that_cannot_be_known_are_named_in_a_warning(fresh_settings, tmp_path, caplog):
-    site = Installation.on(fresh_settings, tmp_path)
-    spread(site)
+def test_values_that_cannot_be_known_are_named_in_a_warning(site, caplog):
     unknown = {
         "token": "uuid DEFAULT gen_random_uuid()",
         "number": "bigserial",
@@ -132,15 +138,13 @@ def test_values_that_cannot_be_known_are_named_in_a_warning(fresh_settings, tmp_
 
 
 @pytest.mark.slow
-def test_compaction_gives_the_default_to_iceberg_readers(fresh_settings, tmp_path):
+def test_compaction_gives_the_default_to_iceberg_readers(site, saved_stores):
     from tests.support.setups.lake_table import outside_catalog
 
-    site = Installation.on(fresh_settings, tmp_path)
-    spread(site)
     site.sql("ALTER TABLE hot.market_bars ADD channel text DEFAULT 'web', ADD valid_until date DEFAULT 'infinity'")
     assert "tiering compact --dataset market_bars" in remarks(site, "lake.market_bars")
     site.ok("compact", "--dataset", "market_bars")
-    table = outside_catalog(fresh_settings).load_table(("lake", "market_bars")).scan().to_arrow()
+    table = outside_catalog(saved_stores.settings).load_table(("lake", "market_bars")).scan().to_arrow()
     expected = {"channel": "web", "_exact": '{"valid_until":"infinity"}'}
     assert table.select(list(expected)).to_pylist() == [expected] * 2
     assert not remarks(site, "lake.market_bars")
@@ -150,7 +154,7 @@ def test_compaction_gives_the_default_to_iceberg_readers(fresh_settings, tmp_pat
 
 @pytest.mark.slow
 def test_an_erasure_keeps_the_default_in_the_rows_that_stay(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     site.set_policy(("  market_bars:\n", "  market_bars:\n    subject: symbol\n"))
     spread(site)
     site.sql("ALTER TABLE hot.market_bars ADD channel text DEFAULT 'web'")
@@ -160,9 +164,7 @@ def test_an_erasure_keeps_the_default_in_the_rows_that_stay(fresh_settings, tmp_
 
 
 @pytest.mark.slow
-def test_a_column_that_a_release_added_heals_where_it_can_and_is_reported(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
-    spread(site)
+def test_a_column_that_a_release_added_heals_where_it_can_and_is_reported(site):
     site.sql("ALTER TABLE hot.market_bars ADD channel text DEFAULT 'web', ADD plain text")
     site.sql("ALTER TABLE warm.market_bars ADD channel text")  # as the release did
     site.ok("install")

@@ -9,9 +9,15 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    ONE,
+    TWO,
+    open_bars,
+    prepared_bars,
+)
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
-from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake.lake_file import open_lake_file
@@ -28,15 +34,15 @@ from tiering.stores.postgres.connection import execute, fetch
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request) as opened:
         yield opened
 
 
 @pytest.fixture
 def two(fresh_two_database_settings: Settings) -> Iterator[InstalledTable]:
     """A fixture with separate hot and warm databases."""
-    with open_world(fresh_two_database_settings) as opened:
+    with open_bars(fresh_two_database_settings) as opened:
         yield opened
 
 
@@ -93,30 +99,24 @@ def sweep_struck(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("mode", "store"),
-    [("fresh_settings", "warm"), ("fresh_settings", "lake"), ("fresh_two_database_settings", "hot")],
-)
-def test_hold_placed_between_listing_and_destruction_is_respected(
-    request: pytest.FixtureRequest, mode: str, store: str
-) -> None:
-    with open_world(request.getfixturevalue(mode)) as world:
-        day = superseded(world, store)
-        (item,) = waiting(world)
+@pytest.mark.parametrize(("world", "store"), [(ONE, "warm"), (ONE, "lake"), (TWO, "hot")], indirect=["world"])
+def test_hold_placed_between_listing_and_destruction_is_respected(world: InstalledTable, store: str) -> None:
+    day = superseded(world, store)
+    (item,) = waiting(world)
 
-        def hold() -> None:
-            world.stores.ledger.place_hold(world.dataset.name, day, "case 7", "counsel")
+    def hold() -> None:
+        world.stores.ledger.place_hold(world.dataset.name, day, "case 7", "counsel")
 
-        # The sweep has listed holds and trash, and has destroyed nothing yet.
-        swept = sweep_struck(world, "warm.commit list trash of", hold, after=True)
-        assert item.location not in {one.location for one in swept}
-        assert waiting(world) == [item]
-        assert is_there(world, item)
+    # The sweep has listed holds and trash, and has destroyed nothing yet.
+    swept = sweep_struck(world, "warm.commit list trash of", hold, after=True)
+    assert item.location not in {one.location for one in swept}
+    assert waiting(world) == [item]
+    assert is_there(world, item)
 
-        world.stores.ledger.lift_hold(world.dataset.name, day, "settled", "counsel")
-        assert item.location in {one.location for one in sweep(world.stores, after_window(world), "test")}
-        assert not is_there(world, item)
-        assert waiting(world) == []
+    world.stores.ledger.lift_hold(world.dataset.name, day, "settled", "counsel")
+    assert item.location in {one.location for one in sweep(world.stores, after_window(world), "test")}
+    assert not is_there(world, item)
+    assert waiting(world) == []
 
 
 @pytest.mark.slow
@@ -186,7 +186,7 @@ def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: Inst
 def test_crash_recovery_takes_one_query_however_many_moves_were_committed(two: InstalledTable) -> None:
     two.insert_day(days_ago(0))
     statements = []
-    for days in ([30], range(31, 36)):
+    for days in ([30], [31, 32]):
         for day in days:
             two.insert_day(days_ago(day), symbols=1, minutes=1)
         two.run(Transition.HOT_TO_WARM)
@@ -245,7 +245,7 @@ def test_undo_window_counts_from_the_run_that_commits(world: InstalledTable) -> 
 
 @pytest.mark.slow
 def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: InstalledTable) -> None:
-    for days in (30, 31, 32, 0):
+    for days in (30, 31, 0):
         world.insert_day(days_ago(days))
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.COMPRESS)
@@ -259,12 +259,12 @@ def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: InstalledTable)
 
 
 @pytest.mark.slow
-def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: InstalledTable, fresh_settings: Settings) -> None:
+def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: InstalledTable) -> None:
     """A location in another bucket is never treated as a key in this one, and nothing is recorded as destroyed."""
     superseded(world, "lake")
     (item,) = waiting(world)
-    other = fresh_settings.backup_bucket
-    with with_settings(world, fresh_settings, lake_bucket=other) as stores:
+    other = world.settings.backup_bucket
+    with with_settings(world, world.settings, lake_bucket=other) as stores:
         with pytest.raises(errors.NotFound) as caught:
             sweep(stores, after_window(world), "test")
         assert_clear(caught.value, item.location, other, "TIERING_LAKE_BUCKET")

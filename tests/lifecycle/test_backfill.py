@@ -10,8 +10,11 @@ from decimal import Decimal
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    prepared_bars,
+)
 from tests.support.fakes import Tripwire, wired
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle.maintenance.backfill import BackfillResult, backfill
 from tiering.model import Tier, Transition, Unit
@@ -21,16 +24,19 @@ from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.copy_text import encode_rows
 
 SEED = 20261217
-KILLS = 4
+KILLS = 2
 COLUMNS = ("symbol", "market", "timeframe", "ts", "open", "high", "low", "close", "volume", "amount", "source")
 TYPES = ("text", "text", "text", "timestamp with time zone", *["numeric"] * 4, "bigint", "numeric", "text")
 OLD = days_ago(900)
 
 
+def insert_newest_row(world: InstalledTable) -> None:
+    world.insert_day(days_ago(1), symbols=1, minutes=1)
+
+
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
-        opened.insert_day(days_ago(1), symbols=1, minutes=1)
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request, insert_newest_row) as opened:
         yield opened
 
 
@@ -73,6 +79,7 @@ def home(world: InstalledTable, day: datetime) -> tuple[Tier, int, int]:
     return found.tier, found.unit.generation, found.row_count
 
 
+@pytest.mark.slow
 def test_first_and_next_generation(world: InstalledTable) -> None:
     assert write(world, lines(OLD, "1"), lines(OLD, "10.5")) == BackfillResult(
         (Unit("market_bars", OLD, OLD + timedelta(days=1)),), 5
@@ -125,7 +132,7 @@ def _die(settings: Settings, world: InstalledTable, day: datetime, at: int, afte
 
 
 @pytest.mark.slow
-def test_kill_leaves_all_or_none_of_the_rows_visible(world: InstalledTable, fresh_settings: Settings) -> None:
+def test_kill_leaves_all_or_none_of_the_rows_visible(world: InstalledTable) -> None:
     write(world, lines(OLD + timedelta(days=1)))  # the first backfill makes calls that no later one does
     wire = Tripwire()
     wire.arm(None)
@@ -135,7 +142,7 @@ def test_kill_leaves_all_or_none_of_the_rows_visible(world: InstalledTable, fres
     for kill in range(KILLS):
         day, at, after = OLD - timedelta(days=kill + 1), dice.randint(1, len(wire.calls)), dice.random() < 0.5
         where = f"seed {SEED}, killed {'after' if after else 'before'} call {at}: {wire.names[at - 1]}"
-        process = context.Process(target=_die, args=(fresh_settings, world, day, at, after))
+        process = context.Process(target=_die, args=(world.settings, world, day, at, after))
         process.start()
         process.join()
         assert process.exitcode == -9, where

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import random
-from collections import Counter
 from contextlib import closing
 from dataclasses import replace
 
@@ -100,15 +99,33 @@ def without_configs(validation):
     return validation | {"results": [one | {"expectation_config": None} for one in validation["results"]]}
 
 
-@pytest.mark.parametrize("count", [2, pytest.param(200, marks=pytest.mark.slow)])
-def test_random_units_get_the_results_of_great_expectations(connection, oracle, tmp_path, count):
+def possible_outcomes():
+    for name, (operation, _) in COMPILED_TYPES.items():
+        for success in (True, False):
+            yield "SQL", name, success
+            if operation not in (CheckOperation.UNIQUE, CheckOperation.REGEX):
+                yield "Arrow", name, success
+
+
+@pytest.mark.slow
+def test_random_units_get_the_results_of_great_expectations(connection, oracle, tmp_path):
+    """After ten whole suites, only the types that have not yet both passed and failed on each path are drawn."""
     from great_expectations.core.expectation_validation_result import ExpectationSuiteValidationResultSchema
 
-    dice, file, totals, wrong = random.Random(choose_seed()), tmp_path / "suite.json", Counter(), []
+    dice = random.Random(choose_seed())
+    file = tmp_path / "suite.json"
+    unseen = set(possible_outcomes())
+    wrong = []
     of = dataset(name="drawn", key=("id", "ts"), suite=file.name, suite_file=str(file))
     columns = plan_columns(partitions.described_columns(connection, "public.drawn"))
-    for number in range(count):
-        file.write_text(json.dumps({"name": "drawn", "expectations": (suite := draw_suite(dice))}))
+    for number in range(500):
+        suite = draw_suite(dice)
+        if number >= 10:
+            unseen_types = {name for _, name, _ in unseen}
+            suite = [config for config in suite if config["type"] in unseen_types]
+        if not suite:
+            break
+        file.write_text(json.dumps({"name": "drawn", "expectations": suite}))
         with connection, connection.cursor() as cursor:
             cursor.execute("DELETE FROM public.drawn")
             execute_values(cursor, "INSERT INTO public.drawn VALUES %s", draw_rows(dice))
@@ -124,23 +141,12 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
         found = {"SQL": dict(enumerate(report.validation["results"])), "Arrow": in_arrow(connection, checks)}
         for path, results in found.items():
             for at, result in results.items():
-                totals[path, configs[at]["type"], result["success"]] += 1
+                unseen.discard((path, configs[at]["type"], result["success"]))
                 wrong += [f"unit {number}, {path}, {configs[at]}: {text}" for text in differences(result, wanted[at])]
         failed = [config for config, one in zip(configs, wanted, strict=True) if not one.success]
         assert wrong or report.passed == all(config["severity"] != "critical" for config in failed)
-    for path in found:
-        met, unmet = (sum(totals[path, name, success] for name in COMPILED_TYPES) for success in (True, False))
-        print(f"{count} units in {path}: {met + unmet:,} results compared, {unmet:,} of them failures")
     assert not wrong, "\n".join(wrong[:30])
-    assert {name for path, name, _ in totals if path == "SQL"} == set(COMPILED_TYPES)
-    if count > 100:
-        expected = {(path, name, success) for path in found for name in COMPILED_TYPES for success in (True, False)}
-        sql_only = {
-            name
-            for name, (operation, _) in COMPILED_TYPES.items()
-            if operation in (CheckOperation.UNIQUE, CheckOperation.REGEX)
-        }
-        assert {one for one in expected - set(totals) if one[0] == "SQL" or one[1] not in sql_only} == set()
+    assert not unseen
 
 
 @pytest.mark.slow

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.archived_units import DEEP, IA, LOOKS, OLD, glacier, look, moto, unit
+from tests.lifecycle.archived_units import DEEP, IA, OLD, make_cold_unit, unit, with_ladder
+from tests.lifecycle.few_datasets import (
+    open_bars,
+)
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
@@ -18,18 +21,128 @@ from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.lake import deep_archive as restores
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.maintenance import rehydrate
+from tiering.lifecycle.plan.storage_class import restore_ready_at
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, StorageClass, Tier, Transition
 from tiering.policy.spans import parse_span
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.postgres import partitions
+from tiering.stores.warm.rehydrate import list_copies
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["glacier", "moto"]  # fixtures
+LOOKS = 30
 
 READY = NOW + timedelta(hours=12)
 REQUESTED = f"cold, restore requested, ready about {READY:%Y-%m-%d %H:%M}Z"
+
+
+@pytest.fixture(scope="module")
+def moto() -> Iterator[Moto]:
+    with Moto() as running:
+        running.restore_in_steps(LOOKS)
+        yield running
+
+
+@pytest.fixture
+def glacier(fresh_settings: Settings, moto: Moto) -> Iterator[InstalledTable]:
+    """A store whose restores take time, with the old unit in deep archive."""
+    changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
+    settings = fresh_settings.model_copy(update=changed)
+    with open_bars(settings) as opened:
+        opened.stores.objects.ensure_bucket(versioned=True)
+        opened.stores.files.ensure_bucket(versioned=True)
+        make_cold_unit(opened)
+        deep = with_ladder(opened, (IA, Span(months=36)), (DEEP, Span(months=60)))
+        deep.run(Transition.ARCHIVE)
+        assert unit(deep).storage_class is DEEP
+        yield deep
+
+
+def look(world: InstalledTable, times: int) -> None:
+    for _ in range(times):
+        world.stores.objects.stat(world.stores.key(unit(world).location))
+
+
+def read(world: InstalledTable) -> None:
+    with open_lake_file(world.stores, unit(world)):
+        pass
+
+
+def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: InstalledTable) -> None:
+    stores, now = glacier.stores, glacier.now
+    with pytest.raises(errors.InDeepArchive, match="deep archive"):
+        read(glacier)
+    look(glacier, LOOKS)
+    expected = restore_ready_at(now, "Standard")
+    for later in (now, now + timedelta(hours=1)):
+        with pytest.raises(
+            errors.InDeepArchive, match=f"restore requested, ready about {expected:%Y-%m-%d %H:%M}Z"
+        ) as e:
+            readable.require_readable(stores, unit(glacier), later)
+        assert (e.value.is_requested, e.value.ready_about) == (True, expected)
+    (row,) = restores.find_objects(stores, dataset=glacier.dataset)
+    assert (row.restore_state.value, row.asked_at, row.ready_at) == ("REQUESTED", now, expected)
+    assert restores.poll_restores(stores, now, "test") == []
+    look(glacier, LOOKS)
+    (change,) = restores.poll_restores(stores, now + timedelta(hours=12), "test")
+    assert change.record.restore_state.value == "AVAILABLE"
+    assert change.record.until
+    assert restores.poll_restores(stores, now + timedelta(hours=12), "test") == [], "each change is reported once"
+    readable.require_readable(stores, unit(glacier), now + timedelta(hours=13))
+    read(glacier)
+    assert len(glacier.cold_rows()) == 60
+
+
+def test_restore_is_requested_by_range_or_prefix(glacier: InstalledTable) -> None:
+    stores, now = glacier.stores, glacier.now
+    look(glacier, LOOKS)
+    after = OLD + timedelta(days=1)
+    assert restores.find_objects(stores, dataset=glacier.dataset, begin=after) == []
+    assert restores.find_objects(stores, dataset=glacier.dataset, end=OLD) == []
+    assert restores.find_objects(stores, prefix="lake/other") == []
+    found = restores.find_objects(stores, dataset=glacier.dataset, begin=OLD, end=after, prefix="lake/market_bars/")
+    (asked,) = restores.request_restores(stores, found, now, "test", days=2, speed="Bulk")
+    assert (asked.restore_state.value, asked.ready_at) == ("REQUESTED", now + timedelta(hours=48))
+    (again,) = restores.request_restores(stores, found, now + timedelta(hours=5), "test", days=2, speed="Bulk")
+    assert again.ready_at == now + timedelta(hours=48)
+    with pytest.raises(errors.PermanentError, match="Standard or Bulk"):
+        restores.request_restores(stores, found, now, "test", days=2, speed="Warp")
+
+
+def test_an_archived_unit_expires_without_being_read(glacier: InstalledTable) -> None:
+    at: datetime = OLD + timedelta(days=11 * 366)
+    location = unit(glacier).location
+    glacier.insert_day(at.replace(hour=0, minute=0) - timedelta(days=1))
+    receipts = glacier.run(Transition.EXPIRE, at=at)
+    assert [r.state for r in receipts if r.unit.begin == OLD] == [State.COMMITTED]
+    assert unit(glacier).tier is Tier.EXPIRED
+    sweep(glacier.stores, at + timedelta(days=6), "test")
+    assert list(glacier.stores.objects.versions(glacier.stores.key(location))), "within the restore window"
+    sweep(glacier.stores, at + timedelta(days=9), "test")
+    assert list(glacier.stores.objects.versions(glacier.stores.key(location))) == []
+
+
+def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: InstalledTable) -> None:
+    range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
+    look(glacier, LOOKS)
+    [first] = rehydrate.rehydrate(*range_of, NOW, Span(days=7), "test")
+    ready = NOW + timedelta(hours=48)
+    assert (first.state, first.ready_about) == ("waiting", ready)
+    assert first.text == f"cold, restore requested, ready about {ready:%Y-%m-%d %H:%M}Z"
+    [again] = rehydrate.rehydrate(*range_of, NOW + timedelta(hours=1), Span(days=7), "test")
+    assert (again.state, again.ready_about) == ("waiting", ready), "requested only once"
+    with glacier.stores.warm.transaction("list", "copies") as connection:
+        assert not list_copies(connection, "market_bars")
+        assert not partitions.child_tables(connection, partitions.warm_parent("market_bars"))
+    look(glacier, LOOKS)
+    [done] = rehydrate.rehydrate(*range_of, ready, Span(days=7), "test")
+    assert (done.state, done.row_count) == ("copied", 60)
 
 
 def put_back(world: InstalledTable) -> None:

@@ -4,6 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    without_mongo,
+)
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tiering import errors
@@ -23,20 +26,18 @@ def events(old, new):
 
 
 def open_shop(settings, directory):
-    shop = OrdersInstallation.open(settings, directory)
+    shop = OrdersInstallation.open(without_mongo(settings), directory)
     shop.both("ALTER TABLE events ADD seen timestamptz; UPDATE events SET seen = at + interval '40 d'")
+    shop.both("UPDATE orders SET created_at = '2026-06-15' WHERE created_at >= '2025-02-01'")  # one unit is enough
     shop.own("CREATE TABLE copy (LIKE events INCLUDING ALL)")
     return shop
 
 
 @pytest.fixture
-def shop(fresh_settings, tmp_path):
-    return open_shop(fresh_settings, tmp_path)
-
-
-@pytest.fixture(params=["fresh_settings", "fresh_two_database_settings"])
-def any_shop(request, tmp_path):
-    return open_shop(request.getfixturevalue(request.param), tmp_path)
+def shop(saved_stores, tmp_path):
+    """The events of January are cold."""
+    saved_stores.reset(lambda: open_shop(saved_stores.settings, tmp_path).move("events", *TO_COLD))
+    return OrdersInstallation.configured(saved_stores.settings, tmp_path)
 
 
 def read_with_client(site, dataset, begin, end):
@@ -76,8 +77,8 @@ EDITS = {
 }
 
 
+@slow
 def test_an_edit_that_would_change_answers_is_refused_with_the_recorded_value(shop):
-    shop.move("events", *TO_COLD)
     for recorded, edit in EDITS.items():
         shop.set_policy(edit)
         assert_refused(shop, recorded, *readers_and_writers("events"))
@@ -86,8 +87,8 @@ def test_an_edit_that_would_change_answers_is_refused_with_the_recorded_value(sh
 
 
 @slow
-def test_the_client_a_load_and_the_checks_notice_an_edit_without_an_installation(any_shop):
-    shop = any_shop
+def test_the_client_a_load_and_the_checks_notice_an_edit_without_an_installation(fresh_settings, tmp_path):
+    shop = open_shop(fresh_settings, tmp_path)
     shop.move("events", "hot-to-warm")
     (shop.directory / "rows.csv").write_text("id,n,at,seen\n5,5,2025-01-01T00:50Z,2025-02-10T00:50Z\n")
     for recorded, edit in EDITS.items():
@@ -102,7 +103,8 @@ def test_the_client_a_load_and_the_checks_notice_an_edit_without_an_installation
 
 
 @slow
-def test_an_edit_stops_a_move_that_was_planned_before_it(shop):
+def test_an_edit_stops_a_move_that_was_planned_before_it(fresh_settings, tmp_path):
+    shop = open_shop(fresh_settings, tmp_path)
     shop.ok("install")
     with shop.entered(), open_current_stores() as stores:
         plan = lifecycle.plan_dataset(stores, stores.policies.dataset("events"), NOW, [Transition.HOT_TO_WARM])
@@ -130,7 +132,6 @@ def test_the_zone_the_parent_and_an_inherited_subject_are_pinned(shop):
 @slow
 @pytest.mark.parametrize("is_pinned", [True, False])
 def test_a_renamed_dataset_is_refused_until_its_rows_are_back(shop, is_pinned):
-    shop.move("events", *TO_COLD)
     if not is_pinned:
         forget_definitions(shop)
     renamed = events("events: ", "views: ")
@@ -149,7 +150,6 @@ def test_a_renamed_dataset_is_refused_until_its_rows_are_back(shop, is_pinned):
 
 @slow
 def test_units_that_the_policy_does_not_tier_are_reported(shop):
-    shop.move("events", *TO_COLD)
     for edit in ((f"  {EVENTS}, unit: 1mo}}\n", ""), events("class:", "state: declared, class:")):
         shop.set_policy(edit)
         assert findings(shop) == {("unknown_dataset", "events")}
@@ -159,9 +159,11 @@ def test_units_that_the_policy_does_not_tier_are_reported(shop):
 
 
 @slow
-@pytest.mark.parametrize("has_returned", [False, True])
-def test_an_edit_works_while_no_row_is_away(any_shop, has_returned):
-    shop = any_shop
+@pytest.mark.parametrize(
+    ("servers", "has_returned"), [("fresh_settings", False), ("fresh_two_database_settings", True)]
+)
+def test_an_edit_works_while_no_row_is_away(request, tmp_path, servers, has_returned):
+    shop = open_shop(request.getfixturevalue(servers), tmp_path)
     if has_returned:
         shop.move("events", *TO_COLD)
         shop.ok("untier", "events")
@@ -180,7 +182,8 @@ def test_an_edit_works_while_no_row_is_away(any_shop, has_returned):
 
 
 @slow
-def test_another_table_works_while_no_row_is_away_and_a_mistake_touches_nothing(shop):
+def test_another_table_works_while_no_row_is_away_and_a_mistake_touches_nothing(fresh_settings, tmp_path):
+    shop = open_shop(fresh_settings, tmp_path)
     shop.set_policy(events("time_column: at", "time_column: nowhere"))
     assert_refused(shop, "columns that the table lacks", ("install",))
     assert shop.sql("SELECT count(*) FROM live.events") == [(2001,)]
@@ -193,9 +196,14 @@ def test_another_table_works_while_no_row_is_away_and_a_mistake_touches_nothing(
 
 
 @slow
-@pytest.mark.parametrize(("moves", "is_pinned"), [(("hot-to-warm",), True), (TO_COLD, False)])
-def test_a_rename_in_the_database_that_the_policy_follows_changes_no_answer(any_shop, moves, is_pinned):
-    shop = any_shop
+@pytest.mark.parametrize(
+    ("servers", "moves", "is_pinned"),
+    [("fresh_two_database_settings", ("hot-to-warm",), True), ("fresh_settings", TO_COLD, False)],
+)
+def test_a_rename_in_the_database_that_the_policy_follows_changes_no_answer(
+    request, tmp_path, servers, moves, is_pinned
+):
+    shop = open_shop(request.getfixturevalue(servers), tmp_path)
     shop.move("events", *moves)
     if not is_pinned:
         forget_definitions(shop)
@@ -216,7 +224,6 @@ def test_a_rename_in_the_database_that_the_policy_follows_changes_no_answer(any_
 
 @slow
 def test_another_column_under_the_time_columns_name_is_refused(shop):
-    shop.move("events", *TO_COLD)
     shop.both("ALTER TABLE events RENAME at TO began; ALTER TABLE events RENAME seen TO at")
     assert_refused(shop, "`time_column: began`", *readers_and_writers("events"))
     shop.set_policy(events("time_column: at", "time_column: began"))
@@ -224,8 +231,8 @@ def test_another_column_under_the_time_columns_name_is_refused(shop):
 
 
 @slow
-def test_a_ledger_without_definitions_gets_them_from_the_evidence(any_shop):
-    shop = any_shop
+def test_a_ledger_without_definitions_gets_them_from_the_evidence(fresh_two_database_settings, tmp_path):
+    shop = open_shop(fresh_two_database_settings, tmp_path)
     shop.move("events", *TO_COLD)
     shop.move("orders", *TO_COLD)
     forget_definitions(shop)
@@ -240,7 +247,6 @@ def test_a_ledger_without_definitions_gets_them_from_the_evidence(any_shop):
 
 @slow
 def test_a_read_only_session_checks_a_ledger_that_it_cannot_migrate(shop):
-    shop.move("events", *TO_COLD)
     shop.sql("DROP TABLE tiering.dataset_definition; UPDATE tiering.schema_version SET version_num = '4'")
     [(database,)] = shop.sql("SELECT current_database()")
     shop.sql(f"ALTER DATABASE {database} SET default_transaction_read_only = on")

@@ -1,8 +1,8 @@
 """The lake in a second catalog: stale entries, the sweep's refresh, other people's tables, and `lake unregister`."""
 
-import json
+import multiprocessing
 import os
-import sys
+from concurrent.futures import ProcessPoolExecutor
 
 import pyarrow as pa
 import pytest
@@ -10,8 +10,10 @@ import yaml
 from pyiceberg.catalog.sql import SqlCatalog
 from sqlalchemy import make_url
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support.setups.installation import days_ago
-from tests.support.wait import run_program
 
 pytestmark = pytest.mark.slow
 
@@ -19,19 +21,54 @@ TABLE = ("lake", "market_bars")
 
 
 @pytest.fixture
-def catalog(site):
-    properties = {
-        "uri": f"sqlite:///{site.directory}/theirs.db",
-        "s3.endpoint": site.setting("s3_url"),
-        "s3.access-key-id": site.setting("s3_access_key"),
-        "s3.secret-access-key": site.setting("s3_secret_key"),
+def site(saved_stores, tmp_path):
+    def prepare(site):
+        site.add_bars(days_ago(0), 1)
+        add_cold_day(site, 900)
+
+    return SmallInstallation.prepared(saved_stores, tmp_path, prepare=prepare)
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    return tmp_path_factory.mktemp("home")
+
+
+@pytest.fixture(scope="module")
+def properties(module_settings, home):
+    return {
+        "uri": f"sqlite:///{home}/theirs.db",
+        "s3.endpoint": module_settings.s3_url,
+        "s3.access-key-id": module_settings.s3_access_key.get_secret_value(),
+        "s3.secret-access-key": module_settings.s3_secret_key.get_secret_value(),
         "s3.region": "us-east-1",
     }
-    (site.directory / "home").mkdir()
-    (site.directory / "home" / ".pyiceberg.yaml").write_text(yaml.safe_dump({"catalog": {"theirs": properties}}))
-    site.add_bars(days_ago(0), 1)
-    add_cold_day(site, 900)
+
+
+@pytest.fixture
+def catalog(home, properties):
+    (home / "theirs.db").unlink(missing_ok=True)
     return SqlCatalog("theirs", **properties)
+
+
+@pytest.fixture(scope="module")
+def run_with_catalog(module_settings, home, properties):
+    """Run commands in one other process, because PyIceberg reads its configuration when it is imported."""
+    uri = make_url(module_settings.warm_pg_url.get_secret_value()).set(drivername="postgresql+psycopg2")
+    uri = uri.update_query_dict({"options": "-csearch_path=tiering"}).render_as_string(hide_password=False)
+    catalogs = {"theirs": properties, "tiering": properties | {"uri": uri}}
+    (home / ".pyiceberg.yaml").write_text(yaml.safe_dump({"catalog": catalogs}))
+
+    def run(site, *words, code=0):
+        result = process.submit(site.tiering, *words, "--json").result()
+        assert result.code == code, result.err
+        return result.out and result.json
+
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        with pytest.MonkeyPatch.context() as environment:
+            environment.setenv("PYICEBERG_HOME", str(home))
+            process.submit(os.getpid).result()  # starts it
+        yield run
 
 
 def add_cold_day(site, age):
@@ -39,16 +76,7 @@ def add_cold_day(site, age):
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
 
 
-def run_with_catalog(site, *words, code=0):
-    """Run a command in a new process, because PyIceberg reads its configuration once."""
-    command = [sys.executable, "-m", "tiering.cli", *words, "--json"]
-    with site.entered():
-        result = run_program(command, site.directory, {**os.environ, "PYICEBERG_HOME": str(site.directory / "home")})
-    assert result.returncode == code, result.stderr
-    return result.stdout and json.loads(result.stdout)
-
-
-def test_sweep_refreshes_an_entry_whose_metadata_is_gone_until_it_is_unregistered(site, catalog):
+def test_sweep_refreshes_an_entry_whose_metadata_is_gone_until_it_is_unregistered(site, catalog, run_with_catalog):
     run_with_catalog(site, "lake", "register", "theirs")
     old_location = catalog.load_table(TABLE).metadata_location
     add_cold_day(site, 899)
@@ -66,7 +94,7 @@ def test_sweep_refreshes_an_entry_whose_metadata_is_gone_until_it_is_unregistere
     assert site.count("market_bars") == 11
 
 
-def test_another_table_of_the_same_name_is_left_alone(site, catalog):
+def test_another_table_of_the_same_name_is_left_alone(site, catalog, run_with_catalog):
     catalog.create_namespace("lake")
     theirs = catalog.create_table(TABLE, pa.schema({"n": pa.int64()}), location=f"file://{site.directory}/theirs")
     for command in ("register", "unregister"):
@@ -78,10 +106,6 @@ def test_another_table_of_the_same_name_is_left_alone(site, catalog):
     assert catalog.list_tables("lake") == [TABLE]
 
 
-def test_the_lakes_own_catalog_is_refused(site, catalog):
-    uri = make_url(site.setting("warm_pg_url")).set(drivername="postgresql+psycopg2")
-    uri = uri.update_query_dict({"options": "-csearch_path=tiering"}).render_as_string(hide_password=False)
-    configuration = {"catalog": {"tiering": catalog.properties | {"uri": uri}}}
-    (site.directory / "home" / ".pyiceberg.yaml").write_text(yaml.safe_dump(configuration))
+def test_the_lakes_own_catalog_is_refused(site, run_with_catalog):
     run_with_catalog(site, "lake", "unregister", "tiering", code=2)
     assert site.sql("SELECT table_namespace, table_name FROM tiering.iceberg_tables") == [TABLE]

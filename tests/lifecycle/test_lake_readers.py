@@ -14,6 +14,7 @@ from tiering.query.stores.duck import duckdb_connection
 
 
 @pytest.mark.parametrize("shape", [BARS, AUDIT], ids=["decimals", "UUIDs and JSON"])
+@pytest.mark.slow
 def test_pyiceberg_polars_and_duckdb_read_the_same_rows(fresh_settings, shape):
     import polars
 

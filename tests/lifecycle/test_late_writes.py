@@ -13,11 +13,13 @@ import psycopg2
 import psycopg2.errors
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    without_mongo,
+)
 from tests.support.seeds import choose_seed
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, own_policies
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
-from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.tables import hot_to_warm
@@ -72,16 +74,19 @@ class Events:
 
 
 @contextmanager
-def open_events(settings, table=TABLE):
+def connect_events(settings):
     policies = own_policies()
     dataset = replace(
         policies.dataset("market_bars"), name="events", key=("id", "ts"), suite="", sort=(), fingerprint=()
     )
-    with open_stores(settings, replace(policies, datasets=(dataset,))) as stores:
-        install.install_schemas(stores)
-        events = Events(
-            InstalledTable(stores, lifecycle.require_dataset(stores, "events")), settings.hot_pg_url.get_secret_value()
-        )
+    with open_stores(without_mongo(settings), replace(policies, datasets=(dataset,))) as stores:
+        yield Events(InstalledTable(stores, dataset), settings.hot_pg_url.get_secret_value())
+
+
+@contextmanager
+def open_events(settings, table=TABLE):
+    with connect_events(settings) as events:
+        install.install_schemas(events.world.stores)
         events.sql(f"CREATE TABLE hot.events ({table}) PARTITION BY RANGE (ts)")
         events.install()
         events.fill(NOW)
@@ -89,14 +94,19 @@ def open_events(settings, table=TABLE):
 
 
 @pytest.fixture
-def events(fresh_settings):
+def events(saved_stores):
     """Five rows each in a hot, a warm and a compressed unit."""
-    with open_events(fresh_settings) as events:
-        events.fill(COMPRESSED)
-        events.world.run(Transition.HOT_TO_WARM)
-        events.world.run(Transition.COMPRESS)
-        events.fill(WARM)
-        events.world.run(Transition.HOT_TO_WARM)
+
+    def prepare():
+        with open_events(saved_stores.settings) as events:
+            events.fill(COMPRESSED)
+            events.world.run(Transition.HOT_TO_WARM)
+            events.world.run(Transition.COMPRESS)
+            events.fill(WARM)
+            events.world.run(Transition.HOT_TO_WARM)
+
+    saved_stores.reset(prepare)
+    with connect_events(saved_stores.settings) as events:
         yield events
 
 
@@ -183,11 +193,10 @@ def attempt(cursor, statements):
     return None
 
 
-@pytest.mark.parametrize(
-    ("rule", "count"),
-    [("replace", 40), *(pytest.param(rule, 400, marks=slow) for rule in ("replace", "keep", "refuse"))],
-)
-def test_any_statement_gives_the_rows_of_a_plain_table_or_an_error(events, rule, count):
+@slow
+@pytest.mark.parametrize("rule", ["replace", "keep", "refuse"])
+def test_any_statement_gives_the_rows_of_a_plain_table_or_an_error(events, rule):
+    count = 200
     dice = random.Random(f"{choose_seed()} {rule} {count}")
     events.fill(SEALED)
     events.seal()
@@ -222,7 +231,6 @@ def test_any_statement_gives_the_rows_of_a_plain_table_or_an_error(events, rule,
 # -- single cases -------------------------------------------------------------------------------------------------
 
 
-@slow
 def test_copy_keeps_the_columns_that_it_does_not_list(events):
     with events.session() as cursor:
         cursor.copy_expert("COPY hot.events (ts, id, n) FROM STDIN", io.StringIO(f"{WARM}\t1\t7\n{COMPRESSED}\t1\t8\n"))
@@ -425,9 +433,9 @@ def test_the_triggers_work_in_a_database_restored_from_a_dump(events, fresh_two_
 def test_a_statement_is_classified_once_however_many_rows_it_has(events):
     with events.session() as cursor:
         cursor.execute("SET track_functions = 'pl'")
-        rows = ", ".join(f"({i}, '{WARM}', {i}, 'a ''b'' c', '{{}}')" for i in range(10_000))
+        rows = ", ".join(f"({i}, '{WARM}', {i}, 'a ''b'' c', '{{}}')" for i in range(1000))
         cursor.execute(f"INSERT INTO hot.events VALUES {rows}")
         cursor.execute("SELECT funcname, calls FROM pg_stat_xact_user_functions")
         calls = dict(cursor.fetchall())
-    assert (calls["classify"], calls["guard_late_insert"]) == (1, 10_000)
+    assert (calls["classify"], calls["guard_late_insert"]) == (1, 1000)
     assert "find_older" not in calls

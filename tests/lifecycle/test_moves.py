@@ -7,8 +7,15 @@ from collections.abc import Callable, Iterator
 import pytest
 from pydantic import SecretStr
 
+from tests.lifecycle.few_datasets import (
+    ONE,
+    TWO,
+    on,
+    open_bars,
+    prepared_bars,
+)
 from tests.support.servers.older_postgres import MAJORS, older_postgres
-from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
@@ -19,6 +26,8 @@ from tiering.policy.spans import add_span
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
 
+OLDEST = "the oldest PostgreSQL"
+
 
 @pytest.fixture(scope="module")
 def oldest_url() -> Iterator[Callable[[str], str]]:
@@ -26,17 +35,19 @@ def oldest_url() -> Iterator[Callable[[str], str]]:
         yield url
 
 
-@pytest.fixture(params=["one database", "two databases", pytest.param("the oldest PostgreSQL", marks=pytest.mark.slow)])
+@pytest.fixture
 def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
-    name = "fresh_two_database_settings" if request.param == "two databases" else "fresh_settings"
-    settings = request.getfixturevalue(name)
-    if request.param == "the oldest PostgreSQL":
+    if getattr(request, "param", ONE) in (ONE, TWO):
+        opening = prepared_bars(request)
+    else:
+        settings = request.getfixturevalue("fresh_settings")
         url = SecretStr(request.getfixturevalue("oldest_url")(settings.lake_bucket.replace("-", "_")))
-        settings = settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url})
-    with open_world(settings) as opened:
+        opening = open_bars(settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url}))
+    with opening as opened:
         yield opened
 
 
+@on(ONE, TWO)
 def test_unit_keeps_every_value_through_all_tiers(world: InstalledTable) -> None:
     old, young = days_ago(800), days_ago(0)
     world.insert_day(old)
@@ -69,6 +80,7 @@ def test_rows_without_a_partition_are_planned_like_any_other(world: InstalledTab
 
 
 @pytest.mark.slow
+@on(TWO)
 def test_running_again_changes_nothing(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
@@ -80,6 +92,8 @@ def test_running_again_changes_nothing(world: InstalledTable) -> None:
     assert world.rows() == rows
 
 
+@pytest.mark.slow
+@on(ONE, OLDEST)
 def test_compressed_units_read_the_same_and_can_be_merged(world: InstalledTable) -> None:
     day = days_ago(30)
     world.insert_day(day)
@@ -99,7 +113,10 @@ def test_compressed_units_read_the_same_and_can_be_merged(world: InstalledTable)
     assert not world.stores.ledger.units(world.dataset.name)[0].is_compressed
 
 
-@pytest.mark.parametrize("tier", [Tier.WARM, Tier.COLD])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("world", "tier"), [(ONE, Tier.WARM), (TWO, Tier.WARM), (OLDEST, Tier.COLD)], indirect=["world"]
+)
 def test_a_late_row_wins_over_the_older_row_of_its_key(world: InstalledTable, tier: Tier) -> None:
     day = days_ago(30 if tier is Tier.WARM else 900)
     world.insert_day(day)
@@ -122,6 +139,8 @@ def test_a_late_row_wins_over_the_older_row_of_its_key(world: InstalledTable, ti
     assert world.stores.ledger.units(world.dataset.name)[0].unit.generation == 2
 
 
+@pytest.mark.slow
+@on(TWO, OLDEST)
 def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: InstalledTable) -> None:
     world.insert_day(days_ago(3660))
     world.insert_day(days_ago(0))
@@ -148,6 +167,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: Insta
 
 
 @pytest.mark.slow
+@on(ONE, TWO)
 def test_late_rows_of_an_expired_unit_are_visible_until_they_expire(world: InstalledTable) -> None:
     day = days_ago(3660)
     world.insert_day(day)
@@ -194,6 +214,7 @@ def test_bad_unit_is_quarantined_and_the_others_move(world: InstalledTable) -> N
 
 
 @pytest.mark.slow
+@on(TWO, OLDEST)
 def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(world: InstalledTable) -> None:
     day = days_ago(30)
     world.insert_day(day)

@@ -13,8 +13,13 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
+from tests.lifecycle.few_datasets import (
+    connect_bars,
+    open_bars,
+)
+from tests.lifecycle.saved_stores import SavedStores
 from tests.support.commands import environment
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.cli.main import main
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
@@ -32,20 +37,25 @@ READ, UNREAD = days_ago(8), days_ago(7)
 
 
 @pytest.fixture
-def cluster_settings(fresh_settings: Settings, redis_url: SecretStr) -> Settings:
-    """Empty databases, and a cluster without counters."""
+def cluster_settings(saved_stores: SavedStores, redis_url: SecretStr) -> Settings:
+    """The saved stores, and a cluster without counters."""
     with RedisCluster.from_url(redis_url.get_secret_value()) as cluster:
         cluster.flushall(target_nodes=RedisCluster.PRIMARIES)
-    return fresh_settings.model_copy(update={"redis_url": redis_url})
+    return saved_stores.settings.model_copy(update={"redis_url": redis_url})
 
 
 @pytest.fixture
-def world(cluster_settings: Settings) -> Iterator[InstalledTable]:
+def world(saved_stores: SavedStores, cluster_settings: Settings) -> Iterator[InstalledTable]:
     """Three hot days: one read 500 times yesterday, one never, and today."""
-    with open_world(cluster_settings) as world:
-        for day in (READ, UNREAD, days_ago(0)):
-            world.insert_day(day)
-        install.prepare_units(world.stores, world.dataset, NOW)
+
+    def prepare() -> None:
+        with open_bars(cluster_settings) as world:
+            for day in (READ, UNREAD, days_ago(0)):
+                world.insert_day(day)
+            install.prepare_units(world.stores, world.dataset, NOW)
+
+    saved_stores.reset(prepare)
+    with connect_bars(cluster_settings) as world:
         heat = patient(cluster_settings)
         heat.record(HeatTouch(BARS, NOW - timedelta(days=10), [READ]))
         heat.record(HeatTouch(BARS, NOW - timedelta(hours=1), [READ], ["AAPL"], weight=500))
@@ -169,8 +179,9 @@ def test_scoring_is_read_only_and_returns_the_hot_symbols(world: InstalledTable)
     assert audit(world) == []
 
 
+@pytest.mark.slow
 def test_without_redis_nothing_is_pinned_and_moves_continue(fresh_settings: Settings) -> None:
-    with open_world(fresh_settings.model_copy(update={"redis_url": None})) as world:
+    with open_bars(fresh_settings.model_copy(update={"redis_url": None})) as world:
         for day in (READ, UNREAD, days_ago(0)):
             world.insert_day(day)
         applied = placement.apply_placement(

@@ -9,8 +9,14 @@ from datetime import timedelta
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    TWO,
+    on,
+    open_bars,
+    prepared_bars,
+)
 from tests.support.fakes import Tripwire, wired
-from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -26,13 +32,12 @@ from tiering.stores.ledger.units import Ledger
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
 
-CORRECTION = "INSERT INTO hot.market_bars VALUES ('S1','US','1m',%s,1,2,1,1,7,7,'test')"
+BEFORE_COMMIT = (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY)
 
 
-@pytest.fixture(params=["one database", "two databases"])
+@pytest.fixture
 def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
-    name = "fresh_settings" if request.param == "one database" else "fresh_two_database_settings"
-    with open_world(request.getfixturevalue(name)) as opened:
+    with prepared_bars(request) as opened:
         yield opened
 
 
@@ -45,6 +50,7 @@ def planned(world: InstalledTable, transition: Transition) -> Plan:
 
 
 @pytest.mark.slow
+@on(TWO)
 def test_moves_finished_by_another_run_are_not_started_again(world: InstalledTable) -> None:
     for days in (30, 800, 3700, 0):
         world.insert_day(days_ago(days))
@@ -73,6 +79,7 @@ def test_moves_finished_by_another_run_are_not_started_again(world: InstalledTab
 
 
 @pytest.mark.slow
+@on(TWO)
 def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world: InstalledTable) -> None:
     """The slow scheduler acts on an old survey, after the unit has moved and a correction for it has arrived."""
     day = days_ago(30)
@@ -112,8 +119,7 @@ def test_unit_that_moves_during_a_survey_is_still_found(world: InstalledTable) -
     for at in range(1, 9):
         world.insert_day(days_ago(30 + at), minutes=1)
         (move_id,) = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
-        for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
-            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])
+        lifecycle.run_moves(world.stores, [move_id], world.now, "second", BEFORE_COMMIT)
         wire = Tripwire(lambda id=move_id: hand_over(world, id), statements=True)
         wire.arm(at, after=True)
         lifecycle.plan_dataset(wired(world.stores, wire), world.dataset, world.now)
@@ -127,9 +133,7 @@ def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: Inst
     for days in range(30, 50):
         world.insert_day(days_ago(days), symbols=1, minutes=1)
     leaving = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
-    for move_id in leaving:
-        for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
-            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])
+    lifecycle.run_moves(world.stores, leaving, world.now, "second", BEFORE_COMMIT)
 
     class Busy(Tripwire):
         """Another run commits a move whenever the survey starts a transaction."""
@@ -163,15 +167,14 @@ def crash() -> None:
 
 def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_settings: Settings) -> None:
     """Otherwise the ledger would mark it reclaimed, nothing would remove it, and it would hide later generations."""
-    with open_world(fresh_two_database_settings) as world:
+    with open_bars(fresh_two_database_settings) as world:
         for days in (0, 30, 31):
             world.insert_day(days_ago(days))
         plan = planned(world, Transition.HOT_TO_WARM)
         learn = Tripwire()
         at = None
         for move_id in lifecycle.begin_moves(world.stores, plan):
-            for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY):
-                lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
+            lifecycle.run_moves(world.stores, [move_id], world.now, "test", BEFORE_COMMIT)
             wire = learn if at is None else Tripwire(crash)
             wire.arm(at)
             with suppress(Crash):
@@ -192,7 +195,7 @@ def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_
 @pytest.mark.slow
 def test_run_that_lost_its_lease_does_not_copy_again(fresh_two_database_settings: Settings) -> None:
     """The run only appeared dead, and the one that took over has verified the stage table of the same name."""
-    with open_world(fresh_two_database_settings) as world:
+    with open_bars(fresh_two_database_settings) as world:
         world.insert_day(days_ago(0))
         world.insert_day(days_ago(30))
         (move_id,) = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))

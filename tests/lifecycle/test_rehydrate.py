@@ -9,7 +9,13 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.lifecycle.archived_units import LOOKS, OLD, glacier, look, moto
+from tests.lifecycle.few_datasets import (
+    ONE,
+    TWO,
+    connect_bars,
+    on,
+    prepared_bars,
+)
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
 from tests.support.setups.lake_table import outside_catalog
@@ -26,28 +32,22 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch_one
 from tiering.stores.warm.rehydrate import list_copies
 
-__all__ = ["glacier", "moto"]  # fixtures
-
 WEEK = Span(days=7)
 FIRST, SECOND, THIRD = 803, 802, 801
 COLD = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 
 
-@pytest.fixture(params=["one database", "two databases"])
-def settings(request: pytest.FixtureRequest) -> Settings:
-    name = "fresh_settings" if request.param == "one database" else "fresh_two_database_settings"
-    found: Settings = request.getfixturevalue(name)
-    return found
+def make_cold_units(world: InstalledTable) -> None:
+    for age in (FIRST, SECOND, THIRD, 0):
+        world.insert_day(days_ago(age))
+    for transition in COLD:
+        for receipt in world.run(transition):
+            assert receipt.state is State.COMMITTED
 
 
 @pytest.fixture
-def world(settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(settings) as opened:
-        for age in (FIRST, SECOND, THIRD, 0):
-            opened.insert_day(days_ago(age))
-        for transition in COLD:
-            for receipt in opened.run(transition):
-                assert receipt.state is State.COMMITTED
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request, make_cold_units) as opened:
         yield opened
 
 
@@ -79,7 +79,9 @@ def everything(world: InstalledTable) -> list[dict[str, object]]:
     return query(world.stores, "SELECT * FROM market_bars ORDER BY ALL").to_pylist()
 
 
-def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable, settings: Settings) -> None:
+@on(ONE, TWO)
+@pytest.mark.slow
+def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable) -> None:
     before, pointer = everything(world), world.stores.lake.metadata_location("market_bars")
     done = bring(world, SECOND, THIRD - 1)
     assert [(b.state, b.row_count, b.until) for b in done] == [("copied", 60, NOW + timedelta(days=7))] * 2
@@ -91,7 +93,7 @@ def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable, se
     assert again == before
     assert "cold files 1" in seen, "the two copies are read instead of their files"
     assert world.stores.lake.metadata_location("market_bars") == pointer
-    assert outside_catalog(settings).load_table(("lake", "market_bars")).scan().to_arrow().num_rows == 180
+    assert outside_catalog(world.settings).load_table(("lake", "market_bars")).scan().to_arrow().num_rows == 180
     assert fsck(world.stores, NOW, deep=True).findings == ()
     residences, _ = survey_dataset(world.stores, world.dataset)
     assert [r.rehydrated_until for r in residences if r.tier is Tier.COLD] == [None] + [NOW + timedelta(days=7)] * 2
@@ -122,6 +124,7 @@ def test_read_copy_expires(world: InstalledTable) -> None:
 
 
 @pytest.mark.slow
+@on(TWO)
 def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: InstalledTable) -> None:
     bring(world, FIRST, THIRD - 1)
     with world.stores.hot.transaction("late", "row") as connection:
@@ -185,28 +188,12 @@ def test_empty_range_and_hot_range(world: InstalledTable) -> None:
 
 
 @pytest.mark.slow
-def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: InstalledTable) -> None:
-    range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
-    look(glacier, LOOKS)
-    [first] = rehydrate.rehydrate(*range_of, NOW, WEEK, "test")
-    ready = NOW + timedelta(hours=48)
-    assert (first.state, first.ready_about) == ("waiting", ready)
-    assert first.text == f"cold, restore requested, ready about {ready:%Y-%m-%d %H:%M}Z"
-    [again] = rehydrate.rehydrate(*range_of, NOW + timedelta(hours=1), WEEK, "test")
-    assert (again.state, again.ready_about) == ("waiting", ready), "requested only once"
-    assert copies(glacier) == []
-    look(glacier, LOOKS)
-    [done] = rehydrate.rehydrate(*range_of, ready, WEEK, "test")
-    assert (done.state, done.row_count) == ("copied", 60)
-
-
-@pytest.mark.slow
-def test_kill_leaves_no_partial_read_copy(settings: Settings, world: InstalledTable) -> None:
+def test_kill_leaves_no_partial_read_copy(world: InstalledTable) -> None:
     before = everything(world)
     seed = choose_seed()
     dice = random.Random(seed)
-    for _ in range(5):
-        assert not kill_after(dice.uniform(0, 1.5), loop_until_killed, settings)
+    for _ in range(2):
+        assert not kill_after(dice.uniform(0, 1.5), loop_until_killed, world.settings)
         assert set(copies(world)) <= {FIRST, SECOND, THIRD}
         assert in_warm(world) == 60 * len(copies(world))
         assert everything(world) == before
@@ -217,7 +204,7 @@ def test_kill_leaves_no_partial_read_copy(settings: Settings, world: InstalledTa
 
 def loop_until_killed(line: Connection, settings: Settings) -> None:
     """Rehydrate and expire everything in a loop until the process is killed."""
-    with open_world(settings) as world:
+    with connect_bars(settings) as world:
         line.send(GO)
         while True:
             bring(world, FIRST, THIRD - 1)

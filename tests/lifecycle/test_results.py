@@ -8,9 +8,12 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.lifecycle.validations import move_of, validated
 from tests.support.difficult import HALF, NUL
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, days_ago
 from tiering.lifecycle.integrity import validation_results
 from tiering.settings import load_settings
 from tiering.stores.ledger.schema import install_ledger
@@ -20,8 +23,8 @@ BAD = f"market_bars/{days_ago(40):%Y-%m-%d}"
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+def site(saved_stores, tmp_path):
+    return SmallInstallation.prepared(saved_stores, tmp_path)
 
 
 def listed(site):
@@ -120,7 +123,8 @@ def test_a_quarantined_result_is_explained_forced_and_loses_its_samples_to_a_del
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dataset", ["market_bars", "news"])
-def test_every_checked_transition_stores_a_result_until_the_unit_expires(site, dataset):
+def test_every_checked_transition_stores_a_result_until_the_unit_expires(fresh_settings, tmp_path, dataset):
+    site = SmallInstallation.on(fresh_settings, tmp_path, dataset)
     add, old = site.add_bars if dataset == "market_bars" else site.add_articles, days_ago(800)
     add(NOW, 3)
     add(old, 3)

@@ -10,6 +10,9 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access, errors
@@ -43,7 +46,7 @@ def roles(fresh_settings):
 
 
 def test_a_role_limited_to_one_symbol_sees_only_it(fresh_settings, tmp_path, roles):
-    site, reader = Installation.on(fresh_settings, tmp_path), roles["reader"]
+    site, reader = SmallInstallation.on(fresh_settings, tmp_path, "index_bars"), roles["reader"]
     for age in (0, 30):
         site.add_bars(days_ago(age), 500, "index_bars")
     site.add_bars(days_ago(400), 1000, "index_bars")
@@ -70,7 +73,7 @@ def test_every_role_sees_what_a_plain_table_shows(fresh_settings, tmp_path, role
     owner, everyone = roles["owner"], ", ".join(roles.values())
     url = SecretStr(re.sub("//.*@", f"//{owner}:{owner}@", fresh_settings.hot_pg_url.get_secret_value()))
     (tmp_path / "admin").mkdir()
-    site = Installation.on(fresh_settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url}), tmp_path)
+    site = SmallInstallation.on(fresh_settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url}), tmp_path)
     admin = Installation(tmp_path / "admin")
     (admin.directory / ".env").write_text(f"TIERING_HOT_PG_URL='{fresh_settings.hot_pg_url.get_secret_value()}'")
     spread(site)
@@ -137,7 +140,7 @@ def test_every_role_sees_what_a_plain_table_shows(fresh_settings, tmp_path, role
 
 @pytest.mark.slow
 def test_a_separate_warm_database_refuses_limited_roles(fresh_two_database_settings, tmp_path):
-    site = Installation.on(fresh_two_database_settings, tmp_path)
+    site = SmallInstallation.on(fresh_two_database_settings, tmp_path)
     spread(site)
     site.sql("ALTER TABLE hot.market_bars ENABLE ROW LEVEL SECURITY")
     site.ok("install")
@@ -151,7 +154,7 @@ def test_a_separate_warm_database_refuses_limited_roles(fresh_two_database_setti
 @pytest.mark.slow
 @pytest.mark.parametrize("partitioning", ["", "PARTITION BY RANGE (at)"], ids=["ordinary", "partitioned"])
 def test_a_hidden_late_row_still_replaces_its_older_version(partitioning, fresh_settings, tmp_path, roles):
-    site, reader = Installation.configured(fresh_settings, tmp_path), roles["reader"]
+    site, reader = SmallInstallation.configured(fresh_settings, tmp_path), roles["reader"]
     (tmp_path / "deployments" / "policies.yaml").write_text(
         "app: {hot_to_warm: 1mo, compression: 2mo, warm_to_cold: 9y, retention: 10y}\n"
         "datasets: {events: {class: app, table: public.events, time_column: at, key: [id, at], unit: 1mo}}"

@@ -4,13 +4,17 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support.servers.http_proxy import Answer, http_proxy
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, days_ago
 
 
 @pytest.mark.slow
 def test_old_rows_are_queried_in_glacier_and_locked_objects_are_stored_once(fresh_settings, tmp_path):
-    site = Installation.configured(fresh_settings, tmp_path)
+    datasets = ("market_bars", "news", "audit_log", "performance_metrics")
+    site = SmallInstallation.configured(fresh_settings, tmp_path, *datasets)
     site.ok("install", "--enable-object-lock")
     now = datetime.now(UTC)  # an object store rejects a lock that has already expired
     for at in (now - timedelta(days=1200), now):
@@ -18,7 +22,7 @@ def test_old_rows_are_queried_in_glacier_and_locked_objects_are_stored_once(fres
         site.add_articles(at, 3)
         site.add_audit_events(at, 3)
         site.sql("INSERT INTO hot.performance_metrics SELECT n, 'sharpe', %s, n FROM generate_series(1, 3) n", (at,))
-    for dataset in ("market_bars", "news", "audit_log", "performance_metrics"):
+    for dataset in datasets:
         site.move(dataset, "hot-to-warm", "warm-to-cold", "archive", at=now)
         bucket = site.setting("lake_bucket")
         (version,) = site.s3().list_object_versions(Bucket=bucket, Prefix=f"lake/{dataset}/")["Versions"]
@@ -37,7 +41,7 @@ def test_a_store_without_storage_classes_holds_up_no_other_move(fresh_settings, 
         return None
 
     with http_proxy(fresh_settings.s3_url, answer_like_minio) as url:
-        site = Installation.configured(fresh_settings.model_copy(update={"s3_url": url}), tmp_path)
+        site = SmallInstallation.configured(fresh_settings.model_copy(update={"s3_url": url}), tmp_path)
         site.ok("install", "--enable-object-lock")
         for at in (days_ago(1200), NOW):
             site.add_bars(at, 3)

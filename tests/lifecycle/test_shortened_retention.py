@@ -4,6 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support.setups.installation import NOW
 
 TYPO = ("overrides: {retention: 50y}", "overrides: {retention: 5y}")
@@ -16,8 +19,9 @@ def add_years(site, years):
 
 
 @pytest.fixture
-def site(site):
+def site(fresh_settings, tmp_path):
     """50 rows in five yearly units, of which the typo has just expired three."""
+    site = SmallInstallation.on(fresh_settings, tmp_path, "index_bars")
     add_years(site, (2000, 2005, 2010, 2024, 2026))
     site.move("index_bars", "hot-to-warm")
     site.set_policy(TYPO)

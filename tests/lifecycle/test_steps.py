@@ -6,7 +6,10 @@ import pickle
 
 import pytest
 
-from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
+from tests.lifecycle.few_datasets import (
+    open_bars,
+)
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport
@@ -39,7 +42,7 @@ def take(world: InstalledTable, ids: list[int], step: MoveStep) -> GroupOutcome:
 def test_verification_failure_is_still_reported_when_the_step_is_retried_for_another_move(
     fresh_two_database_settings: Settings,
 ) -> None:
-    with open_world(fresh_two_database_settings) as world:
+    with open_bars(fresh_two_database_settings) as world:
         for days in (30, 31, 32, 0):
             world.insert_day(days_ago(days))
         rows = world.rows()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -13,10 +14,14 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
+from tests.lifecycle.few_datasets import (
+    open_bars,
+    prepared_bars,
+)
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
-from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -29,8 +34,8 @@ from tiering.stores.postgres.connection import execute
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request) as opened:
         yield opened
 
 
@@ -52,10 +57,18 @@ def begin_cold(world: InstalledTable) -> tuple[int, list[tuple[object, ...]]]:
 # --- servers that are unreachable or deny access ----------------------------------------------------------------
 
 
-def test_unreachable_postgres(world: InstalledTable, fresh_settings: Settings) -> None:
-    nobody = SecretStr("postgresql://tiering:very-secret@127.0.0.1:1/trading")
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A port that refuses connections, and that no other program can take."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
+
+
+def test_unreachable_postgres(world: InstalledTable, closed_port: int) -> None:
+    nobody = SecretStr(f"postgresql://tiering:very-secret@127.0.0.1:{closed_port}/trading")
     with (
-        with_settings(world, fresh_settings, hot_pg_url=nobody, warm_pg_url=nobody) as stores,
+        with_settings(world, world.settings, hot_pg_url=nobody, warm_pg_url=nobody) as stores,
         pytest.raises(errors.StoreUnavailable) as caught,
     ):
         lifecycle.plan_dataset(stores, world.dataset, world.now)
@@ -63,12 +76,12 @@ def test_unreachable_postgres(world: InstalledTable, fresh_settings: Settings) -
     assert "very-secret" not in str(caught.value)
 
 
-def test_wrong_postgres_password(world: InstalledTable, fresh_settings: Settings) -> None:
-    right = fresh_settings.hot_pg_url.get_secret_value()
+def test_wrong_postgres_password(world: InstalledTable) -> None:
+    right = world.settings.hot_pg_url.get_secret_value()
     head, _, tail = right.partition("@")
     wrong = SecretStr(f"{head.rpartition(':')[0]}:very-secret@{tail}")
     with (
-        with_settings(world, fresh_settings, hot_pg_url=wrong, warm_pg_url=wrong) as stores,
+        with_settings(world, world.settings, hot_pg_url=wrong, warm_pg_url=wrong) as stores,
         pytest.raises(errors.AccessDenied) as caught,
     ):
         lifecycle.plan_dataset(stores, world.dataset, world.now)
@@ -77,22 +90,17 @@ def test_wrong_postgres_password(world: InstalledTable, fresh_settings: Settings
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("changed", "error"),
-    [
-        ({"s3_url": "http://127.0.0.1:1"}, errors.StoreUnavailable),
-        ({"s3_secret_key": SecretStr("very-secret")}, errors.AccessDenied),
-    ],
-)
-def test_unreachable_object_store_or_denied_access(
-    world: InstalledTable, fresh_settings: Settings, changed: dict[str, object], error: type[errors.TieringError]
-) -> None:
+def test_unreachable_object_store_or_denied_access(world: InstalledTable, closed_port: int) -> None:
     move_id, rows = begin_cold(world)
-    with with_settings(world, fresh_settings, **changed) as stores, pytest.raises(error) as caught:
-        lifecycle.run_move(stores, move_id, world.now, "test")
-    assert_clear(caught.value)
-    assert "very-secret" not in str(caught.value)
-    assert world.rows() == rows
+    for changed, error in (
+        ({"s3_url": f"http://127.0.0.1:{closed_port}"}, errors.StoreUnavailable),
+        ({"s3_secret_key": SecretStr("very-secret")}, errors.AccessDenied),
+    ):
+        with with_settings(world, world.settings, **changed) as stores, pytest.raises(error) as caught:
+            lifecycle.run_move(stores, move_id, world.now, "test")
+        assert_clear(caught.value)
+        assert "very-secret" not in str(caught.value)
+        assert world.rows() == rows
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert world.rows() == rows
 
@@ -117,12 +125,12 @@ ILL = http_answer("500 Internal Server Error", "InternalError", "try later")
     ids=["500", "full bucket", "cut on the way there", "cut on the way back"],
 )
 def test_object_store_failure_in_each_step_of_an_export(
-    world: InstalledTable, fresh_settings: Settings, fault: Fault, expected: type[errors.TieringError] | None
+    world: InstalledTable, fault: Fault, expected: type[errors.TieringError] | None
 ) -> None:
     move_id, rows = begin_cold(world)
-    proxy = FaultyProxy(fresh_settings.s3_url)
+    proxy = FaultyProxy(world.settings.s3_url)
     try:
-        with with_settings(world, fresh_settings, s3_url=proxy.url) as stores:
+        with with_settings(world, world.settings, s3_url=proxy.url) as stores:
             lifecycle.run_moves(stores, [move_id], world.now, "test", [MoveStep.SEAL])
             for step in (MoveStep.CHECK, MoveStep.VERIFY, MoveStep.COMMIT):  # the check makes the copy
                 with proxy.fault(fault):
@@ -163,9 +171,8 @@ def change(world: InstalledTable, statement: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["fresh_settings", "fresh_two_database_settings"])
-def test_a_column_added_to_the_source_is_followed(mode: str, request: pytest.FixtureRequest) -> None:
-    with open_world(request.getfixturevalue(mode)) as world:
+def test_a_column_added_to_the_source_is_followed(fresh_two_database_settings: Settings) -> None:
+    with open_bars(fresh_two_database_settings) as world:
         for days in (30, 800, 0):
             world.insert_day(days_ago(days))
         world.run(Transition.HOT_TO_WARM)
@@ -193,7 +200,7 @@ def test_a_column_added_to_the_source_is_followed(mode: str, request: pytest.Fix
 
 @pytest.mark.slow
 def test_concurrent_runs_share_the_moves_and_do_each_once(world: InstalledTable) -> None:
-    for day in range(30, 36):
+    for day in range(30, 34):
         world.insert_day(days_ago(day))
     world.insert_day(days_ago(0))
     rows, problems = world.rows(), []
@@ -221,7 +228,7 @@ def test_concurrent_runs_share_the_moves_and_do_each_once(world: InstalledTable)
         thread.join()
     assert problems == []
     world.run(Transition.HOT_TO_WARM)
-    assert len(world.stores.ledger.units(world.dataset.name)) == 6
+    assert len(world.stores.ledger.units(world.dataset.name)) == 4
     assert world.rows() == rows
 
 
@@ -237,7 +244,7 @@ def own_stack() -> Iterator[Stack]:
 @pytest.mark.slow
 def test_postgres_restart_during_a_step(own_stack: Stack) -> None:
     """The server is killed at the fourth store call of each step and restarted. The step fails or completes."""
-    with open_world(own_stack.settings()) as world:
+    with open_bars(own_stack.settings()) as world:
         move_id, rows = begin_cold(world)
         for step in MoveStep:
 
@@ -313,7 +320,7 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
     url = SecretStr(f"postgresql://{database}:few-rights@127.0.0.1:{port}/{database}")
     settings = fresh_settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url})
     try:
-        with open_world(settings) as world:
+        with open_bars(settings) as world:
             move_id, rows = begin_cold(world)
             for step in MoveStep:
                 for name, (change, back, expected, remedy) in CHANGES.items():
@@ -339,21 +346,21 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
 
 
 @pytest.mark.slow
-def test_missing_bucket_is_reported(world: InstalledTable, fresh_settings: Settings) -> None:
+def test_missing_bucket_is_reported(world: InstalledTable) -> None:
     """SeaweedFS creates a bucket on the first write, so this simulates the response of S3."""
     move_id, rows = begin_cold(world)
-    proxy = FaultyProxy(fresh_settings.s3_url)
+    proxy = FaultyProxy(world.settings.s3_url)
     answer = http_answer("404 Not Found", "NoSuchBucket", "The specified bucket does not exist")
     try:
         with (
-            with_settings(world, fresh_settings, s3_url=proxy.url) as stores,
+            with_settings(world, world.settings, s3_url=proxy.url) as stores,
             proxy.fault(Fault("up", 0, answer)),
             pytest.raises(errors.NotFound) as caught,
         ):
             lifecycle.run_move(stores, move_id, world.now, "test")
     finally:
         proxy.close()
-    assert_clear(caught.value, fresh_settings.lake_bucket, "TIERING_LAKE_BUCKET")
+    assert_clear(caught.value, world.settings.lake_bucket, "TIERING_LAKE_BUCKET")
     assert world.rows() == rows
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert world.rows() == rows

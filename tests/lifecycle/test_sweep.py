@@ -9,21 +9,23 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.lifecycle.few_datasets import (
+    prepared_bars,
+)
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.undo.undo_requests import list_undoable
 from tiering.model import Transition, Unit
 from tiering.policy.spans import add_span
-from tiering.settings import Settings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request) as opened:
         yield opened
 
 

@@ -2,6 +2,9 @@
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support.setups.installation import NOW, days_ago
 
 
@@ -11,10 +14,11 @@ def lose(site, prefix, suffix=""):
             site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
 
 
-def move_bars(site, dataset):
-    site.add_bars(NOW, 1, dataset)
-    site.add_bars(days_ago(1500), 10, dataset)
-    site.move(dataset, "hot-to-warm", "warm-to-cold")
+def move_bars(site):
+    for dataset in site.datasets:
+        site.add_bars(NOW, 1, dataset)
+        site.add_bars(days_ago(1500), 10, dataset)
+        site.move(dataset, "hot-to-warm", "warm-to-cold")
 
 
 def trashed(site):
@@ -24,14 +28,17 @@ def trashed(site):
     ]
 
 
+@pytest.fixture
+def site(saved_stores, tmp_path):
+    return SmallInstallation.prepared(saved_stores, tmp_path, "market_bars", "index_bars", prepare=move_bars)
+
+
 @pytest.mark.parametrize(
     "lost",
     [("lake/market_bars/", ""), pytest.param(("iceberg/market_bars/", ".avro"), marks=pytest.mark.slow)],
     ids=["data file", "manifests"],
 )
 def test_a_table_stays_in_the_trash_while_the_lake_lacks_its_successor(site, lost):
-    move_bars(site, "market_bars")
-    move_bars(site, "index_bars")
     lose(site, *lost)
     swept = site.sweep_at_once()
     assert trashed(site) == ["market"]
@@ -39,7 +46,8 @@ def test_a_table_stays_in_the_trash_while_the_lake_lacks_its_successor(site, los
 
 
 @pytest.mark.slow
-def test_documents_stay_in_mongodb_while_the_lake_lacks_their_successor(site):
+def test_documents_stay_in_mongodb_while_the_lake_lacks_their_successor(fresh_settings, tmp_path):
+    site = SmallInstallation.on(fresh_settings, tmp_path, "news")
     site.add_articles(NOW, 10)
     site.add_articles(days_ago(400), 10)
     site.move("news", "hot-to-warm", "warm-to-cold")
@@ -53,7 +61,6 @@ def test_documents_stay_in_mongodb_while_the_lake_lacks_their_successor(site):
 
 @pytest.mark.slow
 def test_an_unknown_object_stays_while_a_unit_of_its_dataset_is_missing(site):
-    move_bars(site, "market_bars")
     site.sweep_at_once()
     (key,), bucket = site.lake_keys("lake/market_bars/"), site.setting("lake_bucket")
     renamed = key.replace("-g1-", "-g2-")

@@ -126,6 +126,7 @@ def differences(connection: Connection, relation: str) -> list[tuple[object, ...
 
 
 @pytest.mark.parametrize("mode", ["one database", "two databases"])
+@pytest.mark.slow
 def test_torture_values_come_back_from_every_tier_unchanged(mode: str, request: pytest.FixtureRequest) -> None:
     fixture = "fresh_settings" if mode == "one database" else "fresh_two_database_settings"
     with tortured(request.getfixturevalue(fixture)) as world:

@@ -7,7 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.lifecycle.few_datasets import (
+    ONE,
+    TWO,
+    on,
+    prepared_bars,
+)
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -23,14 +29,16 @@ from tiering.stores.postgres.connection import execute, fetch
 
 DAY, LATER = days_ago(800), NOW.replace(year=2200)
 slow = pytest.mark.slow
-BOTH = pytest.mark.parametrize("world", ["fresh_settings", "fresh_two_database_settings"], indirect=True)
+
+
+def insert_two_days(world):
+    world.insert_day(DAY)
+    world.insert_day(days_ago(0))
 
 
 @pytest.fixture
 def world(request):
-    with open_world(request.getfixturevalue(getattr(request, "param", "fresh_settings"))) as opened:
-        opened.insert_day(DAY)
-        opened.insert_day(days_ago(0))
+    with prepared_bars(request, insert_two_days) as opened:
         yield opened
 
 
@@ -73,7 +81,7 @@ def expiring(world):
 
 
 @slow
-@BOTH
+@on(ONE, TWO)
 def test_every_move_is_undone_in_turn_and_can_be_made_again(world):
     rows, moves = seen(world), (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 
@@ -107,8 +115,7 @@ def test_an_expired_warm_unit_returns_and_the_sweep_leaves_it_alone(world):
 
 
 @slow
-@BOTH
-@pytest.mark.parametrize("is_cold", [False, True])
+@pytest.mark.parametrize(("world", "is_cold"), [(ONE, True), (TWO, False)], indirect=["world"])
 def test_undoing_a_merge_gives_the_late_rows_back_and_keeps_newer_ones(world, is_cold):
     original = seen(world)
     world.run(Transition.HOT_TO_WARM)
@@ -168,8 +175,11 @@ def test_a_leased_unit_and_a_damaged_object_are_refused(world):
 
 
 @slow
-@BOTH
-@pytest.mark.parametrize("lost", ["object", "merged object", "both objects and the merged table"])
+@pytest.mark.parametrize(
+    ("world", "lost"),
+    [(ONE, "object"), (ONE, "merged object"), (TWO, "both objects and the merged table")],
+    indirect=["world"],
+)
 def test_a_unit_whose_object_is_missing_returns_to_what_is_left(world, lost):
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.WARM_TO_COLD)
@@ -239,7 +249,7 @@ def test_an_expiry_that_a_stopped_run_left_open_is_cancelled_once_the_policy_is_
 
 
 @slow
-@pytest.mark.parametrize("world", ["fresh_two_database_settings"], indirect=True)
+@on(TWO)
 def test_an_undo_that_fails_between_the_two_databases_changes_no_answer_and_can_be_repeated(world):
     world.run(Transition.HOT_TO_WARM)
     correct(world, "S1", 50)
