@@ -18,6 +18,7 @@ class SavedStores:
         self._stack = stack
         self._database = parse_dsn(settings.hot_pg_url.get_secret_value())["dbname"]
         self._oid = None
+        self._role_settings = []
         self._buckets = []
         self._documents = {}
 
@@ -41,6 +42,9 @@ class SavedStores:
             cursor.execute(f"CREATE DATABASE {name}_saved TEMPLATE {name} STRATEGY FILE_COPY")
             cursor.execute("SELECT oid FROM pg_database WHERE datname = %s", (name,))
             (self._oid,) = cursor.fetchone()
+            # A template does not pass these on, and an installation sets its role's search_path there.
+            cursor.execute("SELECT * FROM pg_db_role_setting WHERE setdatabase = %s", (self._oid,))
+            self._role_settings = cursor.fetchall()
         s3 = self._stack.s3.client()
         for bucket in (self.settings.lake_bucket, self.settings.backup_bucket, self.settings.files_bucket):
             self._buckets.append(_SavedBucket(s3, bucket))
@@ -53,6 +57,7 @@ class SavedStores:
             cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
             # With the same OID, the product cannot tell the copy from the database that it was installed in.
             cursor.execute(f"CREATE DATABASE {name} TEMPLATE {name}_saved STRATEGY FILE_COPY OID {self._oid}")
+            cursor.executemany("INSERT INTO pg_db_role_setting VALUES (%s, %s, %s)", self._role_settings)
         for bucket in self._buckets:
             bucket.restore()
         for collection in self._collections():

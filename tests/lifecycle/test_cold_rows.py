@@ -7,7 +7,10 @@ from datetime import timedelta
 import psycopg2
 import pytest
 
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
+from tests.support.setups.installation import NOW, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access
 
@@ -40,7 +43,7 @@ def since(days):
 
 
 def test_a_query_fails_exactly_if_it_reaches_cold_rows(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     site.sql("CREATE VIEW public.report AS SELECT * FROM live.market_bars")
     guard(site)
     spread(site)
@@ -81,7 +84,7 @@ def test_a_query_fails_exactly_if_it_reaches_cold_rows(fresh_settings, tmp_path)
 
 @pytest.mark.slow
 def test_the_error_follows_the_ledger(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     spread(site)
     assert "leaves out cold rows" in site.sql("SELECT obj_description('live.market_bars'::regclass)")[0][0]
     assert "cold_rows: error" in remarks(site, "live.market_bars")
@@ -109,7 +112,7 @@ def test_the_error_follows_the_ledger(fresh_settings, tmp_path):
 
 @pytest.mark.slow
 def test_many_cold_units_make_few_ranges(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     guard(site)
     site.sql(
         """INSERT INTO tiering.unit (dataset, begin_at, end_at, generation, tier, location, row_count, size_bytes)
@@ -126,7 +129,7 @@ def test_many_cold_units_make_few_ranges(fresh_settings, tmp_path):
 
 @pytest.mark.slow
 def test_with_two_databases_neither_view_is_complete(fresh_two_database_settings, tmp_path):
-    site = Installation.on(fresh_two_database_settings, tmp_path)
+    site = SmallInstallation.on(fresh_two_database_settings, tmp_path)
     guard(site)
     spread(site)
     for database in ("hot", "warm"):
@@ -138,7 +141,7 @@ def test_with_two_databases_neither_view_is_complete(fresh_two_database_settings
 
 @pytest.mark.slow
 def test_a_snapshot_from_before_a_move_is_refused(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     for age in (0, AGES["cold"]):
         site.add_bars(days_ago(age), 2)
     site.move("market_bars", "hot-to-warm")

@@ -13,8 +13,12 @@ import pytest
 import sqlalchemy
 from pydantic import SecretStr
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+    without_mongo,
+)
 from tests.support.servers.site_lake_service import SiteLakeService
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation
 from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tests.support.tiered_bars import AGES, remarks, session, spread
@@ -29,18 +33,28 @@ LEFTOVERS = """SELECT nspname FROM pg_namespace WHERE nspname IN ('history', 'ti
                UNION ALL SELECT tgname FROM pg_trigger WHERE tgname = 'cold_ranges_have_slices'"""
 
 
-@pytest.fixture
-def service(fresh_settings):
-    with closing(SiteLakeService()) as lake_service:
-        yield lake_service
+@pytest.fixture(scope="module")
+def module_service():
+    """The saved database knows its address."""
+    return SiteLakeService()
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path, service):
-    site = Installation.configured(service.configure(fresh_settings), tmp_path)
+def service(module_service):
+    with closing(module_service):
+        yield module_service
+
+
+@pytest.fixture
+def site(saved_stores, tmp_path, service):
+    site = SmallInstallation.configured(service.configure(saved_stores.settings), tmp_path)
     site.set_policy(READ)
-    site.ok("install", "--class", "market_data")
-    spread(site)
+
+    def prepare():
+        site.ok("install")
+        spread(site)
+
+    saved_stores.reset(prepare)
     service.start(site)
     return site
 
@@ -48,7 +62,7 @@ def site(fresh_settings, tmp_path, service):
 @pytest.fixture
 def admin(fresh_settings, tmp_path_factory):
     """A superuser's connection settings, and two roles whose passwords are their names."""
-    admin = Installation.configured(fresh_settings, tmp_path_factory.mktemp("admin"))
+    admin = SmallInstallation.configured(fresh_settings, tmp_path_factory.mktemp("admin"))
     admin.owner, admin.reader = roles = [f"{purpose}_{secrets.token_hex(6)}" for purpose in ("owner", "reader")]
     for role in roles:
         admin.sql(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")
@@ -99,7 +113,9 @@ def test_the_views_follow_the_ledger_the_columns_and_the_policy(site, service):
 def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, tmp_path, admin, service):
     owner, reader = admin.owner, admin.reader
     url = SecretStr(re.sub("//.*@", f"//{owner}:{owner}@", fresh_settings.hot_pg_url.get_secret_value()))
-    settings = service.configure(fresh_settings).model_copy(update={"hot_pg_url": url, "warm_pg_url": url})
+    settings = service.configure(without_mongo(fresh_settings)).model_copy(
+        update={"hot_pg_url": url, "warm_pg_url": url}
+    )
     shop = OrdersInstallation.open(settings, tmp_path)
     shop.both("CREATE TYPE state AS ENUM ('new'); ALTER TABLE orders ADD state state DEFAULT 'new'")
     assert shop.sql(LEFTOVERS) == []
@@ -160,7 +176,7 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
 
 @pytest.mark.slow
 def test_queries_and_policies_use_the_collations_that_a_migration_gives(fresh_settings, tmp_path, admin, service):
-    shop = OrdersInstallation.open(service.configure(fresh_settings), tmp_path)
+    shop = OrdersInstallation.open(service.configure(without_mongo(fresh_settings)), tmp_path)
     shop.add_key("events", "cold_rows: read")
     shop.move("events", "hot-to-warm", "warm-to-cold")
     service.start(shop)
@@ -196,7 +212,7 @@ def test_a_new_database_has_no_answer_until_it_knows_the_lake(site):
 
 @pytest.mark.slow
 def test_two_databases_are_refused(fresh_two_database_settings, tmp_path):
-    site = Installation.configured(fresh_two_database_settings, tmp_path)
+    site = SmallInstallation.configured(fresh_two_database_settings, tmp_path)
     site.set_policy(READ)
     assert "in one database" in site.tiering("install").err
 
@@ -213,7 +229,7 @@ def test_sqlalchemy_reflects_the_view_for_pandas(site):
 @pytest.mark.slow
 @pytest.mark.parametrize(("workload", "equal_min"), [(DASHBOARD, 26), (TPCH, 21)], ids=["dashboard", "tpch"])
 def test_unchanged_reports_equal_the_twin(workload, equal_min, fresh_settings, tmp_path, service):
-    queries, settings = workload.queries(), service.configure(fresh_settings)
+    queries, settings = workload.queries(), service.configure(without_mongo(fresh_settings))
     queries.pop("q20", None)  # its correlated subquery reads all cold items for each of a thousand rows
     qualified = [name for name, statement in queries.items() if "public" in statement]
     with ReportingInstallation.open(settings, tmp_path, workload, dataset_keys="cold_rows: read") as site:

@@ -4,15 +4,18 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.setups.installation import NOW, Installation
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
+from tests.support.setups.installation import NOW
 
 FAR = datetime(2200, 1, 1, tzinfo=UTC)
 BARS = "--dataset index_bars --set symbol=IBM --set market=US --set timeframe=1d --set source=test"
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+def site(saved_stores, tmp_path):
+    return SmallInstallation.prepared(saved_stores, tmp_path, "index_bars")
 
 
 def load(site, years, *options):
@@ -33,6 +36,7 @@ def expire_and_sweep(site, dataset):
     return warnings, [copy["is_kept"] for copy in swept if "trash" in copy["location"]]
 
 
+@pytest.mark.slow
 def test_one_old_row_in_fifteen_is_announced_and_can_be_brought_back(site):
     years = [1962, *range(2008, 2022)]
     assert announced(load(site, years, "--dry-run")) == [("index_bars", 1, True)]
@@ -74,7 +78,8 @@ def test_the_count_does_not_come_from_outdated_statistics_and_leaves_out_held_un
 
 
 @pytest.mark.slow
-def test_documents_that_arrive_past_their_retention(site):
+def test_documents_that_arrive_past_their_retention(fresh_settings, tmp_path):
+    site = SmallInstallation.on(fresh_settings, tmp_path, "news")
     site.add_articles(NOW - timedelta(days=20 * 365), 1)
     for days in range(15):
         site.add_articles(NOW - timedelta(days=31 * days), 2)

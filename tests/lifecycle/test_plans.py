@@ -19,7 +19,10 @@ import pytest
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.lifecycle.few_datasets import (
+    prepared_bars,
+)
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -34,18 +37,21 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_one
 OWNER = "tests"
 
 
-@pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
+def make_every_move_due(world: InstalledTable) -> None:
     """One unit in each tier, one with late rows, and three that are due."""
-    with open_world(fresh_settings) as found:
-        for days in (30, 31, 800, 0):
-            found.insert_day(days_ago(days))
-        found.run(Transition.HOT_TO_WARM)
-        found.insert_day(days_ago(30), symbols=1, minutes=3, source="late")
-        for days in (20, 21):
-            found.insert_day(days_ago(days))
-        install.prepare_units(found.stores, found.dataset, NOW)
-        yield found
+    for days in (30, 31, 800, 0):
+        world.insert_day(days_ago(days))
+    world.run(Transition.HOT_TO_WARM)
+    world.insert_day(days_ago(30), symbols=1, minutes=3, source="late")
+    for days in (20, 21):
+        world.insert_day(days_ago(days))
+    install.prepare_units(world.stores, world.dataset, NOW)
+
+
+@pytest.fixture
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request, make_every_move_due) as opened:
+        yield opened
 
 
 def sealed(world: InstalledTable, **changed: Any) -> dict[str, Any]:
@@ -118,10 +124,10 @@ def read_only_settings(stack: Stack, settings: Settings) -> Iterator[Settings]:
 
 @pytest.mark.slow
 def test_planning_works_in_a_read_only_session_and_writes_no_wal(
-    world: InstalledTable, stack: Stack, fresh_settings: Settings, tmp_path: Path
+    world: InstalledTable, stack: Stack, tmp_path: Path
 ) -> None:
     before, things = moved(world), objects(world)
-    with read_only_settings(stack, fresh_settings) as settings, open_stores(settings, world.stores.policies) as stores:
+    with read_only_settings(stack, world.settings) as settings, open_stores(settings, world.stores.policies) as stores:
         with pytest.raises(errors.StoreUnavailable), stores.warm.transaction("write", "something") as connection:
             execute(connection, "CREATE TEMPORARY TABLE scratch (x int)")
 
