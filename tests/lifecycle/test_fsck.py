@@ -7,7 +7,11 @@ from io import BytesIO
 
 import pytest
 
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.lifecycle.few_datasets import (
+    open_bars,
+    prepared_bars,
+)
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
@@ -17,13 +21,16 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres.connection import execute
 
 
+def fill_every_tier(world: InstalledTable) -> None:
+    for days in (0, 30, 31, 900):
+        world.insert_day(days_ago(days))
+    world.run()
+    world.run()
+
+
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
-    with open_world(fresh_settings) as opened:
-        for days in (0, 30, 31, 900):
-            opened.insert_day(days_ago(days))
-        opened.run()
-        opened.run()
+def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
+    with prepared_bars(request, fill_every_tier) as opened:
         yield opened
 
 
@@ -50,7 +57,7 @@ def test_consistent_stores_have_no_findings(world: InstalledTable) -> None:
 
 @pytest.mark.slow
 def test_consistent_stores_with_two_databases_have_no_findings(fresh_two_database_settings: Settings) -> None:
-    with open_world(fresh_two_database_settings) as opened:
+    with open_bars(fresh_two_database_settings) as opened:
         for days in (0, 30, 900):
             opened.insert_day(days_ago(days))
         opened.run()

@@ -9,8 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    open_bars,
+)
 from tests.support.setups.document_dataset import open_documents
-from tests.support.setups.table_dataset import POLICIES, InstalledTable, days_ago
+from tests.support.setups.table_dataset import POLICIES, days_ago
 from tiering import errors
 from tiering.context import lint_policies
 from tiering.lifecycle import api as lifecycle
@@ -23,7 +26,6 @@ from tiering.model import State, Transition
 from tiering.monitor.doctor import run_checks
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
-from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
 from tiering.suite_files import SHIPPED_DIR
 
@@ -48,10 +50,7 @@ def policy_with(directory, shipped):
 @contextmanager
 def bars_with_own_suite(settings, directory):
     file = policy_with(directory, "market_bars")
-    with open_stores(settings, parse_policies(file.read_text(), str(file))) as stores:
-        install.install_tables(stores)
-        world = InstalledTable(stores, lifecycle.require_dataset(stores, "market_bars"))
-        install.install_dataset(stores, world.dataset)
+    with open_bars(settings, parse_policies(file.read_text(), str(file))) as world:
         world.insert_day(days_ago(900))
         world.insert_day(days_ago(0))
         yield world
@@ -112,6 +111,7 @@ BROKEN = [
 ]
 
 
+@pytest.mark.slow
 def test_suite_that_cannot_run_is_reported_and_seals_nothing(fresh_settings, tmp_path):
     file = tmp_path / "own.json"
     with bars_with_own_suite(fresh_settings, tmp_path) as world:
