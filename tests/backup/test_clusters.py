@@ -12,12 +12,22 @@ from pathlib import Path
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, SOURCE, ArchivedPostgres, open_world, query
+from tests.support.setups.postgres_backup import (
+    DATABASE,
+    KEY,
+    SOURCE,
+    ArchivedPostgres,
+    drop_spare_databases,
+    open_world,
+    query,
+)
 from tiering import errors
 from tiering.backup import api
+from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import RestoreRequest, StoreBackups
 from tiering.backup.postgres.wal.fetch import fetch_wal_file
-from tiering.backup.stores.postgres.wal import read_header, segment_name
+from tiering.backup.stores.postgres.wal import WalServer, read_header, segment_name
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import lsn_number
 from tiering.recovery.recover import plan_recovery
 
@@ -26,17 +36,31 @@ pytestmark = pytest.mark.slow
 PRODUCTION, STAGING = set(range(5)), {100}
 
 
-@pytest.fixture
-def worlds() -> Iterator[tuple[ArchivedPostgres, ArchivedPostgres]]:
+@pytest.fixture(scope="module")
+def servers() -> Iterator[tuple[ArchivedPostgres, ArchivedPostgres]]:
     directory = Path(tempfile.mkdtemp(prefix="tiering-two-"))
     for name in ("", "bucket", "production", "staging"):
         (directory / name).mkdir(exist_ok=True)
         (directory / name).chmod(0o711)
     bucket = DirectoryObjects(directory / "bucket")
     with open_world(directory / "production", bucket) as first, open_world(directory / "staging", bucket) as second:
-        second.insert(100, 1)
+        drop_spare_databases(first.stack)
+        drop_spare_databases(second.stack)
         yield first, second
     shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture
+def worlds(
+    servers: tuple[ArchivedPostgres, ArchivedPostgres], tmp_path: Path
+) -> tuple[ArchivedPostgres, ArchivedPostgres]:
+    """Both servers, with a new vault."""
+    for world in servers:
+        world.catalogue = Catalogue(Vault(DirectoryObjects(tmp_path / "bucket"), Keyring(KEY)))
+        WalServer(world.url).drop_slot("tiering")
+        world.execute("DELETE FROM entries")
+    servers[1].insert(100, 1)
+    return servers
 
 
 def rows(

@@ -17,7 +17,14 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import DATABASE, SOURCE, ArchivedPostgres, open_world, query
+from tests.support.setups.postgres_backup import (
+    DATABASE,
+    SOURCE,
+    ArchivedPostgres,
+    drop_spare_databases,
+    open_world,
+    query,
+)
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
@@ -32,18 +39,37 @@ SEGMENT_BYTES, PAGE_BYTES = 16 << 20, 8192
 BALANCES = "SELECT count(*), sum(balance) FROM accounts"
 
 
-@pytest.fixture
-def ground() -> Iterator[Path]:
-    directory = Path(tempfile.mkdtemp(prefix="tiering-iso-"))
-    directory.chmod(0o711)
-    yield directory
-    shutil.rmtree(directory, ignore_errors=True)
+@contextmanager
+def own_server() -> Iterator[ArchivedPostgres]:
+    with tempfile.TemporaryDirectory(prefix="tiering-iso-") as name:
+        directory = Path(name)
+        directory.chmod(0o711)
+        with open_world(directory, DirectoryObjects(new_directory(directory / "bucket"))) as opened:
+            yield opened
 
 
 @pytest.fixture
-def world(ground: Path) -> Iterator[ArchivedPostgres]:
-    with open_world(ground, DirectoryObjects(new_directory(ground / "bucket"))) as opened:
+def world() -> Iterator[ArchivedPostgres]:
+    with own_server() as opened:
         yield opened
+
+
+@pytest.fixture
+def ground(world: ArchivedPostgres) -> Path:
+    return world.stack.directory.parent
+
+
+@pytest.fixture(scope="module")
+def tablespace() -> Iterator[tuple[ArchivedPostgres, datetime, str]]:
+    """A server with a tablespace from after its backup, the time of `fill_tablespace`, and that WAL segment."""
+    with own_server() as world:
+        drop_spare_databases(world.stack)
+        with world.streaming() as receiver:
+            world.backup()
+            at = fill_tablespace(world, world.stack.directory.parent / "big")
+            segment = str(world.execute("SELECT pg_walfile_name(pg_current_wal_lsn())")[0][0])
+            world.await_stored(receiver)
+        yield world, at, segment
 
 
 def new_directory(path: Path) -> Path:
@@ -95,12 +121,10 @@ def fill_tablespace(world: ArchivedPostgres, location: Path) -> datetime:
 
 
 def test_a_tablespace_created_after_the_backup_is_restored_inside_the_directory(
-    world: ArchivedPostgres, ground: Path
+    tablespace: tuple[ArchivedPostgres, datetime, str],
 ) -> None:
-    with world.streaming() as receiver:
-        world.backup()
-        at = fill_tablespace(world, ground / "big")
-        world.await_stored(receiver)
+    world, at, _ = tablespace
+    ground = world.stack.directory.parent
     before = digests(ground / "big")
 
     with world.backups.restore_to_scratch(at) as drilled:
@@ -165,13 +189,11 @@ def creations(world: ArchivedPostgres) -> list[int]:
     return [lsn_number(line.partition("lsn: ")[2].partition(",")[0]) for line in lines]
 
 
-@pytest.mark.slow
-def test_restore_command_refuses_wal_that_links_to_a_tablespace_in_use(world: ArchivedPostgres, ground: Path) -> None:
-    with world.streaming() as receiver:
-        world.backup()
-        fill_tablespace(world, ground / "big")
-        name = str(world.execute("SELECT pg_walfile_name(pg_current_wal_lsn())")[0][0])
-        world.await_stored(receiver)
+def test_restore_command_refuses_wal_that_links_to_a_tablespace_in_use(
+    tablespace: tuple[ArchivedPostgres, datetime, str],
+) -> None:
+    world, _, name = tablespace
+    ground = world.stack.directory.parent
     standby = new_directory(ground / "standby" / "pg_wal")
 
     with pytest.raises(errors.PermanentError, match=f"creates tablespace .* in {ground / 'big'}"):
@@ -229,6 +251,7 @@ def test_only_a_server_that_replaces_the_primary_runs_its_subscriptions(world: A
 
 @pytest.mark.slow
 def test_paths_and_commands_of_the_original_configuration_are_not_used(world: ArchivedPostgres, ground: Path) -> None:
+    drop_spare_databases(world.stack)
     outside = new_directory(ground / "outside")
     (ground / "site.conf").write_text(f"data_directory = '{world.data}'\n")
     with (world.data / "postgresql.conf").open("a") as file:

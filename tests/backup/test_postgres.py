@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import signal
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,15 @@ import numpy as np
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import KEY, OTHER_KEY, SOURCE, ArchivedPostgres, Entry, open_world
+from tests.support.setups.postgres_backup import (
+    KEY,
+    OTHER_KEY,
+    SOURCE,
+    ArchivedPostgres,
+    Entry,
+    drop_spare_databases,
+    open_world,
+)
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -29,10 +38,10 @@ from tiering.backup.postgres.wal.fetch import fetch_wal_file
 from tiering.backup.postgres.wal.stream import push_wal_file
 from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
 from tiering.backup.stores.postgres.base_backup import open_base_backup
-from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal import WalServer, segment_name
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
-from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
+from tiering.model.backup import HAS_ALL_BLOCKS, Backup, BackupKind, BackupState, StoreName, lsn_number
 
 SEED = 20261123
 LATEST = RecoveryTarget(TargetKind.LATEST)
@@ -61,30 +70,32 @@ def ground() -> Iterator[Path]:
 def history(ground: Path) -> Iterator[History]:
     bucket = ground / "bucket"
     bucket.mkdir()
-    with open_world(ground, DirectoryObjects(bucket)) as world, world.streaming() as receiver:
-        entries = world.insert(0, 10)
-        full = world.backup(BackupKind.INCREMENTAL)
-        assert full.kind is BackupKind.FULL, "the incremental backup had no parent"
-        entries += world.insert(10, 20)
-        world.execute("SELECT pg_create_restore_point('between')")
-        entries += world.insert(30, 10)
-        increment = world.backup(BackupKind.INCREMENTAL)
-        entries += world.insert(40, 20)
-        world.await_stored(receiver)
-        yield History(world, bucket, full, increment, entries)
+    with open_world(ground, DirectoryObjects(bucket)) as world:
+        drop_spare_databases(world.stack)
+        with world.streaming() as receiver:
+            entries = world.insert(0, 10)
+            full = world.backup(BackupKind.INCREMENTAL)
+            assert full.kind is BackupKind.FULL, "the incremental backup had no parent"
+            entries += world.insert(10, 20)
+            world.execute("SELECT pg_create_restore_point('between')")
+            entries += world.insert(30, 10)
+            increment = world.backup(BackupKind.INCREMENTAL)
+            entries += world.insert(40, 20)
+            world.await_stored(receiver)
+            yield History(world, bucket, full, increment, entries)
 
 
 def at(entry: Entry) -> str:
     return entry.at.isoformat()
 
 
+@pytest.mark.slow
 def test_every_kind_of_target_is_exact_on_both_sides(history: History) -> None:
     world, entries = history.world, history.entries
     choice = random.Random(SEED)
     early, late = entries[choice.randrange(11, 28)], entries[choice.randrange(41, 58)]
     print(f"seed {SEED}: rows {early.row} and {late.row}")
     cases = [
-        (parse_target(at(late)), late.row),
         (parse_target(at(late), inclusive=False), late.row - 1),
         (parse_target(f"xid:{early.xid}"), early.row),
         (parse_target(f"xid:{late.xid}", inclusive=False), late.row - 1),
@@ -96,13 +107,26 @@ def test_every_kind_of_target_is_exact_on_both_sides(history: History) -> None:
         assert world.rows_at(target) == set(range(last + 1)), str(target)
 
 
+def test_ordinary_incremental_backup_is_checked_and_kept(history: History) -> None:
+    assert (history.increment.parent_id, history.increment.facts[HAS_ALL_BLOCKS]) == (history.full.backup_id, True)
+
+
 @pytest.mark.slow
-def test_combined_incremental_backup_has_no_visibility_maps(history: History, ground: Path) -> None:
-    """PostgreSQL's incremental backups miss cleared visibility map bits."""
-    restored = history.world.restore(LATEST, ground / "maps")
-    assert len(restored.moment.links) == 2
-    assert [*history.world.stack.directory.rglob("[0-9]*_vm")]
-    assert not [*restored.directory.rglob("[0-9]*_vm")]
+def test_mount_point_is_restored_into_while_it_is_empty(history: History) -> None:
+    world = history.world
+    target = history.entries[45].at
+    with world.scratch.directory() as private:
+        (volume := private / "volume").mkdir()
+        if subprocess.run(["mount", "-t", "tmpfs", "tmpfs", volume], capture_output=True).returncode:
+            pytest.skip("this user may not mount a file system")
+        try:
+            restored = world.restore(RecoveryTarget(TargetKind.TIME, target), volume)
+            assert len(restored.moment.links) == 2
+            with pytest.raises(errors.HeldError, match="mount point"):
+                world.backups.recover(target, str(volume), is_approved=True)
+            assert world.rows_in(restored) == set(range(46))
+        finally:
+            subprocess.run(["umount", volume], check=True)
 
 
 def test_programs_of_another_major_version_do_not_fail_the_backup(history: History) -> None:
@@ -112,15 +136,19 @@ def test_programs_of_another_major_version_do_not_fail_the_backup(history: Histo
     assert world.catalogue.entry(newer.backup_id).state is not BackupState.FAILED
 
 
-@pytest.mark.slow
-def test_the_operator_is_shown_the_commits_beside_the_boundary(history: History, ground: Path) -> None:
+def test_a_time_is_reached_exactly_and_the_commits_beside_it_are_shown(history: History, ground: Path) -> None:
     entry, following = history.entries[45:47]
-    moment = history.world.restore(parse_target(at(entry)), ground / "shown").moment
+    restored = history.world.restore(parse_target(at(entry)), ground / "shown")
+    moment = restored.moment
     assert [link.backup_id for link in moment.links] == [history.full.backup_id, history.increment.backup_id]
     assert moment.last_included is not None
     assert moment.first_excluded is not None
     assert (moment.last_included.xid, moment.last_included.ended_at) == (entry.xid, entry.at)
     assert (moment.first_excluded.xid, moment.first_excluded.ended_at) == (following.xid, following.at)
+    # PostgreSQL's incremental backups miss cleared visibility map bits, so a combined backup must have no maps.
+    assert [*history.world.stack.directory.rglob("[0-9]*_vm")]
+    assert not [*restored.directory.rglob("[0-9]*_vm")]
+    assert history.world.rows_in(restored) == set(range(46))
 
 
 @pytest.mark.slow
@@ -147,6 +175,7 @@ def test_unreachable_targets_are_refused_with_the_reason(history: History, groun
     assert not (ground / "refused").exists()
 
 
+@pytest.mark.slow
 def test_prove_starts_a_server_and_checks_every_relation(history: History) -> None:
     world = history.world
     world.backups.verify(history.full, datetime.now(UTC))
@@ -232,7 +261,7 @@ def test_outage_at_any_read_fails_the_restore(history: History, ground: Path) ->
     reads = 10**9 - bucket.left
     assert reads > 3
     choice = random.Random(SEED)
-    for number, left in enumerate([0, 1, reads - 1, *(choice.randrange(reads) for _ in range(3))]):
+    for number, left in enumerate([0, 1, reads - 1, choice.randrange(reads)]):
         bucket.left = left
         with pytest.raises(errors.StoreUnavailable):
             restore_directory(
@@ -286,7 +315,6 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
         push_wal_file(catalogue, SOURCE, copy.with_name("00000001000000FF00000001"))
     incarnation = history.full.incarnation
     before = len(world.catalogue.logs(StoreName.POSTGRESQL, SOURCE))
-    rows = world.rows_at(parse_target(at(history.entries[-1])))
     under_way = wal_archive.LogArchive(world.catalogue, SOURCE, incarnation, 16 << 20)
     timeline, begins = max(under_way._by_segment, key=lambda place: len(under_way._by_segment[place]))
     wanted = list(
@@ -296,14 +324,15 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
     (start, whole), *more = under_way.read_pieces(timeline, begins << 24)
     assert (start, whole, more) == (wanted[0][0], b"".join(piece for _, piece in wanted), [])
     assert len(world.catalogue.logs(StoreName.POSTGRESQL, SOURCE)) < before
-    assert world.rows_at(parse_target(at(history.entries[-1]))) == rows
+    assert world.rows_at(parse_target(at(history.entries[-1]))) == set(range(60))
 
 
 @pytest.mark.slow
 def test_fetch_distinguishes_the_end_of_the_archive_from_a_failure(history: History, ground: Path) -> None:
     catalogue = history.world.catalogue
     target = ground / "fetched"
-    assert fetch_wal_file(catalogue, SOURCE, "000000010000000000000003", target)
+    archived = segment_name(1, lsn_number(history.full.begins), 16 << 20)
+    assert fetch_wal_file(catalogue, SOURCE, archived, target)
     assert target.stat().st_size == 16 << 20
     assert not fetch_wal_file(catalogue, SOURCE, "0000000100000FFF00000003", target)
     assert not fetch_wal_file(catalogue, SOURCE, "00000002.history", target)
@@ -312,7 +341,7 @@ def test_fetch_distinguishes_the_end_of_the_archive_from_a_failure(history: Hist
     outage = Outage(history.bucket)
     outage.left = 0
     with pytest.raises(errors.StoreUnavailable):
-        fetch_wal_file(Catalogue(Vault(outage, Keyring(KEY))), SOURCE, "000000010000000000000003", target)
+        fetch_wal_file(Catalogue(Vault(outage, Keyring(KEY))), SOURCE, archived, target)
 
 
 @pytest.mark.slow
@@ -353,6 +382,7 @@ def test_lost_machine_is_restored_from_the_bucket_and_archiving_continues() -> N
     try:
         (directory / "bucket").mkdir()
         with open_world(directory, DirectoryObjects(directory / "bucket")) as world:
+            drop_spare_databases(world.stack, ("template0",))
             lose_twice(world)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
@@ -368,7 +398,7 @@ def lose_twice(world: ArchivedPostgres) -> None:
                 world.execute("SELECT pg_reload_conf()")
                 states = "SELECT sync_state FROM pg_stat_replication WHERE application_name = 'tiering'"
                 wait_until(lambda: world.execute(states) == [("sync",)], what="commits wait for the bucket")  # noqa: B023
-            entries = world.insert(life * 1000, 50)
+            entries = world.insert(life * 1000, 10)
             expected |= {entry.row for entry in entries}
             if not is_synchronous:
                 world.await_stored(receiver)

@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.recovery.sites import drill_latest
 from tests.support.setups.installation import days_ago
 from tests.support.setups.rented_postgres import POLICY, RentedShop, rented_server
+from tiering.model.recovery import Incident
 
 pytestmark = pytest.mark.slow
 
@@ -31,13 +33,7 @@ def back_up(shop):
     shop.ok("backup", "lake", "--no-prove")
 
 
-def passed_drill(shop):
-    report = shop.tiering("drill", "--json").json
-    assert (report["defects"], report["passed"]) == ([], True)
-    return report
-
-
-def test_a_collection_is_verified_without_mongodb_also_after_later_moves(shop, fresh_settings):
+def test_a_collection_is_verified_without_mongodb_and_later_moves_or_a_new_column_are_no_defect(shop, fresh_settings):
     for name in ("hot_mongo_url", "warm_mongo_url"):
         shop.set(name, getattr(fresh_settings, name).get_secret_value())
     shop.write_policy(LAKE_POLICY.replace("datasets:\n", f"datasets:\n{CLICKS}"))
@@ -46,21 +42,18 @@ def test_a_collection_is_verified_without_mongodb_also_after_later_moves(shop, f
         database.clicks.insert_many({"ts": days_ago(days)} for days in (0, 90, 210, 210, 210))
         shop.ok("install")
         shop.move("clicks", "hot-to-warm", "warm-to-cold")
+        shop.sql("ALTER TABLE orders ADD note text")
         back_up(shop)
         database.clicks.insert_one({"ts": days_ago(300)})
     shop.move("clicks", "hot-to-warm", "warm-to-cold")
     shop.back_up("--no-prove")
 
-    report = passed_drill(shop)
+    report = drill_latest(shop, Incident.COMPLETE_OUTAGE)
 
+    assert (report["defects"], report["passed"]) == ([], True)
+    assert "schema_drift" in report["measured"][0]["text"]
     assert [note for note in report["notes"] if note.startswith("the lake has changed since its backup")]
     assert "2 objects verified, 23 rows read" in report["measured"][0]["text"]
-
-
-def test_a_column_that_no_move_has_seen_yet_is_mentioned_and_is_no_defect(shop):
-    shop.sql("ALTER TABLE orders ADD note text")
-    back_up(shop)
-    assert "schema_drift" in passed_drill(shop)["measured"][0]["text"]
 
 
 def test_lost_rows_fail_the_drill_and_the_advice_finds_them_on_the_primary(shop):

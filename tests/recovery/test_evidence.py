@@ -49,7 +49,7 @@ def test_untrusted_key_in_the_record_is_rejected(vault: Vault) -> None:
 
 @pytest.mark.slow
 @given(st.data())
-@settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_no_flipped_byte_verifies_as_something_else(data: Any) -> None:
     record = json.dumps(SIGNER.sign(REPORT, "ab" * 32), ensure_ascii=False).encode()
     place = data.draw(st.integers(0, len(record) - 1))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
@@ -10,12 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
-from tests.support.setups.postgres_backup import open_world
+from tests.support.setups.postgres_backup import drop_spare_databases, open_world
 from tiering import errors
 from tiering.backup.files.backups import ApplicationDataBackups
 from tiering.backup.files.take import SnapshotSources, take_snapshot
-from tiering.backup.plan.wal import RecoveryTarget, TargetKind
-from tiering.model.backup import BackupKind, StoreName
+from tiering.model.backup import StoreName
 from tiering.recovery.recover import open_recovery, plan_recovery
 
 
@@ -24,6 +22,7 @@ def world(tmp_path):
     with tempfile.TemporaryDirectory(prefix="tiering-pgb-") as directory:
         Path(directory).chmod(0o711)  # under root, PostgreSQL runs as the user nobody
         with open_world(Path(directory), DirectoryObjects(tmp_path / "bucket")) as opened:
+            drop_spare_databases(opened.stack, ("template0",))
             yield opened
 
 
@@ -52,25 +51,3 @@ def test_running_server_or_damaged_backup_changes_no_destination(world, tmp_path
     assert (set(world.stack.directory.iterdir()), (files / "newer").exists()) == (before, True)
     world.stack.up()
     assert world.execute("SELECT count(*) FROM entries") == [(5,)]
-
-
-@pytest.mark.slow
-def test_mount_point_is_restored_into_while_it_is_empty(world):
-    with world.streaming() as receiver:
-        world.backup()
-        world.insert(0, 5)
-        world.backup(BackupKind.INCREMENTAL)
-        at = world.insert(5, 5)[2].at
-        world.await_stored(receiver)
-    with world.scratch.directory() as private:
-        (volume := private / "volume").mkdir()
-        if subprocess.run(["mount", "-t", "tmpfs", "tmpfs", volume], capture_output=True).returncode:
-            pytest.skip("this user may not mount a file system")
-        try:
-            restored = world.restore(RecoveryTarget(TargetKind.TIME, at), volume)
-            assert len(restored.moment.links) == 2
-            with pytest.raises(errors.HeldError, match="mount point"):
-                world.backups.recover(at, str(volume), is_approved=True)
-            assert world.rows_in(restored) == set(range(8))
-        finally:
-            subprocess.run(["umount", volume], check=True)

@@ -6,6 +6,8 @@ from base64 import b64encode
 import pytest
 
 from tests.support.setups.archived import archived, set_key
+from tests.support.setups.installation import Installation
+from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.slow
@@ -29,12 +31,14 @@ def archive_an_article(site, number):
 
 def test_backups_go_on_under_a_new_key_and_the_old_ones_wait_for_theirs(caplog):
     with archived("mongo") as site:
-        site.ok("install", "--class", "market_data")
+        site.ok("install", "--class", "audit_logs")
+        drop_spare_databases(site.stack, ("template0",))
         site.s3().put_object(Bucket=site.setting("lake_bucket"), Key="kept/object", Body=b"x" * 1000)
         with site.streaming():
             site.ok("backup", "postgresql", "--no-prove")
             at, _ = site.insert(1), site.insert(2)
         assert site.recover(at).code == 0
+        drop_spare_databases(site.stack, ("prefect", "trading_warm"))
         for store in ("lake", "mongodb", "configuration"):
             site.ok("backup", store, "--no-prove")
         before_loss, _ = archive_an_article(site, 10)
@@ -66,7 +70,8 @@ def test_backups_go_on_under_a_new_key_and_the_old_ones_wait_for_theirs(caplog):
         assert [one["state"] for one in site.ok("backups", "--json").json["backups"]] == ["PROVEN"] * len(STORES)
 
 
-def test_restore_needs_only_the_recovery_kit(site, tmp_path):
+def test_restore_needs_only_the_recovery_kit(fresh_settings, tmp_path):
+    site = Installation.configured(fresh_settings, tmp_path)
     site.ok("backup", "configuration", "--no-prove")
     file = site.directory / ".env"
     file.write_text("\n".join(line for line in file.read_text().splitlines() if re.match("TIERING_(S3|BACKUP)_", line)))

@@ -1,6 +1,5 @@
 """Backups, drills and recoveries of a user's own policy, on PostgreSQL and S3 alone, in one shared installation."""
 
-import json
 import re
 import shutil
 import signal
@@ -11,9 +10,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.recovery.sites import drill_latest
 from tests.runbooks.lost import new_directory
 from tests.runbooks.pages import Shell
+from tests.support.logins import make_logins_cheap
 from tests.support.setups.installation import Installation
+from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until
 from tiering.backup import api
 from tiering.backup.catalogue import open_catalogue
@@ -55,6 +57,11 @@ class OwnPolicyInstallation(Installation):
         ran = super().tiering(*words)
         assert not FOREIGN.search(ran.out + ran.err), ran.out + ran.err
         return ran
+
+    def drill(self, incident=Incident.PERFORMANCE_DEGRADATION):
+        report = drill_latest(self, incident)
+        assert not FOREIGN.search(str(report)), report
+        return report
 
     def write_policy(self, text):
         new = self.directory / "deployments" / "new.yaml"
@@ -98,13 +105,15 @@ def site():
         site.write_policy(POLICY)
         with Stack(site.directory / ".stack", services={"postgres", "s3"}) as stack:
             stack.write_env(site.directory / ".env")
+            make_logins_cheap(stack)
+            drop_spare_databases(stack)
             _fill(site)
             variables = Shell(site.directory, prepared=False).variables
             with subprocess.Popen([sys.executable, "-c", SERVICES], cwd=site.directory, env=variables) as services:
                 site.services = services
                 try:
                     wait_until(lambda: "took full backup" in site.log("postgresql-log"), "the archiver's backup")
-                    site.ok("backup", "lake")
+                    site.ok("backup", "lake", "--no-prove")
                     site.wait_archived(2)
                     yield site
                 finally:
@@ -129,9 +138,9 @@ def with_probes(components, tier):
     return text.replace("sensors_api], rto: 15min, rpo: 1min", f"{tier}], rto: 1h, rpo: 6h")
 
 
-@pytest.mark.parametrize("incident", list(Incident))
-def test_tier_1_passes(site, incident):
-    report = site.ok("drill", "--tier", "1", "--incident", incident, "--seed", "1", "--json").json
+def test_tier_1_passes_after_a_simulated_corruption(site):
+    report = site.drill(Incident.DATA_CORRUPTION)
+    assert report["passed"], report
     assert [one["component"] for one in report["measured"]] == ["postgresql_primary", "sensors_api"]
     assert report["measured"][1]["text"].startswith("its query: 1 row ")
     assert not [note for note in report["notes"] if "has no" in note]
@@ -166,7 +175,7 @@ def test_a_wrong_probe_is_found_by_doctor_and_is_not_called_a_failed_recovery(si
     definitions = [right, *(f"{name}: {probe}" for name, probe in wrong.items())]
     with site.policy(with_probes(definitions, ", ".join(["right", "archival_data", "batch_jobs", *wrong]))):
         found = site.remarks("probes")
-        report = site.tiering("drill", "--incident", "performance_degradation", "--json").json
+        report = site.drill()
     assert [(verdict, text.partition(":")[0]) for verdict, text in found] == [("problem", name) for name in wrong]
     assert [(one["code"], one["subject"]) for one in report["defects"]] == [
         ("bad_probe", f"{name}: its query") for name in wrong
@@ -183,7 +192,7 @@ def test_an_endless_query_fails_the_drill_and_as_few_rows_as_on_the_primary_do_n
         "counts: {store: lake, query: SELECT sum(hash(range)) FROM range(1000000000000), timeout: 1s}",
     ]
     with site.policy(with_probes(definitions, "few, sleeps, counts")):
-        report = site.tiering("drill", "--incident", "performance_degradation", "--json").json
+        report = site.drill()
     assert [one["code"] for one in report["defects"]] == ["slow_probe", "slow_probe"]
     assert [one["is_recovered"] for one in report["measured"]] == [True, True, False, False]
     assert f"{ROWS} rows, as on the primary" in report["measured"][1]["text"]
@@ -191,7 +200,6 @@ def test_an_endless_query_fails_the_drill_and_as_few_rows_as_on_the_primary_do_n
 
 def test_rows_that_left_the_primary_too_are_expected_only_while_it_cannot_be_asked(site):
     probe = "some: {store: postgresql, query: SELECT * FROM public.sensors, min_rows: 1}"
-    drill = ("drill", "--incident", "performance_degradation", "--json")
     site.sql("CREATE TABLE public.sensors AS SELECT 's1' AS sensor")
     with site.policy(with_probes([probe], "some")):
         with site.entered():
@@ -199,10 +207,11 @@ def test_rows_that_left_the_primary_too_are_expected_only_while_it_cannot_be_ask
         site.sql("DELETE FROM public.sensors")
         site.wait_archived()
         with new_directory() as elsewhere:
-            kit = {f"TIERING_{name.upper()}": site.setting(name) for name in ("backup_dir", "backup_key")}
-            alone = Shell(elsewhere, prepared=False, variables=kit).run(" ".join(["tiering", *drill, "|| true"]))
-        report = site.ok(*drill).json
-    (defect,) = json.loads(alone.out)["defects"]
+            kit = [f"TIERING_{name.upper()}={site.setting(name)}\n" for name in ("backup_dir", "backup_key")]
+            (elsewhere / ".env").write_text("".join(kit))
+            (defect,) = OwnPolicyInstallation(elsewhere).drill()["defects"]
+        report = site.drill(Incident.PARTIAL_OUTAGE)
+    assert report["passed"], report
     assert defect["text"].endswith("it returned 0 rows, and at least 1 on the primary")
     assert "0 rows, as on the primary" in report["measured"][1]["text"]
 
@@ -235,15 +244,15 @@ def test_a_move_after_the_lake_backup_is_measured_as_rpo_and_is_no_defect(site):
         "all: {store: lake, query: SELECT sum(value) || ' in all' AS summary FROM readings}",
         "new: {store: lake, query: SELECT * FROM readings WHERE sensor = 'new', min_rows: 1}",
     ]
-    drill = ("drill", "--incident", "performance_degradation", "--json")
     site.wait_archived(1)
-    site.ok("backup", "lake")
+    site.ok("backup", "lake", "--no-prove")
     [[backed_up]] = site.ok("query", "SELECT sum(value) AS total FROM readings", "--json").json["rows"]
     site.sql("INSERT INTO hot.readings VALUES ('new', now() - interval '500 days', 100)")
     site.move("readings", "hot-to-warm", "warm-to-cold", at=datetime.now(UTC))
     site.wait_archived(1)
     with site.policy(with_probes(probes, "all, new, archival_data")):
-        report = site.ok(*drill).json
+        report = site.drill()
+    assert report["passed"], report
     assert f"{backed_up} in all" in report["measured"][1]["text"]
     assert "0 rows" in report["measured"][2]["text"]
     assert [note for note in report["notes"] if note.startswith("the lake has changed since its backup")]

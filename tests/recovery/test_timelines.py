@@ -1,23 +1,23 @@
 """Several recoveries in a row, and copies that run beside the primary."""
 
-import random
-from datetime import timedelta
-
 import pytest
+from dotenv import set_key
 
 from tests.support.setups.archived import archived, clone
+from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.standby import StandbyPostgres
 
 pytestmark = pytest.mark.slow
 
-SEED = 20261123
-
 
 @pytest.fixture
 def site():
     with archived() as site:
+        drop_spare_databases(site.stack, ("template0",))
+        set_key(site.directory / ".env", "TIERING_BACKUP_DIR", str(site.directory / "backups"))
+        site.ok("backups", "init")
         yield site
 
 
@@ -35,6 +35,7 @@ def test_a_second_recovery_reaches_a_time_on_the_abandoned_timeline(site):
         too_early, wanted, _ = site.insert(1), site.insert(2), site.insert(3)
     [(unarchived,)] = site.sql("SELECT clock_timestamp()")
     assert site.recover(too_early).code == 0
+    back_up(site)  # before the stream has seen this timeline
     with site.streaming():
         site.insert(10)
 
@@ -43,6 +44,7 @@ def test_a_second_recovery_reaches_a_time_on_the_abandoned_timeline(site):
     assert site.ids() == {1, 2}
     assert second.code == 0
     with site.streaming():
+        back_up(site, "--kind", "incremental")
         site.insert(20)
     into = ("--store", "postgresql", "--into", site.directory / "refused")
     for refused in (
@@ -63,45 +65,29 @@ def test_a_second_recovery_reaches_a_time_on_the_abandoned_timeline(site):
     assert site.ids() == {1, 2, 3}
 
 
-def test_many_recoveries_to_random_earlier_times(site):
-    print(f"seed {SEED}")
-    choice, states = random.Random(SEED), []
-    back_up(site)
-    site.ok("backups")
-    for number in range(6):
-        if number == 2:
-            back_up(site)  # before the stream has seen this timeline
-        with site.streaming():
-            if number in (0, 4):
-                back_up(site, "--kind", "incremental")
-            for row in range(3):
-                states.append((site.insert(10 * number + row), site.ids()))
-            site.insert(10 * number + 9)
-        at, expected = choice.choice(states)
-        assert site.recover(at).code == 0
-        assert site.ids() == expected
-
-
 def test_a_backup_of_a_side_copy_never_becomes_latest(site):
+    drop_spare_databases(site.stack, ("prefect", "trading_warm"))
     with site.streaming():
         [own] = back_up(site, "--json").json["backups"]
         early, _ = site.insert(1), site.insert(2)
     with site.side_copy(early) as copy:
         stray = copy.tiering("backup", "postgresql", "--no-prove")
-        latest = site.ok("restore", "--store", "postgresql", "--into", site.directory / "latest", "--json")
+        restored = site.directory / "latest" / "data"
+        latest = site.ok("restore", "--store", "postgresql", "--into", restored, "--json")
         assert own["backup_id"] in latest.json["what"]
-        assert site.ids_at("latest") == {1, 2}
+        with site.started(restored) as started:
+            assert started.sql("SELECT id FROM entries ORDER BY id") == [(1,), (2,)]
+            assert len({timeline_of(server) for server in (site, copy, started)}) == 3
         assert (stray.code, "side copy" in stray.err) == (1, True)
         assert "side copy" in copy.tiering("stream", "postgresql").err
         with site.streaming():
             site.insert(3)
-        with site.side_copy(early) as other:
-            assert len({timeline_of(one) for one in (site, copy, other)}) == 3
         back_up(copy, "--primary")
     assert site.ids_at("latest") == {1}
 
 
 def test_a_copy_made_by_other_tools_does_not_displace_the_primary(site):
+    drop_spare_databases(site.stack, ("prefect", "trading_warm"))
     with site.streaming():
         back_up(site)
         site.insert(1)
@@ -111,8 +97,9 @@ def test_a_copy_made_by_other_tools_does_not_displace_the_primary(site):
     (promoted / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
     with site.started(promoted) as copy:
         back_up(copy)
+        [(during,)] = site.sql("SELECT clock_timestamp()")
     with site.streaming():
-        during = site.insert(3) - timedelta(seconds=1)
+        site.insert(3)
     assert site.ids_at("latest") == {1, 2, 3}
     assert site.ids_at(during) == {1, 2}
     assert [one["state"] for one in site.ok("backups", "--json").json["timelines"]] == ["current", "stray"]

@@ -14,6 +14,7 @@ from pathlib import Path
 import psycopg2
 from pydantic import SecretStr
 
+from tests.support.logins import make_logins_cheap
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
@@ -165,11 +166,23 @@ def open_world(directory: Path, objects: ObjectStore) -> Iterator[ArchivedPostgr
     """Start a dedicated server with an empty journal."""
     with Stack(directory / "stack", services={"postgres"}) as stack:
         world = ArchivedPostgres(stack, Catalogue(Vault(objects, Keyring(KEY))), LocalScratchPostgres(MEMORY))
+        make_logins_cheap(stack)
         # No other process may commit between two of the test's transactions.
         world.execute("ALTER SYSTEM SET autovacuum = off")
         world.execute("SELECT pg_reload_conf()")
         world.execute("CREATE TABLE entries (id bigint PRIMARY KEY, made timestamptz DEFAULT clock_timestamp())")
         yield world
+
+
+def drop_spare_databases(stack: Stack, names: tuple[str, ...] = ("prefect", "trading_warm", "template0")) -> None:
+    """Spare every backup and restore their 300 files each. A restart of the stack creates its own ones again."""
+    url = stack.postgres.url(DATABASE)
+    for name in names:
+        query(url, f"ALTER DATABASE {name} IS_TEMPLATE false")
+        query(url, f"DROP DATABASE {name}")
+    # Archiving starts at the segment of the last checkpoint, and this one has the WAL of CREATE DATABASE.
+    query(url, "SELECT pg_switch_wal()")
+    query(url, "CHECKPOINT")
 
 
 def lsn(entry: Entry) -> int:
