@@ -21,16 +21,19 @@ from prefect.states import AwaitingRetry, Scheduled
 
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
-from tests.flows.late_approval import approve_late
-from tests.support.setups.drill import POLICIES, DrillPlatform, open_drill_world
+from tests.flows.drilled import open_small_platform, save_baseline
+from tests.support.setups.drill import DrillPlatform
 from tests.support.setups.flow_runs import answered, artifact, environment, failed_tasks, upstream_tasks
+from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
-from tiering.embedded import Stack
+from tiering.backup.api import open_configured_catalogue
+from tiering.backup.mongo.take import take_backup
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.erasure.api import reapply_erasures
 from tiering.errors import LeaseHeld
 from tiering.model.recovery import Incident
 from tiering.recovery import api
+from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import execute, fetch
 
@@ -39,14 +42,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[DrillPlatform]:
-    with tempfile.TemporaryDirectory(prefix="tiering-drill-flow-") as temporary:
-        directory = Path(temporary)
-        directory.chmod(0o711)
-        with Stack(directory / "stack") as stack, open_drill_world(stack) as opened:
-            with opened.stores.hot.transaction("change", "market_bars") as connection:
-                execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN remark text")
-            opened.beat_on(5)
-            yield opened
+    with open_small_platform() as opened:
+        with opened.stores.hot.transaction("change", "readings") as connection:
+            execute(connection, "ALTER TABLE public.readings ADD COLUMN remark text")
+        opened.beat_on(5)
+        yield opened
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     world: DrillPlatform, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It passes although a table changed after the last baseline, because this worker can reach the primary."""
-    monkeypatch.setenv("TIERING_POLICIES", str(POLICIES))
+    monkeypatch.setenv("TIERING_POLICIES", str(world.settings.policies))
     for name in ("hot_pg_url", "warm_pg_url"):
         monkeypatch.setenv(f"TIERING_{name.upper()}", getattr(world.settings, name).get_secret_value())
     state: State[Any] = dr_drill(tier=1, incident=Incident.DATA_CORRUPTION, seed=4, return_state=True)
@@ -73,9 +73,24 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     assert "GREEN: met" in page
     assert "corruption was assumed from heartbeat" in page
     assert "json: NOT REACHED" in page
-    assert wait_until(lambda: failed_tasks(state, 13), "the server has recorded the failed task") == ["notify"]
+    assert wait_until(lambda: failed_tasks(state, 10), "the server has recorded the failed task") == ["notify"]
     assert state.result().passed
     assert [document["passed"] for _, document in api.read_evidence_history()] == [True]
+
+
+def test_a_corruption_is_recovered_to_the_last_good_time(
+    world: DrillPlatform, kit_in_environment: None, place: Path
+) -> None:
+    """It comes early, because the search takes more restores as the heartbeats add up."""
+    run = partial(recover, incident=Incident.DATA_CORRUPTION, into={"postgresql": str(place)}, return_state=True)
+    assert "has the corruption too" in run().message
+    with world.stores.hot.transaction("read", "the heartbeat") as connection:
+        [(seq, corrupted_at)] = fetch(connection, "SELECT seq, at FROM tiering.heartbeat ORDER BY seq DESC LIMIT 1")
+    postgres = next(backups for backups in world.kit().sources if backups.store == "postgresql")
+    wait_until(lambda: postgres.window().ends > corrupted_at + timedelta(seconds=1), "the archive has the corruption")
+    ended = answered(partial(run, check=f"SELECT 1 FROM tiering.heartbeat WHERE seq >= {seq}"), lambda phrase: phrase)
+    last_good = corrupted_at.astimezone(UTC) - timedelta(milliseconds=1)
+    assert ended.message == f"Recovered to {last_good:%F %T}Z, approved by Ada"
 
 
 def test_a_failed_drill_is_a_failed_run(
@@ -91,21 +106,21 @@ def test_a_failed_drill_is_a_failed_run(
     assert "DEFECT missing_backup" in (state.message or "")
     assert "RED: not recovered" in artifact("drill-tier-1-complete-outage")
     assert "RPO 0 s" not in (state.message or "")
-    assert failed_tasks(state, 11) == ["choose recovery points", "measure RTO and RPO", "notify"]
+    assert failed_tasks(state, 4) == ["choose recovery points", "measure RTO and RPO", "notify"]
 
 
 def test_a_drill_is_a_graph_of_stores_and_stages(world: DrillPlatform, kit_in_environment: None, scratch: Path) -> None:
-    world.describe()
-    state: State[Any] = dr_drill(tier=1, quick=True, return_state=True)
+    save_baseline(world)
+    state: State[Any] = dr_drill(tier=2, quick=True, return_state=True)
     assert state.is_completed(), state.message
-    stores, components = ("postgresql/main", "redis/main"), ("postgresql_primary", "redis", "trading_api")
+    stores = ("application_data/main", "lake/main", "postgresql/main")
     assert upstream_tasks(state, 13) == {
         "choose recovery points": [],
         **{f"restore {store} (latest)": ["choose recovery points"] for store in stores},
         **{f"verify {store} (latest)": [f"restore {store} (latest)"] for store in stores},
         "compare stores (latest)": [f"verify {store} (latest)" for store in stores],
-        **{f"probe {component}": ["compare stores (latest)"] for component in components},
-        "stop servers (latest)": [f"probe {component}" for component in components],
+        "probe archival_data": ["compare stores (latest)"],
+        "stop servers (latest)": ["probe archival_data"],
         "measure RTO and RPO": ["stop servers (latest)"],
         "sign and store report": ["measure RTO and RPO"],
         "notify": ["measure RTO and RPO"],
@@ -135,9 +150,12 @@ def test_a_terminated_drill_leaves_no_scratch_server(
         found = psutil.process_iter(["cmdline"])
         return [process.pid for process in found if str(scratch) in " ".join(process.info["cmdline"] or ())]
 
+    def has_started_a_server() -> bool:
+        return any("postmaster.pid" in files for _, _, files in os.walk(scratch))
+
     command = [sys.executable, "-c", "from flows.drill import dr_drill; dr_drill()"]
     with subprocess.Popen(command, env=os.environ | prefect_environment) as process:
-        wait_until(lambda: find_servers() or process.poll() is not None, "a scratch server")
+        wait_until(lambda: has_started_a_server() or process.poll() is not None, "a scratch server")
         assert process.poll() is None
         process.terminate()
     assert process.returncode != 0
@@ -188,18 +206,17 @@ def test_recovery_writes_nothing_before_approval(kit_in_environment: None, place
 def primary_in_environment(world: DrillPlatform, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in environment(world.settings).items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("TIERING_POLICIES", str(world.settings.policies))
 
 
-def test_recovery_without_destinations_is_approved_after_two_lease_renewals(
-    world: DrillPlatform, primary_in_environment: None, prefect_environment: dict[str, str], place: Path, tmp_path: Path
-) -> None:
-    """It leaves the servers that have their data alone, and so needs no phrase."""
-    ended = approve_late(prefect_environment, tmp_path, "recover/on-demand", {"directory": str(place.parent)})
+def test_recovery_without_destinations_restores_into_a_directory(primary_in_environment: None, place: Path) -> None:
+    """It leaves the lake alone, which has its data, and so needs no phrase."""
+    ended = answered(partial(recover, directory=str(place.parent), return_state=True), lambda phrase: "")
     assert ended.is_completed(), ended.message
     (recovered,) = place.parent.iterdir()
     assert (recovered / "postgresql-main" / "recovery.signal").exists()
-    assert len(list((recovered / "application_data-main").rglob("*.bin"))) == 20
-    assert artifact("recovery").count("is left as it is") == 3
+    assert [file.read_text() for file in (recovered / "application_data-main").rglob("*.txt")] == ["text"]
+    assert artifact("recovery").count("is left as it is") == 1
     restores = [f"restore {store}/main" for store in ("application_data", "configuration", "postgresql")]
     assert upstream_tasks(ended, 8) == {
         "choose destinations": [],
@@ -216,29 +233,9 @@ def test_a_partial_outage_restores_only_what_is_lost(
 ) -> None:
     run = partial(recover, incident=Incident.PARTIAL_OUTAGE, directory=str(place), return_state=True)
     assert run().name == "Skipped"
-    with scratch_mongo() as replacement:
-        for name in ("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL"):
-            monkeypatch.setenv(name, with_database(replacement, "trading").get_secret_value())
-        chosen = api.choose_destinations(Incident.PARTIAL_OUTAGE, (), {}, place)
-    assert chosen.into == {"mongodb/main": "env:TIERING_HOT_MONGO_URL"}
-    monkeypatch.delenv("TIERING_HOT_MONGO_URL")
     monkeypatch.setenv("TIERING_APP_DATA_DIR", str(place / "lost"))
     (recovered,) = answered(run, lambda phrase: phrase).result().recovered
     assert (recovered.store, recovered.is_good) == ("application_data", True)
-
-
-def test_a_corruption_is_recovered_to_the_last_good_time(
-    world: DrillPlatform, kit_in_environment: None, place: Path
-) -> None:
-    run = partial(recover, incident=Incident.DATA_CORRUPTION, into={"postgresql": str(place)}, return_state=True)
-    assert "has the corruption too" in run().message
-    with world.stores.hot.transaction("read", "the heartbeat") as connection:
-        [(seq, corrupted_at)] = fetch(connection, "SELECT seq, at FROM tiering.heartbeat ORDER BY seq DESC LIMIT 1")
-    postgres = next(backups for backups in world.kit().sources if backups.store == "postgresql")
-    wait_until(lambda: postgres.window().ends > corrupted_at + timedelta(seconds=1), "the archive has the corruption")
-    ended = answered(partial(run, check=f"SELECT 1 FROM tiering.heartbeat WHERE seq >= {seq}"), lambda phrase: phrase)
-    last_good = corrupted_at.astimezone(UTC) - timedelta(milliseconds=1)
-    assert ended.message == f"Recovered to {last_good:%F %T}Z, approved by Ada"
 
 
 def test_a_second_recovery_is_refused_while_one_runs(kit_in_environment: None, place: Path) -> None:
@@ -248,3 +245,15 @@ def test_a_second_recovery_is_refused_while_one_runs(kit_in_environment: None, p
         api.run_recovery(into, plan, "", "the second", reapply_erasures)
     assert not place.exists()
     assert api.run_recovery(into, plan, "", "the second", reapply_erasures).recovered[0].is_good
+
+
+def test_a_partial_outage_chooses_mongodb_only_if_it_is_empty(fresh_settings: Settings, tmp_path: Path) -> None:
+    choose = partial(api.choose_destinations, Incident.PARTIAL_OUTAGE, (), {}, tmp_path)
+    site = Installation.configured(fresh_settings, tmp_path)
+    site.add_articles(datetime.now(UTC), 1)
+    with site.entered(), scratch_mongo() as replacement:
+        take_backup(open_configured_catalogue()[1], fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
+        assert choose().into == {}
+        urls = dict.fromkeys(("hot_mongo_url", "warm_mongo_url"), with_database(replacement, "trading"))
+        Installation.configured(fresh_settings.model_copy(update=urls), tmp_path)
+        assert choose().into == {"mongodb/main": "env:TIERING_HOT_MONGO_URL"}
