@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from prefect.client.orchestration import get_client
 
-from tests.support.setups.table_dataset import InstalledTable
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
+from tiering.lifecycle import install
 from tiering.stores.postgres.connection import execute
 
 
@@ -49,6 +51,18 @@ def chains(flow_run_id: object, groups: int) -> list[list[str]]:
 
 def chain(**states: str) -> list[str]:
     return [f"{step}: {states.get(step, 'Completed')}" for step in ("seal", "check", "copy", "verify", "commit")]
+
+
+def insert_large_days(world: InstalledTable, *days: datetime) -> None:
+    """Insert today, and days that have 400,000 rows by their statistics, so that each is a group of its own."""
+    for day in (*days, days_ago(0)):
+        world.insert_day(day, minutes=10)  # above 50 rows, autovacuum would correct the statistics
+    install.prepare_units(world.stores, world.dataset, NOW)
+    partitions = [f"market_bars_{day:%Y%m%d}" for day in days]
+    with world.stores.hot.transaction("arrange", "statistics") as connection:
+        execute(
+            connection, "UPDATE pg_class SET reltuples = 400000, relpages = 1 WHERE relname = ANY(%s)", (partitions,)
+        )
 
 
 def at_state(world: InstalledTable, state: str, when: str, action: str) -> None:

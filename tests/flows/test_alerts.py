@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 import yaml
 from prefect import flow, tags
-from prefect.events.worker import EventsWorker
 from prefect.states import Failed
 
 from deployments.changes import CREATED, ServerChange
@@ -23,7 +22,6 @@ from deployments.runtime.first_backups import FirstBackups, schedule_first_backu
 from flows.backup import backup
 from flows.lifecycle import hot_to_warm
 from tasks.drill import send_notification
-from tests.support.servers.prefect_server import serve
 from tests.support.servers.receivers import http_receiver
 from tests.support.servers.shared_prefect import add_deployment
 from tests.support.setups.flow_runs import PROJECT, run
@@ -51,7 +49,6 @@ from tiering.stores.postgres.connection import execute
 
 pytestmark = pytest.mark.slow
 
-DATABASE = "prefect_alerts"
 DAILY = {"full": "daily 02:00 UTC", "retention": "7d"}
 YEARLY = [{"schedule": {"cron": "0 0 29 2 *"}}]
 
@@ -85,18 +82,6 @@ class PrefectProject:
     def first_backup_runs(self, *deployments: Entry) -> list[Entry]:
         chosen = {"tags": {"all_": [FIRST_BACKUP_TAG]}, "deployment_id": {"any_": [item["id"] for item in deployments]}}
         return self.server.read_all("flow_runs", flow_runs=chosen, sort="EXPECTED_START_TIME_ASC")
-
-
-@pytest.fixture(scope="module")
-def prefect_environment(stack: Stack) -> Iterator[dict[str, str]]:
-    """A server without the deployments and failed runs of other tests."""
-    with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
-        cursor.execute(f"CREATE DATABASE {DATABASE}")
-    with serve(stack, DATABASE) as server:
-        # A process sends its events, and so its task runs, to the first server that it has used.
-        EventsWorker.drain_all()
-        yield server.client
-        EventsWorker.drain_all()
 
 
 @pytest.fixture
@@ -250,7 +235,7 @@ def test_run_that_has_notified_by_itself_is_shown_but_not_sent_again(
     back_up(StoreName.APPLICATION_DATA)
     with watch(world, monkeypatch) as monitor:
         run_id = failing_drill(return_state=True).state_details.flow_run_id
-        with stack.postgres.connect(DATABASE) as connection, connection.cursor() as cursor:  # spares a worker
+        with stack.postgres.connect("prefect") as connection, connection.cursor() as cursor:  # spares a worker
             cursor.execute("UPDATE flow_run SET deployment_id = %s WHERE id = %s", (drill["id"], str(run_id)))
         wait_until(lambda: RunCollector(project.server)().notified, "the server to record the task")
         assert monitor.wait() == ["a defect"]

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-import sys
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -21,13 +19,15 @@ from flows.lifecycle import hot_to_warm
 from tasks import artifacts, backup, drill, report, restores
 from tests.flows.events import events
 from tests.support.difficult import TEXTS, acting, covers, demand_harmless, rendered
-from tests.support.setups.flow_runs import PROJECT, artifact, environment, run
+from tests.support.setups.flow_runs import artifact, run
 from tests.support.setups.table_dataset import InstalledTable, days_ago
-from tests.support.wait import run_program, wait_until
+from tests.support.wait import wait_until
 from tests.text.outputs import drill_report
 from tiering.backup.api import LogGap
+from tiering.cli.commands import run as run_command
 from tiering.lifecycle.checkpoints import CheckpointReport, RuleFailure
 from tiering.lifecycle.lake.deep_archive import RestoreChange
+from tiering.model import Transition
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered
 from tiering.model.text import one_line
@@ -35,7 +35,6 @@ from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import evaluate_rules
 from tiering.monitor.plan.notices import Notification
 from tiering.recovery.recover import RecoveryPlan, RecoveryStep
-from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ports import RestoreState
 from tiering.stores.postgres.connection import execute
@@ -53,29 +52,13 @@ def commands() -> list[str]:
     return re.findall(r"`(tiering release [^`]+)`", artifact(QUARANTINE))
 
 
-def typed(command: str, settings: Settings) -> None:
-    """Run a command as its reader would."""
-    arguments = [sys.executable, "-m", "tiering.cli", *shlex.split(command)[1:]]
-    done = run_program(arguments, PROJECT, os.environ | environment(settings))
-    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+def typed(command: str) -> None:
+    assert run_command(shlex.split(command)[1:]) == 0, command
 
 
-def test_commands_in_a_quarantine_artifact_release_the_unit(world: InstalledTable, fresh_settings: Settings) -> None:
-    for days in (30, 0):
-        world.insert_day(days_ago(days))
-    with world.stores.hot.transaction("spoil", "bars") as connection:
-        execute(connection, "UPDATE hot.market_bars SET low = high + 1 WHERE ts = %s", (days_ago(30),))
-    assert run(hot_to_warm, dataset="market_bars").name == "Quarantined"
-    forced, plain = commands()
-    assert plain in forced
-
-    typed(plain, fresh_settings)
-    assert run(hot_to_warm, dataset="market_bars").name == "Quarantined", "its checkpoint is tried again, and fails"
-    typed(forced, fresh_settings)
-    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; hot-to-warm: ")
-
-
-def test_artifacts_link_to_data_docs(world: InstalledTable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_quarantine_artifact_links_to_data_docs_and_its_commands_release_the_unit(
+    world: InstalledTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TIERING_MONITOR_URL", "http://me:secret@127.0.0.1:1")
     for days in (30, 0):
         world.insert_day(days_ago(days))
@@ -86,12 +69,20 @@ def test_artifacts_link_to_data_docs(world: InstalledTable, monkeypatch: pytest.
     assert f'<a href="{page}">' in rendered(artifact(QUARANTINE))
     assert [row["validation"] for row in artifact("hot-to-warm-market-bars")] == [f"[Data Docs]({page}/hot-to-warm)"]
 
+    forced, plain = commands()
+    assert plain in forced
+    typed(plain)
+    [receipt] = world.run(Transition.HOT_TO_WARM)
+    assert receipt.state == "QUARANTINED", "its checkpoint is tried again, and fails"
+    typed(forced)
+    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; hot-to-warm: ")
+
 
 def recovery_plan(text: str) -> RecoveryPlan:
     return RecoveryPlan(NOON, (RecoveryStep(StoreName.MONGODB, "main", text, text, "b1"),))
 
 
-@pytest.mark.usefixtures("world")
+@pytest.mark.usefixtures("not_installed")
 @covers(
     "tasks/artifacts.py:publish_table",
     "tasks/artifacts.py:start_progress",

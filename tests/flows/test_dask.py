@@ -10,7 +10,7 @@ import pytest
 
 from flows.lifecycle import hot_to_warm
 from tests.flows.cluster import dask_cluster
-from tests.flows.move_steps import REFUSE, at_state, chain, chains
+from tests.flows.move_steps import REFUSE, at_state, chain, chains, insert_large_days
 from tests.support.setups.flow_runs import environment, run, states
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering.settings import Settings
@@ -29,9 +29,7 @@ def cluster(
 def test_units_are_moved_by_both_workers(
     world: InstalledTable, cluster: distributed.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    days = range(20, 36)
-    for day in (*days, 0):
-        world.insert_day(days_ago(day))
+    insert_large_days(world, days_ago(21), days_ago(20))
     with world.stores.hot.transaction("spoil", "bars") as connection, connection.cursor() as cursor:
         cursor.execute("UPDATE hot.market_bars SET low = high + 1 WHERE ts = %s", (days_ago(20),))
     rows = world.rows()
@@ -39,10 +37,11 @@ def test_units_are_moved_by_both_workers(
     with distributed.get_task_stream(client=cluster) as stream:
         ended = run(hot_to_warm, dataset="market_bars")
     assert ended.name == "Quarantined", ended.message
-    assert sorted(state for _, _, state in states(world)) == ["COMMITTED"] * 15 + ["QUARANTINED"]
+    assert sorted(state for _, _, state in states(world)) == ["COMMITTED", "QUARANTINED"]
     assert len({record["worker"] for record in stream.data}) == 2, stream.data
     assert world.rows() == rows
-    assert chains(ended.state_details.flow_run_id, 2) == [chain(), chain(check="Quarantined")]
+    skipped = dict.fromkeys(("copy", "verify", "commit"), "Skipped")
+    assert chains(ended.state_details.flow_run_id, 2) == [chain(), chain(check="Quarantined", **skipped)]
 
     # A failed step passes the rest of its group on, here too.
     for day in (41, 40):

@@ -1,17 +1,20 @@
-"""`deployments.apply` gives the same result as `prefect deploy --all`, and applies nothing twice."""
+"""`deployments.apply` gives the same result as `prefect deploy`, and applies nothing twice."""
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
-from prefect.client.orchestration import SyncPrefectClient, get_client
+import yaml
+from prefect.client.orchestration import SyncPrefectClient
 
 from deployments.runtime import backup_queue
-from tests.deployments.shipped import DEPLOYMENTS
+from tests.deployments.shipped import DEPLOYMENTS, DOCUMENT, flow_of
+from tests.flows.workers import deploy, undeploy
 from tests.support.setups.flow_runs import PROJECT
+from tests.support.wait import run_program
 from tiering.embedded.processes import inherited_environment
 from tiering.launch import command_of
 
@@ -22,20 +25,15 @@ NAME = "hot-to-warm/market-data"
 VOLATILE = {"id", "created", "updated", "flow_id", "deployment_id", "labels", "last_polled", "status"}
 
 
-@pytest.fixture
-def client(prefect: None) -> Iterator[SyncPrefectClient]:
-    with get_client(sync_client=True) as opened:
-        yield opened
+@pytest.fixture(scope="module", autouse=True)
+def shipped(prefect_environment: dict[str, str]) -> Iterator[None]:
+    assert deploy(prefect_environment, PROJECT) == len(DEPLOYMENTS)
+    yield
+    undeploy(prefect_environment)
 
 
-def run(variables: dict[str, str], *command: str) -> str:
-    """Run one of our modules in the project's directory, as `make up` does; return the last line it printed."""
-    environment = inherited_environment() | variables
-    done = subprocess.run(
-        command_of(*command), env=environment, cwd=PROJECT, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return (done.stdout.strip().splitlines() or [""])[-1]
+def name_of(entry: dict[str, Any]) -> str:
+    return f"{flow_of(entry).name}/{entry['name']}"
 
 
 def plain(value: Any) -> Any:
@@ -60,27 +58,44 @@ def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
     return {f"{flows[one['flow_id']]}/{one['name']}": plain(one) for one in found}
 
 
-def test_apply_matches_prefect_deploy(prefect_environment: dict[str, str], client: SyncPrefectClient) -> None:
-    for one in client.request("POST", "/deployments/filter", json={}).json():
-        client.request("DELETE", f"/deployments/{one['id']}")
-    every = len(DEPLOYMENTS)
-    assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"{every} of {every} changed"
-    ours = read_deployments(client)
-    assert len(ours) == every
-    run(prefect_environment, "prefect", "--no-prompt", "deploy", "--all")
-    assert read_deployments(client) == ours
-    for count in (every, 0):  # they are recognised without their mark, and get it back
-        assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"{count} of {every} changed"
+def test_each_deployment_gets_scheduled_runs(client: SyncPrefectClient) -> None:
+    assert sorted(read_deployments(client)) == sorted(map(name_of, DEPLOYMENTS))
+    found = client.request("POST", "/deployments/filter", json={}).json()
+    for deployment in found:
+        assert not deployment["paused"]
+        client.request("POST", f"/deployments/{deployment['id']}/schedule", json={"min_runs": 1, "max_runs": 1})
+    with_runs = {"flow_runs": {"state": {"type": {"any_": ["SCHEDULED"]}}}}
+    scheduled = client.request("POST", "/deployments/filter", json=with_runs).json()
+    assert {entry["id"] for entry in scheduled} == {entry["id"] for entry in found if entry["schedules"]}
 
-    # Removed tags are restored, in that deployment only; a paused schedule stays paused.
+
+def test_apply_matches_prefect_deploy(
+    prefect_environment: dict[str, str], client: SyncPrefectClient, tmp_path: Path
+) -> None:
+    """Prefect deploys one deployment of each flow: that with the most schedules."""
+    ours = read_deployments(client)
+    by_flow = {entry["entrypoint"]: entry for entry in sorted(DEPLOYMENTS, key=lambda entry: len(entry["schedules"]))}
+    file = tmp_path / "prefect.yaml"
+    file.write_text(yaml.safe_dump(DOCUMENT | {"deployments": list(by_flow.values())}))
+    command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", str(file))
+    done = run_program(command, PROJECT, inherited_environment() | prefect_environment)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert read_deployments(client) == ours
+    assert deploy(prefect_environment, PROJECT) == len(by_flow), "recognised without their mark, they get it back"
+
+
+def test_removed_tags_are_restored_and_a_paused_schedule_stays_paused(
+    prefect_environment: dict[str, str], client: SyncPrefectClient
+) -> None:
+    ours = read_deployments(client)
     there = client.request("GET", f"/deployments/name/{NAME}").json()
     (schedule,) = there["schedules"]
     path = f"/deployments/{there['id']}"
     client.request("PATCH", f"{path}/schedules/{schedule['id']}", json={"active": False})
-    assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"0 of {every} changed"
+    assert deploy(prefect_environment, PROJECT) == 0
     client.request("PATCH", path, json={"tags": []})
     assert read_deployments(client) != ours
-    assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"1 of {every} changed"
+    assert deploy(prefect_environment, PROJECT) == 1
     ours[NAME]["schedules"][0]["active"] = False
     assert read_deployments(client) == ours
     client.request("PATCH", f"{path}/schedules/{schedule['id']}", json={"active": True})

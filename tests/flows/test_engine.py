@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 from uuid import UUID
 
 import psutil
@@ -21,24 +20,23 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 from prefect.states import Cancelling, Crashed
 
-from deployments.runtime.engine import SLOW_START, SOCKET, connect, has_fork_server
+from deployments.runtime.engine import SLOW_START, SOCKET, connect, has_fork_server, warn_slow_start_once
 from deployments.runtime.forks import listen
 from deployments.runtime.lateness import skip_if_superseded
 from tests.flows.workers import (
+    DEPLOYMENT,
     ENDS,
     WorkerProcesses,
-    applied,
-    client,
+    forked_runs,
+    forked_worker,
     forks_of,
     launched,
-    processes,
-    resting,
+    run_fork_server,
     state_type,
 )
 from tests.support.setups.flow_runs import PROJECT, environment
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
-from tiering.embedded import Stack
 from tiering.embedded.processes import (
     ProcessIdentity,
     ServerCommand,
@@ -50,10 +48,6 @@ from tiering.embedded.processes import (
 )
 from tiering.settings import Settings
 
-pytestmark = pytest.mark.slow
-
-__all__ = ["processes", "applied", "client", "resting"]
-
 
 @contextmanager
 def blocked(world: InstalledTable) -> Iterator[None]:
@@ -63,35 +57,41 @@ def blocked(world: InstalledTable) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 def test_runs_complete_cancel_and_crash_without_leaving_processes(
-    world: InstalledTable, processes: WorkerProcesses
+    world: InstalledTable, processes: WorkerProcesses, fork_server: ProcessIdentity
 ) -> None:
-    """Several scenarios in one test, because each process takes seconds to start."""
+    """Several scenarios in one test, because a worker takes seconds to start."""
     world.insert_day(days_ago(30))
-    with processes.worker() as worker:
+    with processes.worker():
+        assert processes.wait(processes.submit(), *ENDS) is StateType.COMPLETED
+        worker = forked_worker(fork_server)
         starts_without_fork_server(processes)
-        with processes.fork_server() as fork_server:
-            assert processes.wait(processes.submit(), *ENDS) is StateType.COMPLETED
-            with blocked(world):
-                ends_when_cancelled(processes, fork_server)
-                for victim in ("run", "keeper", "worker"):
-                    leaves_nothing(processes, fork_server, worker, victim)
+        wait_until(lambda: not forked_runs(fork_server, worker), "the end of the completed run's process")
+        with blocked(world):
+            ends_when_cancelled(processes, fork_server, worker)
+            for victim in ("run", "keeper", "worker"):
+                leaves_nothing(processes, fork_server, worker, victim)
 
 
 def starts_without_fork_server(processes: WorkerProcesses) -> None:
-    """Without a fork server, runs start as plain processes, and the worker's log has one warning."""
-    for _ in range(2):
+    """A run that finds no fork server starts as a plain process, and the worker's log has a warning."""
+    socket_file = Path(processes.variables["PREFECT_HOME"], SOCKET)
+    hidden = socket_file.rename(socket_file.with_suffix(".hidden"))
+    try:
         assert processes.wait(processes.submit(dry_run=True), *ENDS) is StateType.COMPLETED
+    finally:
+        hidden.rename(socket_file)
     assert processes.log.count(SLOW_START.split(",")[0]) == 1
 
 
-def ends_when_cancelled(processes: WorkerProcesses, fork_server: ProcessIdentity) -> None:
+def ends_when_cancelled(processes: WorkerProcesses, fork_server: ProcessIdentity, worker: ProcessIdentity) -> None:
     run = processes.submit()
     processes.wait(run, StateType.RUNNING)
-    assert len(forks_of(fork_server)) == 2, "a keeper and its run"
+    assert len(forked_runs(fork_server, worker)) == 2, "a keeper and its run"
     processes.client.set_flow_run_state(run, Cancelling())
     processes.wait(run, StateType.CANCELLED)
-    wait_until(lambda: not forks_of(fork_server), "the end of the cancelled run's process")
+    wait_until(lambda: not forked_runs(fork_server, worker), "the end of the cancelled run's process")
 
 
 def leaves_nothing(
@@ -100,35 +100,47 @@ def leaves_nothing(
     """Whichever process is killed, none of the run's processes survives, and a live worker marks it as Crashed."""
     run = processes.submit()
     processes.wait(run, StateType.RUNNING)
-    keeper, child = forks_of(fork_server)
+    keeper, child = forked_runs(fork_server, worker)
     os.kill({"worker": worker, "run": child, "keeper": keeper}[victim].pid, signal.SIGKILL)
-    wait_until(lambda: not forks_of(fork_server), "the end of both processes")
+    wait_until(lambda: not is_running(keeper) and not is_running(child), "the end of both processes")
     if victim == "worker":  # marked by the missing heartbeat, or at the next `make up`
         processes.client.set_flow_run_state(run, Crashed(), force=True)
     processes.wait(run, StateType.CRASHED)
 
 
-def test_container_entry_point_supervises_worker_and_fork_server(
+def test_a_slow_start_is_reported_once_for_each_worker(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for _ in range(2):
+        warn_slow_start_once(str(tmp_path))
+    assert capsys.readouterr().err == f"{SLOW_START}\n"
+
+
+@pytest.mark.slow
+def test_container_entry_point_supervises_workers_and_fork_server(
     world: InstalledTable, processes: WorkerProcesses
 ) -> None:
-    """It moves a unit, restarts a killed fork server, and leaves no process behind after SIGTERM."""
+    """It restarts what is killed, and leaves no process behind after SIGTERM."""
     world.insert_day(days_ago(30))
-    with processes.start("worker", "deployments.worker") as program:
-        assert processes.wait(processes.submit(), *ENDS) is StateType.COMPLETED
-        first = fork_server_of(program)
-        os.kill(first, signal.SIGKILL)
-        wait_until(lambda: not psutil.pid_exists(first), "its end")
-        wait_until(lambda: answers(processes.variables["PREFECT_HOME"]), "another fork server")
-        assert processes.wait(processes.submit(dry_run=True), *ENDS) is StateType.COMPLETED
-        family = find_descendants(program.pid)
+    with processes.container("--limit", "1") as program:
+        keeps_a_place_for_backups(world, processes, program)
+        family = find_descendants(program.pid)  # the forks of a killed fork server leave the tree
+        restarts_the_fork_server(processes, program)
+        family += find_descendants(program.pid)
         os.kill(program.pid, signal.SIGTERM)
         wait_until(lambda: not any(map(is_running, [program, *family])), "the end of all")
     assert SLOW_START.split(",")[0] not in processes.log
 
 
-def test_container_keeps_a_place_for_backups(world: InstalledTable, processes: WorkerProcesses) -> None:
+def restarts_the_fork_server(processes: WorkerProcesses, program: ProcessIdentity) -> None:
+    first = fork_server_of(program)
+    assert first
+    os.kill(first, signal.SIGKILL)
+    wait_until(lambda: not psutil.pid_exists(first), "its end")
+    wait_until(lambda: answers(processes.variables["PREFECT_HOME"]), "another fork server")
+    assert processes.wait(processes.submit(dry_run=True), *ENDS) is StateType.COMPLETED
+
+
+def keeps_a_place_for_backups(world: InstalledTable, processes: WorkerProcesses, program: ProcessIdentity) -> None:
     """A blocked move takes the only place. The second worker runs a backup flow, also after it was killed."""
-    world.insert_day(days_ago(30))
     client = processes.client
     retention = client.read_deployment_by_name("backup-retention/all").id
 
@@ -137,18 +149,14 @@ def test_container_keeps_a_place_for_backups(world: InstalledTable, processes: W
         pids = [child.pid for child in children if child.status() != "zombie" and "--work-queue" in child.cmdline()]
         return next((process for process in find_descendants(program.pid) if process.pid in pids), None)
 
-    with processes.start("worker", "deployments.worker", "--limit", "1") as program:
-        with blocked(world):
-            move = processes.submit()
-            processes.wait(move, StateType.RUNNING)
-            os.kill(wait_until(second_worker, "the second worker").pid, signal.SIGKILL)
-            backup = client.create_flow_run_from_deployment(retention, parameters={"dry_run": True}).id
-            assert processes.wait(backup, *ENDS) is StateType.COMPLETED
-            assert state_type(client, move) is StateType.RUNNING
-        assert processes.wait(move, *ENDS) is StateType.COMPLETED
-        family = find_descendants(program.pid)
-        os.kill(program.pid, signal.SIGTERM)
-        wait_until(lambda: not any(map(is_running, [program, *family])), "the end of all")
+    with blocked(world):
+        move = processes.submit()
+        processes.wait(move, StateType.RUNNING)
+        os.kill(wait_until(second_worker, "the second worker").pid, signal.SIGKILL)
+        backup = client.create_flow_run_from_deployment(retention, parameters={"dry_run": True}).id
+        assert processes.wait(backup, *ENDS) is StateType.COMPLETED
+        assert state_type(client, move) is StateType.RUNNING
+    assert processes.wait(move, *ENDS) is StateType.COMPLETED
 
 
 def answers(home: str) -> bool:
@@ -157,35 +165,29 @@ def answers(home: str) -> bool:
 
 
 def fork_server_of(program: ProcessIdentity) -> int:
-    """Return the fork server's pid, or 0. Its forks come later in the process tree, but may have lower pids."""
-    commands = {one.pid: psutil.Process(one.pid).cmdline() for one in forks_of(program)}
-    return next((pid for pid, words in commands.items() if "deployments.resident" in words), 0)
+    """Return the fork server's pid, or 0."""
+    children = psutil.Process(program.pid).children()
+    return next((child.pid for child in children if "deployments.resident" in child.cmdline()), 0)
 
 
+@pytest.mark.slow
 def test_without_the_fork_server_runs_are_plain_processes(world: InstalledTable, processes: WorkerProcesses) -> None:
-    """A run completes without connecting to the fork server's socket, and a run dies with its worker."""
+    """A run does not connect to the fork server's socket, and dies with its worker."""
     world.insert_day(days_ago(30))
-    home = Path(processes.variables["PREFECT_HOME"])
     processes.variables["TIERING_FORK_SERVER"] = "false"
-    with listen(home) as unasked, processes.start("worker", "deployments.worker", "--pool", "local") as program:
-        with blocked(world):
-            run = processes.submit()
-            processes.wait(run, StateType.RUNNING)
-            assert not fork_server_of(program)
-            assert not select.select([unasked], [], [], 0)[0]
-        assert processes.wait(run, *ENDS) is StateType.COMPLETED
-        wait_until(lambda: len(forks_of(program)) == 1, "the end of the run's process")
-        with blocked(world):
-            run = processes.submit()
-            processes.wait(run, StateType.RUNNING)
-            worker, plain = forks_of(program)
-            os.kill(worker.pid, signal.SIGKILL)
-            wait_until(lambda: not is_running(plain), "the run to end with its worker")
+    with listen(processes.directory) as unasked, processes.container("--pool", "local") as program, blocked(world):
+        run = processes.submit()
+        processes.wait(run, StateType.RUNNING)
+        assert not fork_server_of(program)
+        assert not select.select([unasked], [], [], 0)[0]
+        worker, plain = forks_of(program)
+        os.kill(worker.pid, signal.SIGKILL)
+        wait_until(lambda: not is_running(plain), "the run to end with its worker")
         processes.client.set_flow_run_state(run, Crashed(), force=True)
-    (home / SOCKET).unlink()
     assert SLOW_START.split(",")[0] not in processes.log
 
 
+@pytest.mark.slow
 def test_without_the_fork_server_the_services_still_run(
     world: InstalledTable, fresh_settings: Settings, tmp_path: Path
 ) -> None:
@@ -213,14 +215,16 @@ def test_non_boolean_fork_server_setting_is_refused(monkeypatch: pytest.MonkeyPa
         has_fork_server()
 
 
+@pytest.mark.slow
 def test_changed_code_is_reloaded_and_broken_code_is_reported(
-    applied: dict[str, str], world: InstalledTable, processes: WorkerProcesses, tmp_path: Path
+    world: InstalledTable, processes: WorkerProcesses, tmp_path: Path
 ) -> None:
     """After a code change the fork server restarts without losing the request; a run reports an import error."""
     project = tmp_path / "project"
     for package in ("tiering", "tasks", "flows", "deployments"):
         shutil.copytree(PROJECT / package, project / package)  # including the caches, to avoid recompiling
-    with processes.fork_server(project):
+    processes.leave_shared_fork_server()
+    with run_fork_server(processes.variables, project, checkout=project):
         assert run_dry(processes, project) == 0
         flow = project / "flows" / "lifecycle.py"
         flow.write_text(flow.read_text() + "\nraise ImportError\n")
@@ -238,16 +242,15 @@ def run_dry(processes: WorkerProcesses, project: Path) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(process.pid, 0)[1])
 
 
-def test_only_the_newest_late_run_executes(applied: dict[str, str], client: SyncPrefectClient, stack: Stack) -> None:
-    deployment = client.request("GET", "/deployments/name/hot-to-warm/social-data").json()["id"]
-    body = {"flow_runs": {"deployment_id": {"any_": [deployment]}, "state": {"type": {"any_": ["SCHEDULED"]}}}}
-
-    def scheduled() -> list[dict[str, Any]]:
-        runs = client.request("POST", "/flow_runs/filter", json=body | {"sort": "EXPECTED_START_TIME_ASC"}).json()
-        return [run for run in runs if run["auto_scheduled"]]
-
-    wait_until(lambda: len(scheduled()) >= 3, "three scheduled runs")
-    runs = scheduled()
+@pytest.mark.slow
+def test_only_the_newest_late_run_executes(applied: None, client: SyncPrefectClient) -> None:
+    deployment = client.request("GET", f"/deployments/name/{DEPLOYMENT}").json()["id"]
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+    client.request(
+        "POST", f"/deployments/{deployment}/schedule", json={"start_time": tomorrow.isoformat(), "min_runs": 4}
+    )
+    body = {"flow_runs": {"deployment_id": {"any_": [deployment]}, "tags": {"all_": ["auto-scheduled"]}}}
+    runs = client.request("POST", "/flow_runs/filter", json=body | {"sort": "EXPECTED_START_TIME_ASC"}).json()
     last = datetime.fromisoformat(runs[2]["expected_start_time"])
     now = last + timedelta(minutes=5)  # as if the machine had slept until then
     first, second, third, *later = [UUID(run["id"]) for run in runs]
@@ -260,4 +263,4 @@ def test_only_the_newest_late_run_executes(applied: dict[str, str], client: Sync
     message = client.read_flow_run(first).state.message  # type: ignore[union-attr]
     assert f"{last.astimezone(UTC):%F %H:%M}Z" in str(message)
     due_at = datetime.fromisoformat(runs[1]["expected_start_time"])
-    assert client.read_flow_run(second).name == f"hot-to-warm/social-data {due_at:%F %H:%M}Z: overdue, skipped"
+    assert client.read_flow_run(second).name == f"{DEPLOYMENT} {due_at:%F %H:%M}Z: overdue, skipped"

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 
+import pytest
 from prefect import flow
 
 from flows.lifecycle import expire, hot_to_warm
@@ -10,15 +11,17 @@ from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY, OrdersInstallation
 
 
+@pytest.mark.slow
 def test_a_family_is_moved_and_expired(prefect, fresh_settings, tmp_path):
     @flow
     def export_january():
         return move_range("orders", end=datetime(2025, 2, 1, tzinfo=UTC), transition="warm-to-cold", at=NOW)
 
     shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    shop.both("UPDATE orders SET created_at = '2026-06-15' WHERE created_at >= '2025-01-03'")
     january = [f"{name}/2025-01-01" for name in FAMILY]
     with shop.entered():
-        assert hot_to_warm(dataset="orders", at=NOW).count == 6
+        assert hot_to_warm(dataset="orders", at=NOW).count == 3
         assert [receipt.unit.name for receipt in export_january()] == january
         shop.assert_same_answer(*FAMILY)
         shop.set_policy(("retention: 10y", "retention: 16mo"))

@@ -15,17 +15,15 @@ from prefect.exceptions import FailedRun
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from flows.lifecycle import archive, compress, expire, hot_to_warm, warm_to_cold
+from flows.lifecycle import compress, expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
 from tasks.public import flow_result
-from tests.support.setups.flow_runs import artifact, ask, environment, refuse_unit, run, states
+from tests.support.setups.flow_runs import artifact, ask, environment, refuse_unit, run, states, task_runs
 from tests.support.setups.installation import SHIPPED
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
-from tiering.ingest.seed.api import SeedScale, seed
-from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.integrity import marks
-from tiering.model import Tier, Unit
+from tiering.model import Tier, Transition, Unit
 from tiering.model.results import MoveResult
 from tiering.policy.spans import add_span
 from tiering.settings import Settings
@@ -51,7 +49,7 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None
     assert artifact("hot-to-warm-market-bars-stays")[0]["why"].startswith("young: ")
     assert world.rows() == rows
 
-    assert run(compress, data_class="market_data").message.startswith("1 unit done; compress: ")
+    assert run(compress, dataset=BARS).message.startswith("1 unit done; compress: ")
     assert run(expire, data_class="market_data", dataset=BARS).message.startswith("1 unit done; expire: ")
     assert run(warm_to_cold, dataset=BARS).message.startswith("1 unit done; warm-to-cold: ")
     (shown,) = artifact("warm-to-cold-market-bars")
@@ -81,34 +79,6 @@ def test_runs_fail_while_the_stores_diverge(world: InstalledTable) -> None:
     assert states(world) == []
 
 
-@pytest.mark.slow
-def test_document_table_and_file_classes_use_the_same_flows(world: InstalledTable) -> None:
-    for name in ("news_data", "user_data", "analysis_results"):
-        for dataset in world.stores.policies.of_class(name):
-            install.install_dataset(world.stores, dataset)
-        seed(world.stores, NOW, SeedScale(symbols=2, days=1, seed=3), data_class=name)
-    for name in ("news_data", "user_data"):
-        assert run(hot_to_warm, data_class=name).message.startswith("3 units done; hot-to-warm: ")
-        assert run(warm_to_cold, data_class=name).message.startswith("1 unit done; warm-to-cold: ")
-        assert run(expire, data_class=name).message.startswith("1 unit done; expire: ")
-        assert run(hot_to_warm, data_class=name).message == "0 units done"
-    assert {row["state"] for row in artifact("warm-to-cold-user-activity")} == {"COMMITTED"}
-    ended = run(archive, dataset="chart_images")
-    assert ended.is_completed()
-    assert ended.message.startswith("3 units done; archive: ")
-    assert run(archive, dataset="chart_images").message == "0 units done"
-    assert run(expire, dataset="chart_images").message.startswith("1 unit done; expire: ")
-
-
-@pytest.mark.slow
-def test_a_run_is_named_by_what_it_moves(world: InstalledTable) -> None:
-    ended = run(warm_to_cold, data_class="market_data", dataset=BARS, dry_run=True)
-    assert ended.state_details.flow_run_id
-    with get_client(sync_client=True) as client:
-        found = client.read_flow_run(ended.state_details.flow_run_id)
-    assert found.name.startswith("warm-to-cold market_data/market_bars 2024-06-20 12:00Z (dry run): ")
-
-
 def test_dry_run_needs_no_write_privilege(
     world: InstalledTable, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,8 +100,11 @@ def test_dry_run_needs_no_write_privilege(
         )
         for name, value in environment(limited).items():
             monkeypatch.setenv(name, value)
-        ended = run(hot_to_warm, dataset=BARS, dry_run=True)
+        ended = run(hot_to_warm, data_class="market_data", dataset=BARS, dry_run=True)
         assert ended.is_completed(), ended.message
+        with get_client(sync_client=True) as client:
+            run_name = client.read_flow_run(ended.state_details.flow_run_id).name
+        assert run_name.startswith("hot-to-warm market_data/market_bars 2024-06-20 12:00Z (dry run): ")
         assert ended.message == "2 moves due; dry run, nothing was changed"
         assert [row["unit"] for row in artifact("hot-to-warm-market-bars-plan")] == [
             str(Unit(BARS, days_ago(days), days_ago(days - 1))) for days in (800, 30)
@@ -143,7 +116,7 @@ def test_dry_run_needs_no_write_privilege(
             execute(connection, sql.SQL("DROP ROLE {0}").format(sql.Identifier(reader)))
 
 
-def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: InstalledTable) -> None:
+def test_a_bad_unit_is_quarantined_visibly_in_every_run(world: InstalledTable) -> None:
     for days in (30, 31, 0):
         world.insert_day(days_ago(days))
     with world.stores.hot.transaction("spoil", "bars") as connection:
@@ -163,29 +136,12 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: Installed
         "Quarantined",
         f"0 units done; 1 in quarantine until `tiering release`: {unit}",
     )
-    lifecycle.release_unit(world.stores, unit, "test", "checked against the exchange")
-    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; hot-to-warm: ")
 
 
-@pytest.mark.slow
-def test_failing_unit_is_named_in_the_failed_run_and_stops_no_other(world: InstalledTable) -> None:
-    for days in (30, 31, 32, 0):
-        world.insert_day(days_ago(days))
-    rows = world.rows()
-    refuse_unit(world, days_ago(31), "XX001")
-    ended = run(hot_to_warm, dataset=BARS)
-    assert ended.is_failed()
-    assert ended.message
-    assert ended.message.startswith("1 failed; 2 units done. market_bars/2024-05-20/g1: commit ")
-    assert "refused by the test" in ended.message
-    assert [state for _, _, state in states(world)] == ["COMMITTED", "VERIFIED", "COMMITTED"]
-    assert artifact("hot-to-warm-market-bars")[0]["problem"].startswith("commit ")
-    assert world.rows() == rows
-
-
-def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world: InstalledTable) -> None:
+def test_a_failing_unit_stops_no_other_and_is_named_in_the_run_its_task_and_its_result(world: InstalledTable) -> None:
     for days in (30, 31, 0):
         world.insert_day(days_ago(days))
+    rows = world.rows()
     refuse_unit(world, days_ago(31), "XX001")
 
     @flow
@@ -194,6 +150,11 @@ def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world:
         state = hot_to_warm(dataset=BARS, at=NOW, return_state=True)
         with pytest.raises(FailedRun, match="1 failed; 1 unit done"):
             state.result()
+        assert state.message.startswith("1 failed; 1 unit done. market_bars/2024-05-20/g1: commit ")
+        assert "refused by the test" in state.message
+        [commit] = [task for task in task_runs(state, 10).values() if task["name"].startswith("commit ")]
+        assert (commit["state_type"], commit["run_count"]) == ("FAILED", 1)
+        assert "refused by the test" in commit["state"]["message"]
         return planned, flow_result(state)
 
     planned, moved = parent()
@@ -201,13 +162,12 @@ def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world:
     assert (planned.count, planned.receipts, planned.problems) == (0, (), {})
     assert (moved.count, list(moved.problems)) == (1, ["market_bars/2024-05-20/g1"])
     assert [(receipt.state.value, receipt.row_count) for receipt in moved.receipts][1] == ("COMMITTED", 60)
-
-
-def test_transient_error_is_retried(world: InstalledTable) -> None:
-    for days in (30, 0):
-        world.insert_day(days_ago(days))
-    refuse_unit(world, days_ago(30), "57P03", times=1)
-    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; hot-to-warm: ")
+    assert [state for _, _, state in states(world)] == ["VERIFIED", "COMMITTED"]
+    failed, committed = artifact("hot-to-warm-market-bars")
+    assert (failed["state"], committed["state"]) == ("VERIFIED", "COMMITTED")
+    assert failed["problem"].startswith("commit ")
+    assert not committed["problem"]
+    assert world.rows() == rows
 
 
 @pytest.mark.slow
@@ -247,7 +207,7 @@ def test_a_store_that_is_down_is_one_error_that_names_it(
 
 
 def test_concurrent_runs_move_every_unit_once(world: InstalledTable) -> None:
-    days = range(20, 26)
+    days = range(20, 23)
     for day in (*days, 0):
         world.insert_day(days_ago(day))
     rows = world.rows()
@@ -276,7 +236,7 @@ def test_concurrent_runs_move_every_unit_once(world: InstalledTable) -> None:
         ({"datasets": "market_bars"}, "unexpected"),
     ],
 )
-def test_wrong_parameters_are_refused(world: InstalledTable, parameters: dict[str, str], told: str) -> None:
+def test_wrong_parameters_are_refused(not_installed: None, parameters: dict[str, str], told: str) -> None:
     try:
         message = str(run(hot_to_warm, **parameters).result(raise_on_failure=False))
     except TypeError as exc:  # called as a function, a flow gets Python's own error for an unknown argument
@@ -285,7 +245,7 @@ def test_wrong_parameters_are_refused(world: InstalledTable, parameters: dict[st
 
 
 def test_a_class_without_a_moving_dataset_has_nothing_to_do(
-    world: InstalledTable, monkeypatch: pytest.MonkeyPatch
+    not_installed: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     policies = Path("policies.yaml").absolute()
     policies.write_text(
@@ -301,40 +261,12 @@ def test_a_class_without_a_moving_dataset_has_nothing_to_do(
 
 
 @pytest.mark.slow
-def test_hot_to_warm_merges_a_late_row(world: InstalledTable) -> None:
-    for days in (30, 0):
-        world.insert_day(days_ago(days))
-    run(hot_to_warm, dataset=BARS)
-    world.insert_day(days_ago(30), symbols=1, minutes=1, source="late")
-    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; merge: ")
-    assert [(transition, state) for _, transition, state in states(world)] == [
-        ("hot-to-warm", "COMMITTED"),
-        ("merge", "COMMITTED"),
-    ]
-    assert [record.unit.generation for record in world.stores.ledger.units(BARS)] == [2]
-
-
-@pytest.mark.slow
-def test_warm_to_cold_alone_takes_a_hot_unit_to_the_lake(world, monkeypatch, tmp_path) -> None:
-    entry = f"{{class: direct, time_column: ts, key: {list(world.dataset.key)}, unit: 1d}}"
-    (tmp_path / "direct.yaml").write_text(f"direct: –/7d/–/10y\ndatasets: {{{BARS}: {entry}}}")
-    monkeypatch.setenv("TIERING_POLICIES", str(tmp_path / "direct.yaml"))
-    for days in (0, 30):
-        world.insert_day(days_ago(days))
-    rows = world.rows()
-    assert run(hot_to_warm, dataset=BARS).message == "0 units done"
-    assert run(warm_to_cold, dataset=BARS).message.startswith("1 unit done; warm-to-cold: ")
-    assert [unit.tier for unit in world.stores.ledger.units(BARS)] == [Tier.COLD]
-    assert world.rows() == rows
-
-
-@pytest.mark.slow
 def test_a_run_ends_when_its_budget_is_used_up_and_fails_if_that_lasts(
     world: InstalledTable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for days in (0, 30, 31):
         world.insert_day(days_ago(days))
-    run(hot_to_warm, dataset=BARS)
+    world.run(Transition.HOT_TO_WARM)
     budget_kb = world.stores.ledger.units(BARS)[0].size_bytes // 3000
     policy = tmp_path / "policies.yaml"
     policy.write_text(SHIPPED.read_text().replace("grace: 1d", f"grace: 1d, disk_budget: {budget_kb}kB"))

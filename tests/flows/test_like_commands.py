@@ -43,14 +43,33 @@ def write_policy(shop, first_dataset=""):
     (shop.directory / "deployments" / "policies.yaml").write_text(text)
 
 
-@pytest.fixture
-def shop(prefect, fresh_settings, tmp_path):
-    """A family of two tables, and no MongoDB."""
-    settings = fresh_settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
-    shop = Installation.configured(settings, tmp_path)
+def install_shop(settings, directory):
+    """Install a family of two tables, without MongoDB."""
+    shop = Installation.configured(
+        settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None}), directory
+    )
     write_policy(shop)
     shop.sql(TABLES, (NOW, days_ago(210)))
     shop.ok("install")
+    return shop
+
+
+@pytest.fixture(scope="module")
+def shared_shop(module_settings, tmp_path_factory):
+    return install_shop(module_settings, tmp_path_factory.mktemp("shop"))
+
+
+@pytest.fixture
+def shop(prefect, shared_shop):
+    """For tests that move nothing."""
+    write_policy(shared_shop)
+    with shared_shop.entered():
+        yield shared_shop
+
+
+@pytest.fixture
+def own_shop(prefect, fresh_settings, tmp_path):
+    shop = install_shop(fresh_settings, tmp_path)
     with shop.entered():
         yield shop
 
@@ -69,10 +88,11 @@ def test_both_report_what_a_logical_backup_cannot_guarantee(shop):
 
 
 def test_neither_fails_a_backup_that_only_the_table_of_backups_lacks(shop):
-    shop.sql("ALTER TABLE tiering.backup ADD CHECK (false)", database="warm")
+    shop.sql("ALTER TABLE tiering.backup ADD CONSTRAINT refuse CHECK (false) NOT VALID", database="warm")
     remark = "could not update the table tiering.backup"
     assert remark in shop.ok("backup", "lake", "--no-prove").err
     assert remark in backup(StoreName.LAKE, proof=False).summary
+    shop.sql("ALTER TABLE tiering.backup DROP CONSTRAINT refuse", database="warm")
 
 
 def test_both_leave_out_collections_without_mongodb(shop):
@@ -101,23 +121,23 @@ def test_both_refuse_to_restore_a_range_of_no_dataset(shop):
     assert "no objects were selected" in run(rehydrate_objects, end=NOW).message
 
 
-def test_both_scrub_a_child_with_its_parent_and_report_the_copy_that_the_sweep_keeps(shop):
-    shop.move("orders", "hot-to-warm", "warm-to-cold")
-    [key] = (key for key in shop.lake_keys("lake/items/") if key.endswith(".parquet"))
-    shop.destroy_object(key)
+def test_both_scrub_a_child_with_its_parent_and_report_the_copy_that_the_sweep_keeps(own_shop):
+    own_shop.move("orders", "hot-to-warm", "warm-to-cold")
+    [key] = (key for key in own_shop.lake_keys("lake/items/") if key.endswith(".parquet"))
+    own_shop.destroy_object(key)
 
-    assert shop.tiering("scrub", "--dataset", "orders", "--dry-run").code == 3
+    assert own_shop.tiering("scrub", "--dataset", "orders", "--dry-run").code == 3
     assert scrub("orders", dry_run=True, return_state=True).is_failed()
 
-    swept = shop.ok("sweep", "--at", days_ago(-30), "--json").json["swept"]
+    swept = own_shop.ok("sweep", "--at", days_ago(-30), "--json").json["swept"]
     reasons = [entry["reason"].removeprefix("kept: ") for entry in swept if entry["reason"].startswith("kept: ")]
     assert reasons[0] in sweep(at=days_ago(-30)).summary
 
 
-def test_the_dry_runs_of_both_say_that_the_stores_have_diverged(shop, caplog):
-    shop.move("orders", "hot-to-warm")
-    shop.sql("DELETE FROM tiering.mark", database="warm")  # as after a restore of the ledger
-    divergences = shop.ok("reconcile", "--dry-run", "--json").json["divergences"]
+def test_the_dry_runs_of_both_say_that_the_stores_have_diverged(own_shop, caplog):
+    own_shop.move("orders", "hot-to-warm")
+    own_shop.sql("DELETE FROM tiering.mark", database="warm")  # as after a restore of the ledger
+    divergences = own_shop.ok("reconcile", "--dry-run", "--json").json["divergences"]
     caplog.clear()
 
     compact(dry_run=True)

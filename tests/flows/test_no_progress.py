@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 import threading
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 
 import pytest
 from prefect import flow
@@ -12,7 +11,7 @@ from prefect.client.schemas.objects import StateType
 
 from flows.lifecycle import hot_to_warm
 from tasks.sweep import sweep_copies
-from tests.flows.workers import ENDS, applied, client, forks_of, processes, resting
+from tests.flows.workers import ENDS, forks_of
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.flow_runs import run, states, task_runs
 from tests.support.setups.table_dataset import NOW, days_ago
@@ -23,7 +22,6 @@ from tiering.stores.postgres.connection import execute
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["applied", "client", "processes", "resting"]
 SETTING = "TIERING_NO_PROGRESS_SECONDS"
 
 
@@ -69,8 +67,7 @@ def test_our_task_in_another_flow_raises_the_error_once(world, monkeypatch):
     assert (swept["state_name"], swept["run_count"]) == ("Failed", 1)
 
 
-@pytest.mark.parametrize("has_fork_server", [True, False])
-def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, processes, fresh_settings, has_fork_server):
+def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, processes, fresh_settings, fork_server):
     """The object store takes an upload and never answers, for much longer than the run's grace period."""
     for days in (0, 800):
         world.insert_day(days_ago(days))
@@ -78,21 +75,20 @@ def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, proce
     world.run(Transition.HOT_TO_WARM)
     deployment = client.read_deployment_by_name("warm-to-cold/market-data")
 
-    def run_once():
+    def run_once(**job):
         parameters = {"at": NOW.isoformat(), "dataset": "market_bars"}
         started = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, job_variables=job).id
         processes.wait(started, *ENDS)
         return client.read_flow_run(started).state
 
-    job = {} if has_fork_server else {"command": f"{sys.executable} -m prefect.engine"}
     with closing(FaultyProxy(fresh_settings.s3_url)) as proxy:
-        proxy.before[b".parquet HTTP"] = over.wait
-        processes.variables |= {SETTING: "5", "TIERING_S3_URL": proxy.url}
-        with processes.fork_server() if has_fork_server else nullcontext() as fork_server, processes.worker() as worker:
-            ended = run_once()
+        processes.variables["TIERING_S3_URL"] = proxy.url
+        with processes.worker():
+            proxy.before[b".parquet HTTP"] = over.wait
+            ended = run_once(env={SETTING: "5"})
             assert ended.type is StateType.FAILED
             assert ended.message.startswith("NoProgress: run warm-to-cold: no progress for"), ended.message
-            wait_until(lambda: not forks_of(fork_server or worker), "the end of the run's process")
+            wait_until(lambda: len(forks_of(fork_server)) == 2, "only the worker and its keeper to be left")
             assert client.read_flow_run(ended.state_details.flow_run_id).state.type is StateType.FAILED
             assert active_slots(client, f"deployment:{deployment.id}") == 0
             assert run_once().type is StateType.COMPLETED

@@ -12,7 +12,7 @@ from tiering.model import Transition
 pytestmark = pytest.mark.slow
 
 
-def test_a_missing_object_is_repaired_from_the_trash_or_reported(world: InstalledTable) -> None:
+def test_a_missing_object_is_repaired_from_the_trash_or_reported(world: InstalledTable, bars_only: None) -> None:
     for days in (0, 800, 900):
         world.insert_day(days_ago(days))
     rows = world.rows()

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from flows.compact import compact
-from flows.lifecycle import hot_to_warm, warm_to_cold
 from flows.rehydrate import rehydrate
 from tests.support.setups.flow_runs import artifact, ask, run
 from tests.support.setups.table_dataset import InstalledTable, days_ago
+from tiering.model import Transition
 
 pytestmark = pytest.mark.slow
 
@@ -18,8 +18,8 @@ BARS = "market_bars"
 def test_cold_days_are_compacted_and_rehydrated(world: InstalledTable) -> None:
     for age in (802, 801, 0):
         world.insert_day(days_ago(age))
-    for flow in (hot_to_warm, warm_to_cold):
-        assert run(flow, dataset=BARS).message.startswith(f"2 units done; {flow.name}: ")
+    world.run(Transition.HOT_TO_WARM)
+    world.run(Transition.WARM_TO_COLD)
     assert run(compact, dataset=BARS, dry_run=True).message == "2 files would become 1"
     assert run(compact, dataset=BARS).message == "2 files became 1"
     assert [row["files"] for row in artifact("compact-all")] == [2]

@@ -1,4 +1,4 @@
-"""On PostgreSQL and S3 alone, every deployment that is scheduled has a run that completes."""
+"""On PostgreSQL and S3 alone, the scheduled runs of every flow and every class complete."""
 
 import importlib
 
@@ -24,6 +24,19 @@ backup_strategy:
 """
 
 
+def choose_deployments(deployments, expected):
+    """Choose the scheduled deployments. Of those for one class, each flow and each class is enough, not every pair."""
+    chosen = {}
+    seen = set()
+    for name, entry in deployments.items():
+        data_class = entry["parameters"].get("data_class")
+        traits = {entry["entrypoint"], data_class} if data_class else {name}
+        if entry["schedules"] and (name in expected or not traits <= seen):
+            chosen[name] = entry
+            seen |= traits
+    return chosen
+
+
 @pytest.mark.parametrize(
     ("policy", "data_class", "has_key", "expected"),
     [
@@ -47,10 +60,9 @@ def test_no_scheduled_run_fails(prefect, fresh_settings, tmp_path, monkeypatch, 
     assert run(["install", "--class", data_class]) == 0
 
     states = {}
-    for name, entry in by_name(wanted_document(tmp_path)).items():
-        if entry["schedules"]:
-            module, _, function = entry["entrypoint"].rpartition(".")
-            states[name] = getattr(importlib.import_module(module), function)(**entry["parameters"], return_state=True)
+    for name, entry in choose_deployments(by_name(wanted_document(tmp_path)), expected).items():
+        module, _, function = entry["entrypoint"].rpartition(".")
+        states[name] = getattr(importlib.import_module(module), function)(**entry["parameters"], return_state=True)
 
     assert expected <= states.keys()
     assert {name: state.message for name, state in states.items() if not state.is_completed()} == {}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections import Counter
 from contextvars import copy_context
 from datetime import datetime
 from pathlib import Path
@@ -17,7 +16,7 @@ from prefect.utilities.math import lower_clamp_multiple
 from flows.lifecycle import hot_to_warm, submit_move
 from tasks.options import EFFECT
 from tasks.runner import ThreadsOrDask
-from tests.flows.move_steps import REFUSE, at_state, chain, chains, task_runs
+from tests.flows.move_steps import REFUSE, at_state, chain, chains, insert_large_days, task_runs
 from tests.support.setups.flow_runs import PROJECT, artifact, ask, refuse_unit, run
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
@@ -29,8 +28,7 @@ from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.model import Transition, Unit
 from tiering.stores.postgres.connection import execute
 
-DAYS = range(27, 19, -1)
-BAD, LEASED, BROKEN, HOPELESS = (days_ago(days) for days in (26, 25, 24, 23))
+BAD, LEASED, BROKEN, GOOD = (days_ago(days) for days in (26, 25, 24, 23))
 
 
 @flow(name="one-group", task_runner=ThreadsOrDask())
@@ -56,8 +54,8 @@ def spoil(world: InstalledTable, day: datetime) -> None:
 
 @pytest.mark.slow
 def test_problem_of_one_unit_does_not_affect_its_group(world: InstalledTable) -> None:
-    for days in (*DAYS, 0):
-        world.insert_day(days_ago(days))
+    for day in (BAD, LEASED, BROKEN, GOOD, days_ago(0)):
+        world.insert_day(day)
     rows = world.rows()
     spoil(world, BAD)
     refuse_unit(world, BROKEN, "57P03", times=1)
@@ -74,7 +72,7 @@ def test_problem_of_one_unit_does_not_affect_its_group(world: InstalledTable) ->
     assert list(left) == [names[LEASED]]
     assert "another run" in left[names[LEASED]]
     assert ask(world, "SELECT state, count(*) FROM tiering.move GROUP BY 1 ORDER BY 1") == [
-        ("COMMITTED", 6),
+        ("COMMITTED", 2),
         ("PLANNED", 1),
         ("QUARANTINED", 1),
     ]
@@ -84,33 +82,14 @@ def test_problem_of_one_unit_does_not_affect_its_group(world: InstalledTable) ->
 
     runs = task_runs(state.state_details.flow_run_id, 5)
     assert {one["name"]: one["run_count"] for one in runs} == {
-        "seal 8 units of market_bars, 2024-05-24 … 2024-05-31": 1,
-        "check 7 units of market_bars, 2024-05-24 … 2024-05-31": 1,
-        "copy 6 units of market_bars, 2024-05-24 … 2024-05-31": 1,
-        "verify 6 units of market_bars, 2024-05-24 … 2024-05-31": 1,
-        "commit 6 units of market_bars, 2024-05-24 … 2024-05-31": 2,
+        "seal 4 units of market_bars, 2024-05-25 … 2024-05-28": 1,
+        "check 3 units of market_bars, 2024-05-25 … 2024-05-28": 1,
+        "copy 2 units of market_bars, 2024-05-27 … 2024-05-28": 1,
+        "verify 2 units of market_bars, 2024-05-27 … 2024-05-28": 1,
+        "commit 2 units of market_bars, 2024-05-27 … 2024-05-28": 2,
     }
     assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; 1 in quarantine")
     assert len(world.rows()) == len(rows)
-
-
-@pytest.mark.slow
-def test_permanent_failure_names_the_unit_and_fails_its_task_run(world: InstalledTable) -> None:
-    for days in (*DAYS, 0):
-        world.insert_day(days_ago(days))
-    rows = world.rows()
-    refuse_unit(world, HOPELESS, "XX001")
-    ended = run(hot_to_warm, dataset="market_bars")
-    assert ended.message
-    assert ended.message.startswith("1 failed; 7 units done. market_bars/2024-05-28/g1: commit ")
-    shown = artifact("hot-to-warm-market-bars")
-    assert Counter(row["state"] for row in shown) == {"COMMITTED": 7, "VERIFIED": 1}
-    assert [bool(row["problem"]) for row in shown] == [True] + [False] * 7
-    runs = task_runs(ended.state_details.flow_run_id, 10)
-    (commit,) = (one for one in runs if one["name"].startswith("commit "))
-    assert (commit["state_type"], commit["run_count"]) == ("FAILED", 1)
-    assert "refused by the test" in commit["state"]["message"]
-    assert world.rows() == rows
 
 
 def test_graph_has_the_five_steps_and_their_true_states(world: InstalledTable) -> None:
@@ -140,15 +119,9 @@ def test_units_go_on_after_a_failed_step_and_a_resumed_unit_skips_what_it_has_do
 
 @pytest.mark.slow
 def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(world: InstalledTable) -> None:
-    """Three groups, as the units have 400,000 rows by their statistics. The first cannot finish before the third."""
+    """The first of three groups cannot finish before the third."""
     days = [days_ago(days) for days in (32, 31, 30)]
-    for day in (*days, days_ago(0)):
-        world.insert_day(day, minutes=10)  # above 50 rows, autovacuum would correct the statistics
-    install.prepare_units(world.stores, world.dataset, NOW)
-    with world.stores.hot.transaction("arrange", "statistics") as connection:
-        execute(
-            connection, "UPDATE pg_class SET reltuples = 400000, relpages = 1 WHERE relname ~ '^market_bars_202405..$'"
-        )
+    insert_large_days(world, *days)
     at_state(world, "COPIED", f"NEW.begin_at = '{days[0]}'", WAIT_FOR_TWO_COMMITS)
     ended = run(hot_to_warm, dataset="market_bars")
     assert ended.message.startswith("3 units done; hot-to-warm: ")
@@ -184,11 +157,11 @@ def test_a_signal_ends_the_run_after_its_current_step(
     finally:
         stop_process(process, signal.SIGKILL, 10.0)
     assert ask(world, "SELECT state FROM tiering.move") in ([("SEALED",)], [("COPIED",)])
-    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; hot-to-warm: ")
+    assert [receipt.state for receipt in world.run(Transition.HOT_TO_WARM)] == ["COMMITTED"]
 
 
 def test_stores_are_reused_by_one_caller_at_a_time_until_an_error_or_a_change(
-    world: InstalledTable, monkeypatch: pytest.MonkeyPatch
+    not_installed: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def borrow() -> object:
         with context.open_current_stores() as stores:

@@ -47,7 +47,7 @@ def test_warming_loads_keys_with_reasons_and_skips_holidays(desk: InstalledTable
     )
 
 
-def test_without_a_redis_it_fails_and_says_what_to_set(world: InstalledTable) -> None:
+def test_without_a_redis_it_fails_and_says_what_to_set(not_installed: None) -> None:
     ended = run(warm_cache, mode="refresh-active", market="US")
     assert ended.is_failed()
     assert "TIERING_REDIS_URL" in str(ended.message)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,85 +20,46 @@ from prefect.events import emit_event
 from prefect.events.schemas.automations import AutomationCore
 from prefect.states import Completed, Pending, Running
 
-from tests.deployments.shipped import DEPLOYMENTS as ENTRIES
-from tests.deployments.shipped import flow_of
-from tests.flows.workers import applied, client, resting, state_type
-from tests.support.setups.flow_runs import PROJECT, environment, refuse_unit, states
+from tests.flows.workers import WorkerProcesses, launched, state_type
+from tests.support.setups.flow_runs import PROJECT, refuse_unit, states
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
-from tiering.embedded import Stack
-from tiering.embedded.processes import ServerCommand, spawn, stop_process
-from tiering.settings import Settings
-
-__all__ = ["applied", "client", "resting"]
+from tiering.embedded.processes import ProcessIdentity
 
 pytestmark = pytest.mark.slow
-
-DEPLOYMENTS = sorted(f"{flow_of(entry).name}/{entry['name']}" for entry in ENTRIES)
 
 
 @pytest.fixture
 def watch(
-    applied: dict[str, str], resting: None, fresh_settings: Settings, stack: Stack
+    processes: WorkerProcesses, fork_server: ProcessIdentity
 ) -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
     """Start a worker whose flows find the test's databases; yields `prefect deployment run … --watch`."""
-    variables = applied | environment(fresh_settings)
-    log = stack.directory / "logs" / "prefect-worker.log"
-    command = [sys.executable, "-m", "prefect", "worker", "start", "--pool", "local", "--type", "process"]
-    process = spawn(ServerCommand("prefect-worker", command, log, variables, PROJECT))
 
     def run(deployment: str, **parameters: Any) -> subprocess.CompletedProcess[str]:
         given = [word for item in parameters.items() for word in ("--param", "{}={}".format(*item))]
         words = ["deployment", "run", deployment, *given, "--watch", "--watch-interval", "1"]
-        command = [sys.executable, "-m", "prefect", *words]
-        return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+        command = launched(PROJECT, "deployments.engine", *words)
+        return subprocess.run(
+            command, cwd=processes.project, env=processes.variables, capture_output=True, text=True, check=False
+        )
 
-    yield run
-    stop_process(process, signal.SIGTERM, 15.0)
-
-
-def test_each_deployment_gets_scheduled_runs(applied: dict[str, str], client: SyncPrefectClient) -> None:
-    flows = {flow["id"]: flow["name"] for flow in client.request("POST", "/flows/filter", json={}).json()}
-    found = client.request("POST", "/deployments/filter", json={}).json()
-    names = {deployment["id"]: f"{flows[deployment['flow_id']]}/{deployment['name']}" for deployment in found}
-    assert sorted(names.values()) == DEPLOYMENTS
-    missing = {deployment["id"] for deployment in found if deployment["schedules"]}
-
-    def scheduled() -> bool:
-        # One query per deployment: all runs together, with those of other tests, exceed the server's page size.
-        missing.difference_update([one for one in missing if count_scheduled(client, one)])
-        return not missing
-
-    wait_until(scheduled, "scheduled runs of every deployment")
-    untimed = [deployment["id"] for deployment in found if not deployment["schedules"]]
-    assert not any(count_scheduled(client, one) for one in untimed)
-
-
-def count_scheduled(client: SyncPrefectClient, deployment: str) -> int:
-    """Count the runs that the scheduler has created. Other tests submit runs to the same server."""
-    runs = {"state": {"type": {"any_": ["SCHEDULED"]}}, "tags": {"all_": ["auto-scheduled"]}}
-    body = {"deployments": {"id": {"any_": [deployment]}}, "flow_runs": runs}
-    return int(client.request("POST", "/flow_runs/count", json=body).json())
+    with processes.worker():
+        yield run
 
 
 def test_manual_run_reports_its_result_by_exit_code(
     world: InstalledTable, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
 ) -> None:
-    for days in (30, 800, 0):
+    for days in (800, 0):
         world.insert_day(days_ago(days))
-    done = watch("hot-to-warm/market-data", at=NOW.isoformat())
+    done = watch("hot-to-warm/market-data", dataset="market_bars", at=NOW.isoformat())
     assert done.returncode == 0, done.stdout + done.stderr
-    assert [state for _, _, state in states(world)] == ["COMMITTED", "COMMITTED"]
-    (run,) = runs_named(client, "hot-to-warm market_data 2024-06-20")
-    assert run.start_time
-    assert run.expected_start_time
-    seconds = (run.start_time - run.expected_start_time).total_seconds()
-    print(f"submit to flow body: {seconds:.1f} s")
+    assert [state for _, _, state in states(world)] == ["COMMITTED"]
 
     refuse_unit(world, days_ago(800), "XX001")
-    failed = watch("warm-to-cold/market-data", at=NOW.isoformat())
+    failed = watch("warm-to-cold/market-data", dataset="market_bars", at=NOW.isoformat())
     assert failed.returncode == 1, failed.stdout + failed.stderr
-    (run,) = runs_named(client, "warm-to-cold market_data 2024-06-20")
+    (run,) = runs_of(client, "warm-to-cold/market-data")
     assert run.state
     assert run.state.message
     assert "refused by the test" in run.state.message
@@ -141,10 +100,9 @@ def test_a_deployment_of_one_class_never_runs_for_all(
     assert archived.name.startswith("archive everything 2024-06-20 12:00Z (dry run): ")
 
 
-def runs_named(client: SyncPrefectClient, name: str) -> list[FlowRun]:
-    found = client.request("POST", "/flow_runs/filter", json={"flow_runs": {"name": {"like_": name}}}).json()
-    runs = [FlowRun.model_validate(one) for one in found]
-    return [run for run in runs if run.deployment_id]  # other tests call the flows without a deployment
+def runs_of(client: SyncPrefectClient, deployment: str) -> list[FlowRun]:
+    body = {"deployments": {"id": {"any_": [str(client.read_deployment_by_name(deployment).id)]}}}
+    return [FlowRun.model_validate(run) for run in client.request("POST", "/flow_runs/filter", json=body).json()]
 
 
 @contextmanager
@@ -189,7 +147,7 @@ def test_a_run_without_heartbeat_is_crashed_and_a_finished_one_is_not(client: Sy
         assert state_type(client, done) is StateType.COMPLETED
 
 
-def test_run_that_dies_at_startup_is_rescheduled_or_crashed(resting: None, client: SyncPrefectClient) -> None:
+def test_run_that_dies_at_startup_is_rescheduled_or_crashed(applied: None, client: SyncPrefectClient) -> None:
     """The outcome depends on when its worker died; a healthy run is not affected."""
     deployment = client.read_deployment_by_name("hot-to-warm/market-data")
     lost, well, *silent = (client.create_flow_run_from_deployment(deployment.id).id for _ in range(4))

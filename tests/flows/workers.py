@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
+import zoneinfo
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-import pytest
-from prefect.client.orchestration import SyncPrefectClient, get_client
+import psutil
+from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 
+from deployments import apply
 from deployments.runtime.bringup import PRELOAD_VARIABLES
-from tests.support.setups.flow_runs import PROJECT, environment
+from deployments.runtime.engine import SOCKET
+from deployments.runtime.prefect_settings import CLIENT_TUNING, QUERY_SECONDS
+from tests.support.setups.flow_runs import PROJECT
+from tests.support.setups.installation import Installation
 from tests.support.setups.table_dataset import NOW
 from tests.support.wait import wait_until
 from tiering.embedded.processes import (
@@ -29,37 +33,45 @@ from tiering.embedded.processes import (
     spawn,
     stop_process,
 )
-from tiering.settings import Settings
+from tiering.prefect_api import PrefectServer
 
 DEPLOYMENT = "hot-to-warm/market-data"
 ENDS = (StateType.COMPLETED, StateType.FAILED, StateType.CRASHED)
 
 
-@pytest.fixture
-def client(prefect: None) -> Iterator[SyncPrefectClient]:
-    with get_client(sync_client=True) as opened:
-        yield opened
+POLICY = """\
+market_data: {hot_to_warm: 7d, warm_to_cold: 2y, retention: 10y}
+datasets:
+  market_bars: {class: market_data, time_column: ts, key: [symbol, ts], unit: 1d, storage: {GLACIER_IR: 3y}}
+backup_strategy:
+  lake: {full: every 6h, retention: 30d}
+regions: {primary: us-east-1, backups: [us-west-2], witness: eu-west-1}
+"""
+"""It has the few shipped deployments that the tests run. Their runs get the shipped policy."""
 
 
-@pytest.fixture(scope="module")
-def applied(prefect_environment: dict[str, str]) -> dict[str, str]:
-    """Apply prefect.yaml and the automations, as `make up` does; yields a client's variables."""
-    variables = inherited_environment() | prefect_environment | {"PREFECT_WORKER_QUERY_SECONDS": "1"}
-    command = [sys.executable, "-m", "deployments.apply", str(PROJECT)]
-    done = subprocess.run(command, env=variables, cwd=PROJECT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return variables
+def deploy(variables: dict[str, str], project: Path) -> int:
+    """Deploy a project from this process, whatever the test's settings are; return how many deployments changed."""
+    with Installation(project).entered(), closing(PrefectServer(variables)) as server:
+        try:
+            changes = apply.deploy(server).changes
+        finally:
+            zoneinfo.reset_tzpath()  # a deploy empties it for its process
+    return sum(change.kind == "deployment" and change.action not in ("unchanged", "left") for change in changes)
 
 
-@pytest.fixture
-def resting(applied: dict[str, str], client: SyncPrefectClient) -> Iterator[None]:
-    """Pause all schedules, so that scheduled runs do not occupy the test's worker."""
-    found = [one["id"] for one in client.request("POST", "/deployments/filter", json={}).json() if one["schedules"]]
-    for deployment in found:
-        client.request("POST", f"/deployments/{deployment}/pause_deployment")
-    yield
-    for deployment in found:
-        client.request("POST", f"/deployments/{deployment}/resume_deployment")
+def undeploy(variables: dict[str, str]) -> None:
+    """Leave the server to the next project."""
+    with closing(PrefectServer(variables)) as server:
+        for kind in ("automations", "deployments"):
+            for entry in server.read_all(kind):
+                server.request("DELETE", f"/{kind}/{entry['id']}")
+
+
+def worker_variables(client_variables: dict[str, str], home: Path) -> dict[str, str]:
+    """Build the environment of a worker or a fork server. `home` has the socket that connects the two."""
+    own = {"PREFECT_HOME": str(home), QUERY_SECONDS: "1"}
+    return inherited_environment() | client_variables | CLIENT_TUNING | PRELOAD_VARIABLES | own
 
 
 def state_type(client: SyncPrefectClient, run: Any) -> StateType | None:
@@ -72,11 +84,39 @@ def launched(project: Path, *module: str) -> list[str | Path]:
     return [sys.executable, "-P", project / "tiering" / "launch.py", *module]
 
 
+@contextmanager
+def running(command: ServerCommand) -> Iterator[ProcessIdentity]:
+    process = spawn(command)
+    try:
+        yield process
+    finally:
+        stop_process(process, signal.SIGTERM, 15.0)
+
+
+@contextmanager
+def run_fork_server(variables: dict[str, str], project: Path, checkout: Path = PROJECT) -> Iterator[ProcessIdentity]:
+    """Run a fork server for the workers and runs in a project's directory."""
+    home = Path(variables["PREFECT_HOME"])
+    arguments = launched(checkout, "deployments.resident", "--home", str(home))
+    with running(ServerCommand("resident", arguments, home / "resident.log", variables, project)) as process:
+        wait_until((home / SOCKET).exists, "the fork server's socket")
+        yield process
+
+
+@contextmanager
+def run_worker(variables: dict[str, str], project: Path, log: Path) -> Iterator[None]:
+    """Run a worker as `tiering up` does: as a fork of the fork server."""
+    arguments = launched(PROJECT, "deployments.engine", "worker", "start", "--pool", "local", "--type", "process")
+    with running(ServerCommand("worker", arguments, log, variables, project)):
+        yield
+
+
 @dataclass
 class WorkerProcesses:
-    """A worker, its log and, for most tests, a fork server."""
+    """Starts a test's workers in `project`, and submits runs to them. Logs go to the test's own `directory`."""
 
     variables: dict[str, str]
+    project: Path
     directory: Path
     client: SyncPrefectClient
 
@@ -84,24 +124,17 @@ class WorkerProcesses:
     def log(self) -> str:
         return (self.directory / "worker.log").read_text()
 
-    @contextmanager
-    def start(self, name: str, *module: str, project: Path = PROJECT) -> Iterator[ProcessIdentity]:
-        process = spawn(
-            ServerCommand(name, launched(project, *module), self.directory / f"{name}.log", self.variables, project)
-        )
-        try:
-            yield process
-        finally:
-            stop_process(process, signal.SIGTERM, 15.0)
+    def leave_shared_fork_server(self) -> None:
+        self.variables["PREFECT_HOME"] = str(self.directory)
 
-    def worker(self) -> Any:
-        return self.start("worker", "prefect", "worker", "start", "--pool", "local", "--type", "process")
+    def worker(self) -> AbstractContextManager[None]:
+        return run_worker(self.variables, self.project, self.directory / "worker.log")
 
-    def fork_server(self, project: Path = PROJECT) -> Any:
-        home = self.variables["PREFECT_HOME"]
-        return self.start(
-            "resident", "deployments.resident", "--home", home, "--logs", str(self.directory), project=project
-        )
+    def container(self, *options: str) -> AbstractContextManager[ProcessIdentity]:
+        """Run a container's entry point, which has its own fork server."""
+        self.leave_shared_fork_server()
+        arguments = launched(PROJECT, "deployments.worker", *options)
+        return running(ServerCommand("worker", arguments, self.directory / "worker.log", self.variables, self.project))
 
     def submit(self, **parameters: Any) -> UUID:
         deployment = self.client.request("GET", f"/deployments/name/{DEPLOYMENT}").json()
@@ -118,13 +151,19 @@ class WorkerProcesses:
         return found
 
 
-@pytest.fixture
-def processes(
-    applied: dict[str, str], resting: None, client: SyncPrefectClient, fresh_settings: Settings, tmp_path: Path
-) -> WorkerProcesses:
-    variables = applied | environment(fresh_settings) | PRELOAD_VARIABLES
-    return WorkerProcesses(variables, tmp_path, client)
-
-
 def forks_of(process: ProcessIdentity) -> list[ProcessIdentity]:
     return [found for found in find_descendants(process.pid) if is_running(found)]
+
+
+def forked_worker(fork_server: ProcessIdentity) -> ProcessIdentity:
+    """Return the worker among the forks of a fork server: the child of its oldest keeper."""
+    keeper = min(psutil.Process(fork_server.pid).children(), key=psutil.Process.create_time)
+    return find_descendants(keeper.pid)[0]
+
+
+def forked_runs(fork_server: ProcessIdentity, worker: ProcessIdentity) -> list[ProcessIdentity]:
+    """List the keepers and processes of a worker's runs."""
+    keeper = psutil.Process(worker.pid).ppid()
+    forks = forks_of(fork_server)
+    of_worker = find_descendants(keeper)
+    return [process for process in forks if process.pid != keeper and process not in of_worker]

@@ -21,6 +21,7 @@ from tests.flows.late_approval import approve_late
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.setups.flow_runs import answered, artifact, environment, upstream_tasks
 from tests.support.setups.two_regions import open_regions
+from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.model.regions import Step
 from tiering.model.watched import Series
@@ -71,6 +72,7 @@ def test_flows_do_nothing_with_a_single_region(own: Settings) -> None:
 
 def test_the_drill_of_two_regions_has_a_task_for_each_stage(prefect: None, monkeypatch: pytest.MonkeyPatch) -> None:
     with open_regions() as world, guarded(world), monkeypatch.context() as changed:
+        wait_until(lambda: not any(copy.why_not for copy in world.status().of(WEST).copies), "the first heartbeats")
         changed.chdir(world.env.parent)
         state = region_drill(return_state=True)
     assert state.is_completed(), state.message
@@ -172,12 +174,12 @@ def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
     emit_alert_events(Notification(tuple(standings)), standings)
     with get_client(sync_client=True) as client:
         body = {"deployments": {"id": {"any_": [deployment]}}}
-        (run,) = client.request("POST", "/flow_runs/filter", json=body).json()
-        client.request("DELETE", f"/flow_runs/{run['id']}")  # or the worker of another test would run it
+        assert client.request("POST", "/flow_runs/count", json=body).json() == 1
+        client.request("DELETE", f"/deployments/{deployment}")
 
 
 def test_failover_is_approved_after_two_lease_renewals(
-    lost: Settings, prefect_environment: dict[str, str], tmp_path: Path
+    lost: Settings, prefect_environment: dict[str, str], worker_project: Path, tmp_path: Path
 ) -> None:
-    ended = approve_late(prefect_environment, tmp_path, "failover/on-demand", {"to": WEST})
+    ended = approve_late(prefect_environment, worker_project, tmp_path, "failover/on-demand", {"to": WEST})
     assert ended.message == f"{WEST} has replaced {EAST}, approved by Ada; reconciled: the stores agree"

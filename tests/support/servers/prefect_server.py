@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -16,16 +15,26 @@ from prefect.logging.handlers import APILogWorker
 from prefect.settings import (
     PREFECT_API_SSL_CERT_FILE,
     PREFECT_API_URL,
+    PREFECT_CLIENT_CSRF_SUPPORT_ENABLED,
     PREFECT_FLOWS_HEARTBEAT_FREQUENCY,
     PREFECT_HOME,
     PREFECT_LOGGING_TO_API_WHEN_MISSING_FLOW,
     temporary_settings,
 )
 
-from deployments.runtime.prefect_settings import QUIET, SERVER_TUNING, minimal_ca_bundle
+from deployments.runtime.prefect_settings import QUIET, SERVER_LOOPS, SERVER_TUNING, minimal_ca_bundle
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop_process, wait_ready
+from tiering.launch import command_of
+
+API_ONLY = SERVER_LOOPS | {
+    "PREFECT_SERVER_SERVICES_SCHEDULER_ENABLED": "false",
+    "PREFECT_SERVER_UI_ENABLED": "false",
+    "PREFECT_SERVER_REGISTER_BLOCKS_ON_START": "false",
+    "PREFECT_SERVER_EVENTS_PROACTIVE_GRANULARITY": "PT5S",
+}
+"""The settings of a server without UI, block types and scheduler. The time of day starts no run there."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +54,7 @@ def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[
     client |= minimal_ca_bundle(home)
     url = stack.postgres.url(database).replace("postgresql://", "postgresql+asyncpg://", 1)
     server = {"PREFECT_SERVER_DATABASE_CONNECTION_URL": url, **SERVER_TUNING, **settings}
-    arguments = [sys.executable, "-m", "prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port)]
+    arguments = command_of("prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port))
     log = stack.directory / "logs" / "prefect-server.log"
     process = spawn(ServerCommand("prefect-server", arguments, log, inherited_environment() | client | server))
     try:
@@ -69,7 +78,7 @@ class OnDemandPrefectServer:
     def client(self) -> dict[str, str]:
         """Return the variables of its clients."""
         if self._server is None:
-            self._server = self._exit_stack.enter_context(serve(self._stack))
+            self._server = self._exit_stack.enter_context(serve(self._stack, **API_ONLY))
         return self._server.client
 
     def close(self) -> None:
@@ -85,6 +94,7 @@ def as_client(variables: dict[str, str]) -> Iterator[None]:
             PREFECT_API_URL: variables["PREFECT_API_URL"],
             PREFECT_HOME: Path(variables["PREFECT_HOME"]),
             PREFECT_API_SSL_CERT_FILE: variables["PREFECT_API_SSL_CERT_FILE"],
+            PREFECT_CLIENT_CSRF_SUPPORT_ENABLED: False,  # or each new client first asks for a token
             # It makes a run's end wait for its next second, and only matters where processes die.
             PREFECT_FLOWS_HEARTBEAT_FREQUENCY: None,
             PREFECT_LOGGING_TO_API_WHEN_MISSING_FLOW: "ignore",

@@ -50,17 +50,18 @@ def answered(run: Callable[[], State[Any]], *answers: Callable[[str], str | None
     ended: list[State[Any]] = []
     # Which server Prefect talks to is known by the context, which a thread does not inherit.
     thread = threading.Thread(target=copy_context().run, args=(lambda: ended.append(run()),), daemon=True)
-    thread.start()
     with get_client(sync_client=True) as client:
 
-        def find_paused() -> list[dict[str, Any]]:
+        def find_paused() -> set[str]:
             paused = {"flow_runs": {"state": {"type": {"any_": ["PAUSED"]}}}}
-            return list(client.request("POST", "/flow_runs/filter", json=paused).json())
+            return {found["id"] for found in client.request("POST", "/flow_runs/filter", json=paused).json()}
 
+        of_other_tests = find_paused()
+        thread.start()
         for answer in answers:
-            wait_until(lambda: find_paused() or not thread.is_alive(), "the run asks")
+            wait_until(lambda: find_paused() - of_other_tests or not thread.is_alive(), "the run asks")
             assert thread.is_alive(), ended
-            run_id = find_paused()[0]["id"]
+            [run_id] = find_paused() - of_other_tests
             submit_form(run_id, answer(phrase_of(read_form(run_id))))
     wait_until(lambda: ended, "the run ends")
     return ended[0]
