@@ -1,7 +1,8 @@
-"""A standalone server for each file, and a world on it for each test."""
+"""A standalone server and the stores for each file, and a world on them for each test."""
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,18 +12,29 @@ from pydantic import SecretStr
 from tests.gateway.shapes import fill
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.gateway import BARS, FAIL_POINTS, GatewayWithTwin
-from tiering.settings import Settings
+from tests.support.setups.installation import Installation
+from tiering.originals.store import Originals
+from tiering.stores.postgres.connection import execute
+
+CHEAP_LOGINS = "--setParameter=scramSHA256IterationCount=5000"
 
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecretStr]:
-    with standalone_mongo(tmp_path_factory.mktemp("platform"), FAIL_POINTS) as started:
+    with standalone_mongo(tmp_path_factory.mktemp("platform"), FAIL_POINTS, CHEAP_LOGINS) as started:
         yield started
 
 
 @pytest.fixture
-def empty(fresh_settings: Settings, url: SecretStr, tmp_path: Path) -> Iterator[GatewayWithTwin]:
-    with GatewayWithTwin(fresh_settings, url, tmp_path) as made:
+def empty(request: pytest.FixtureRequest, url: SecretStr, tmp_path: Path) -> Iterator[GatewayWithTwin]:
+    """No documents and no originals. The stores are the module's, unless the test has a mark of bars.py."""
+    variant = getattr(request, "param", None)
+    settings = request.getfixturevalue("fresh_settings" if variant else "module_settings")
+    with GatewayWithTwin(settings, url, tmp_path, has_only_originals=variant != "all datasets") as made:
+        if Originals(made.stores).is_installed():
+            with made.stores.hot.transaction("delete", "an earlier test's rows") as connection:
+                for table in ("hot.originals", "tiering.stub", "tiering.trimmed_collection"):
+                    execute(connection, f"DELETE FROM {table}")
         yield made
 
 
@@ -33,3 +45,11 @@ def world(empty: GatewayWithTwin) -> GatewayWithTwin:
         fill(database, 3, (BARS,))
     empty.start()
     return empty
+
+
+@pytest.fixture
+def site(empty: GatewayWithTwin, tmp_path: Path) -> Installation:
+    """Runs commands with the world's settings and policy."""
+    installation = Installation.configured(empty.settings, tmp_path)
+    shutil.copy(empty.settings.policies, tmp_path / "deployments" / "policies.yaml")
+    return installation

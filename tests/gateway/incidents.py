@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from tests.support.logins import make_logins_cheap
 from tests.support.setups.archived import ArchivedInstallation, archived
-from tests.support.setups.gateway import Db, GatewayWithTwin
+from tests.support.setups.gateway import POLICIES, Db, GatewayWithTwin
 from tests.support.setups.installation import CommandResult
 
 
@@ -53,9 +53,8 @@ class RecoverableSite:
     def __init__(self, site: ArchivedInstallation, world: GatewayWithTwin) -> None:
         self.site, self.world, self._commits = site, world, 0
         policy = yaml.safe_load(Path(world.settings.policies).read_text())
-        kept = {name: policy[name] for name in ("market_data", "hot_windows", "backup_strategy")}
-        kept["datasets"] = {"originals": policy["datasets"]["originals"]}
-        (site.directory / "deployments" / "policies.yaml").write_text(yaml.safe_dump(kept))
+        policy["backup_strategy"] = yaml.safe_load(POLICIES.read_text())["backup_strategy"]
+        (site.directory / "deployments" / "policies.yaml").write_text(yaml.safe_dump(policy))
         self._env = (site.directory / ".env").read_text()
         self._name_platform(is_named=True)
         site.ok("install")
@@ -89,5 +88,5 @@ class RecoverableSite:
 def recoverable_site(url: SecretStr) -> Iterator[RecoverableSite]:
     with archived() as site:
         make_logins_cheap(site.stack)
-        with GatewayWithTwin(site.stack.settings(), url, site.directory) as world:
+        with GatewayWithTwin(site.stack.settings(), url, site.directory, has_only_originals=True) as world:
             yield RecoverableSite(site, world)

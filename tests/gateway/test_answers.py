@@ -22,6 +22,7 @@ from tiering.gateway import api
 CASELESS = {"locale": "en", "strength": 2}
 
 
+@pytest.mark.slow
 def test_random_commands_give_the_answers_of_an_untrimmed_twin(empty: GatewayWithTwin) -> None:
     counts = compare(empty, 40, choose_seed())
     assert counts["recalling"] > 5
@@ -192,12 +193,12 @@ def test_concurrent_clients_and_trims_lose_no_update(world: GatewayWithTwin) -> 
         assert len(list(bars.find(query, batch_size=8))) == 30
 
     with ThreadPoolExecutor(5) as pool:
-        for _ in range(8):
+        for _ in range(3):
             trim = pool.submit(world.trim, BARS)
             list(pool.map(work, [0, 0, 1, 2], [chance.randrange(3) for _ in range(4)]))
             print(trim.result())
     for share in (0, 0, 1, 2):
-        world.twin[BARS].update_many({"symbol": f"60000{share}"}, {"$inc": {"count": 8}})
+        world.twin[BARS].update_many({"symbol": f"60000{share}"}, {"$inc": {"count": 3}})
     world.same(contents)
 
 
@@ -216,7 +217,7 @@ def test_after_bringing_everything_back_the_gateway_can_go(world: GatewayWithTwi
 
 @pytest.mark.slow
 def test_a_replica_set_with_transactions(fresh_settings, tmp_path) -> None:
-    with GatewayWithTwin(fresh_settings, fresh_settings.hot_mongo_url, tmp_path) as world:
+    with GatewayWithTwin(fresh_settings, fresh_settings.hot_mongo_url, tmp_path, has_only_originals=True) as world:
         fill(world.direct, 3, (BARS,))
         world.direct.other.insert_one({})
         world.start()

@@ -78,7 +78,7 @@ def test_tls_on_both_sides(fresh_settings: Settings, tmp_path: Path) -> None:
     with standalone_mongo(tmp_path, "--tlsMode=preferTLS", *options) as plain:
         url = SecretStr(f"{plain.get_secret_value()}&tls=true&tlsCAFile={pem}")
         with (
-            GatewayWithTwin(fresh_settings, url, tmp_path) as world,
+            GatewayWithTwin(fresh_settings, url, tmp_path, has_only_originals=True) as world,
             world.client(tls=True, tlsCAFile=str(pem)) as client,
         ):
             world.server.admin.command("setParameter", tlsMode="requireTLS")

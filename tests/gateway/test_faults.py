@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 from pymongo.errors import ConnectionFailure, OperationFailure
 
-from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
+from tests.gateway.bars import ALL, NEWEST, OLD, ONE, OWN_STORES, SHARE
 from tests.gateway.shapes import document_of, fill
 from tests.support.move_units import NOW as LATER
 from tests.support.move_units import cool
@@ -130,6 +130,7 @@ def test_a_key_that_was_written_past_the_gateway_is_an_error_until_it_is_resolve
     assert world.direct[BARS].count_documents({}) == 90
 
 
+@OWN_STORES
 def test_without_the_lake_only_recalls_fail(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     cool(world.stores)
@@ -154,18 +155,24 @@ def test_originals_that_a_restore_has_lost_are_an_error_not_a_short_answer(world
 
 def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: GatewayWithTwin) -> None:
     world.trim(BARS)
-    dump = {
-        one: list(one.find())
-        for one in (world.direct[BARS], world.direct.tiering_trimmed, world.stubs, world.server[STATE].gateway)
-    }
+    dump = {one: list(one.find()) for one in (world.direct[BARS], world.direct.tiering_trimmed, world.stubs)}
+    record = world.server[STATE].gateway.find_one("gateway")
     world.through[BARS].update_many({}, {"$inc": {"score": 1}})
     world.through[BARS].delete_many({"trade_date": {"$lt": "2022"}})
     world.trim(BARS)
     world.log.clear()
     for collection, documents in dump.items():
-        collection.delete_many({"_id": {"$ne": "gateway"}})
-        for one in documents:
-            collection.replace_one({"_id": one["_id"]}, one, upsert=True)
+        collection.delete_many({})
+        collection.insert_many(documents)
+
+    def hold_record() -> bool:
+        """Unlike a restore from files, this one is not atomic: a gateway that sees it halfway rewrites its record."""
+        if any("waiting for" in line for line in world.log):
+            return True
+        world.server[STATE].gateway.replace_one({"_id": "gateway"}, record)
+        return False
+
+    wait_until(hold_record, "the gateway notices the restore")
     wait_until(lambda: any("listening" in line for line in world.log) and _responds(world.through.client))
     assert world.same(lambda db: read_count(db[BARS], {"trade_date": "2021-01-01"})) > 0
     world.same(contents)
@@ -191,7 +198,8 @@ def test_originals_in_deep_archive_are_an_error_until_they_are_restored(fresh_se
     with Moto() as moto:
         moto.restore_in_steps(10)
         changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
-        with GatewayWithTwin(fresh_settings.model_copy(update=changed), url, tmp_path) as world:
+        settings = fresh_settings.model_copy(update=changed)
+        with GatewayWithTwin(settings, url, tmp_path, has_only_originals=True) as world:
             world.stores.objects.ensure_bucket(versioned=True)
             fill(world.direct, 1, (BARS,))
             world.start()
@@ -216,6 +224,7 @@ def test_originals_in_deep_archive_are_an_error_until_they_are_restored(fresh_se
             assert "restore requested, ready about" in refusals[0]
 
 
+@OWN_STORES
 def test_an_erased_person_does_not_come_back(empty: GatewayWithTwin) -> None:
     fill(empty.direct, 2, (POSTS,))
     empty.start()

@@ -62,6 +62,7 @@ HOT_CALLS: dict[str, Call] = {
 }
 
 
+@pytest.mark.slow
 def test_without_postgresql_hot_calls_give_the_answers_of_the_twin(world: GatewayWithTwin) -> None:
     for database in (world.direct, world.twin):
         fill(database, 3, (NEWS, POSTS))
@@ -139,16 +140,16 @@ def test_a_command_beyond_the_budget_is_refused_and_logged_without_values(world:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seconds", "options"), [(0.2, {}), (0, {"max_time_ms": 250})])
-def test_while_postgresql_hangs_a_recall_ends_in_an_error(world: GatewayWithTwin, seconds, options) -> None:
+def test_while_postgresql_hangs_a_recall_ends_in_an_error(world: GatewayWithTwin) -> None:
     world.trim(BARS)
-    world.start(gateway_recall_seconds=seconds)
-    with world.stores.hot.transaction("lock", "the originals") as connection:
-        execute(connection, "LOCK TABLE hot.originals")
-        for _ in range(2):
-            with pytest.raises(OperationFailure, match="has not finished after"):
-                list(world.through[BARS].find(SHARE, **options))
-        assert world.same(HOT_CALLS["all bars"]) == 0
+    for share, seconds, options in [("600000", 0.2, {}), ("600001", 0, {"max_time_ms": 250})]:
+        world.start(gateway_recall_seconds=seconds)
+        with world.stores.hot.transaction("lock", "the originals") as connection:
+            execute(connection, "LOCK TABLE hot.originals")
+            for _ in range(2):
+                with pytest.raises(OperationFailure, match="has not finished after"):
+                    list(world.through[BARS].find({"symbol": share}, **options))
+            assert world.same(HOT_CALLS["all bars"]) == 0
     world.start()
     world.same(contents)
 

@@ -9,7 +9,7 @@ import bson
 import pytest
 from pymongo.errors import OperationFailure
 
-from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
+from tests.gateway.bars import ALL, NEWEST, OLD, ONE, OWN_STORES, SHARE
 from tests.gateway.incidents import RecoverableSite, recoverable_site
 from tests.gateway.shapes import STEPS, document_of, fill
 from tests.support.setups.gateway import APP, BARS, NOW, GatewayWithTwin, contents
@@ -78,8 +78,8 @@ def test_a_trim_waits_for_a_verified_backup_and_the_pitr_window(own: Recoverable
     assert own.world.same(contents) == ALL
 
 
-def test_delete_refuses_the_only_copy(world: GatewayWithTwin, tmp_path) -> None:
-    site = Installation.configured(world.settings, tmp_path)
+@OWN_STORES
+def test_delete_refuses_the_only_copy(world: GatewayWithTwin, site: Installation) -> None:
     world.trim(BARS)
     words = ("delete", "originals", "--where", "series = '600001'", "--reason", "x", "--yes")
     ran = site.tiering(*words)
@@ -89,8 +89,7 @@ def test_delete_refuses_the_only_copy(world: GatewayWithTwin, tmp_path) -> None:
     world.same(contents)
 
 
-def test_one_missing_original_makes_only_itself_unreadable(world: GatewayWithTwin, tmp_path) -> None:
-    site = Installation.configured(world.settings, tmp_path)
+def test_one_missing_original_makes_only_itself_unreadable(world: GatewayWithTwin, site: Installation) -> None:
     world.trim(BARS)
     world.same(lambda db: db[BARS].update_one({"_id": OLD["_id"]}, {"$set": {"close": 1}}).modified_count)
     world.trim(BARS)

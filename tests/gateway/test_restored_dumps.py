@@ -13,7 +13,7 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
 
-from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
+from tests.gateway.bars import ALL, ALL_DATASETS, NEWEST, OLD, ONE, OWN_STORES, SHARE
 from tests.gateway.incidents import DatabaseDump
 from tests.gateway.shapes import document_of, fill
 from tests.support.move_units import cool
@@ -29,11 +29,6 @@ from tiering.ingest.platform import api as adopt
 from tiering.ingest.platform.stores.mongo import PlatformServer
 
 NAME = f"{APP}.{BARS}"
-
-
-@pytest.fixture
-def site(empty: GatewayWithTwin, tmp_path) -> Installation:
-    return Installation.configured(empty.settings, tmp_path)
 
 
 @pytest.fixture
@@ -72,6 +67,7 @@ def test_a_dump_that_is_restored_after_a_recall_is_refused_until_the_rebuild(wor
 
 
 @pytest.mark.slow
+@ALL_DATASETS
 def test_a_dump_on_an_empty_server_stops_everything_until_the_rebuild(world, site, platform) -> None:
     adopt.copy(world.stores, platform, quiet)
     world.trim(BARS)
@@ -168,6 +164,7 @@ def test_a_running_dump_postpones_trims_and_gets_the_markers_of_recalls(world: G
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_stubs", [False, True])
+@ALL_DATASETS
 def test_the_stubs_of_0_3_0_resolve_and_are_taken_over(world, site, platform, loses_stubs: bool) -> None:
     adopt.copy(world.stores, platform, quiet)
     world.trim(BARS)
@@ -231,6 +228,7 @@ def test_a_rebuild_gives_up_a_lost_original_only_when_told_to(world, site) -> No
 
 
 @pytest.mark.slow
+@OWN_STORES
 def test_the_record_names_no_person_and_does_not_grow(empty: GatewayWithTwin, site: Installation) -> None:
     people = ("user-0000", "user-0001")
     empty.direct[POSTS].insert_many(
@@ -255,6 +253,7 @@ def test_the_record_names_no_person_and_does_not_grow(empty: GatewayWithTwin, si
 
 
 @pytest.mark.slow
+@ALL_DATASETS
 def test_a_restore_to_a_time_has_versions_that_were_deleted_or_came_again(world, platform) -> None:
     bars, key, states = world.direct[BARS], {"_id": OLD["_id"]}, {}
     first = bars.find_one(key)

@@ -6,7 +6,9 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -72,6 +74,11 @@ def contents(database: Db) -> dict[str, list[bytes]]:
     return {name: sorted(bytes(one.raw) for one in raw[name].find()) for name in (BARS, NEWS, POSTS, REPORTS)}
 
 
+@cache
+def _shipped_policy() -> dict[str, Any]:
+    return yaml.safe_load(POLICIES.read_text())
+
+
 def _close(client: MongoClient[Any]) -> None:
     with pymongo.timeout(0.1):  # it would wait for a killed gateway, to end its sessions
         client.close()
@@ -80,10 +87,22 @@ def _close(client: MongoClient[Any]) -> None:
 class GatewayWithTwin(ExitStack):
     """`through` is the database by way of the gateway, `direct` the same without it, and `twin` is never trimmed."""
 
-    def __init__(self, settings: Settings, url: SecretStr, directory: Path, *, has_shipped_units: bool = False) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        url: SecretStr,
+        directory: Path,
+        *,
+        has_shipped_units: bool = False,
+        has_only_originals: bool = False,
+    ) -> None:
         super().__init__()
-        policy = yaml.safe_load(POLICIES.read_text())
+        policy = deepcopy(_shipped_policy())
         del policy["regions"]
+        if has_only_originals:
+            datasets = {"originals": policy["datasets"]["originals"]}
+            policy = {name: policy[name] for name in ("market_data", "hot_windows")} | {"datasets": datasets}
+            settings = settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
         if not has_shipped_units:
             policy["datasets"]["originals"]["unit"] = "1y"  # fewer moves
         policy["hot_windows"][f"{APP}.{NEWS}"]["keep"] = 10
