@@ -25,6 +25,7 @@ from typing import Any
 import pytest
 from dotenv import dotenv_values
 
+from tests.support.in_process import run_in_process
 from tests.support.wait import run_program, wait_until
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import read_log_tail
@@ -157,6 +158,14 @@ class Compose:
         """Run a program in the environment of a service, which need not be running."""
         command = self._command(name, words)
         return run_program(command.arguments, command.directory, command.environment)
+
+    def tiering(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a `tiering` command in the environment of a service; in this process, unless the code is another's."""
+        if CHECKOUT != ROOT:
+            return self.exec(name, "python", "-m", "tiering.cli", *words)
+        command = self._command(name, words)
+        assert command.directory is not None
+        return run_in_process(list(map(str, command.arguments)), command.directory, command.environment)
 
     def log(self, name: str) -> Path:
         """Return the file with a service's output."""

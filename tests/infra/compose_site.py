@@ -17,7 +17,7 @@ class ComposeInstallation(Installation):
         return self.compose.env[f"TIERING_{name.upper()}"]
 
     def tiering(self, *words):
-        return self.compose.exec("worker", "python", "-m", "tiering.cli", *map(str, words), "--json")
+        return self.compose.tiering("worker", *map(str, words), "--json")
 
     def ok(self, *words):
         done = self.tiering(*words)

@@ -72,14 +72,14 @@ def test_a_backup_is_proven(site, backup):
     assert [one["state"] for one in site.ok("backup", *backup.split())["backups"]] == ["PROVEN"]
 
 
-@pytest.mark.parametrize("how", ["stop", "down"])
-def test_redis_comes_back_with_its_keys(how):
+def test_redis_comes_back_with_its_keys():
+    """`down` is `stop`, and also removes whatever is outside the named volumes."""
     password = 'a "b\\c $d'
     with new_compose(env={"REDIS_PASSWORD": f"'{password}'"}) as compose:
         compose.up("redis-cluster")
         with RedisCluster("127.0.0.1", compose.port(7001), password=password) as cluster:
             cluster.set("session", "open")
-        getattr(compose, how)()
+        compose.down()
         compose.up("redis-cluster")
         with RedisCluster("127.0.0.1", compose.port(7001), password=password) as cluster:
             assert cluster.get("session") == b"open"

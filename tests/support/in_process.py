@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import os
 import signal
 import sys
@@ -20,12 +21,17 @@ def run_in_process(words: Sequence[str], directory: Path, environment: Mapping[s
     old_environment = dict(os.environ)
     old_path = list(sys.path)
     old_handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    err = io.StringIO()
+    warnings = logging.StreamHandler(err)  # a process prints them, but here pytest has configured logging
+    warnings.setLevel(logging.WARNING)
+    logging.getLogger("tiering").addHandler(warnings)
     os.environ.clear()
     os.environ.update(environment)
     try:
-        with chdir(directory), redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
+        with chdir(directory), redirect_stdout(io.StringIO()) as out, redirect_stderr(err):
             code = run(words)
     finally:
+        logging.getLogger("tiering").removeHandler(warnings)
         os.environ.clear()
         os.environ.update(old_environment)
         sys.path[:] = old_path
