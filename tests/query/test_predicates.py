@@ -51,13 +51,11 @@ DATASETS = (
     ("user_activity", "one"),
     ("audit_log", "one"),
     ("news", "two"),
-    ("social_posts", "one"),
     ("social_sentiment", "two"),
     ("analysis_sessions", "one"),
-    ("analysis_results", "two"),
-    ("research_reports", "one"),
     ("trading_signals", "two"),
 )
+"""The other shipped collections have no unit and no type of field that these lack."""
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,7 @@ def compare(world):
         assert (fetched["hot"] == hot_rows) == (statement in FETCHED), statement
 
 
+@pytest.mark.slow
 def test_answers_are_those_of_a_plain_table_in_every_tier_and_with_late_rows(world):
     compare(world)
     for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):

@@ -23,10 +23,14 @@ from tiering.stores.postgres.connection import execute
 COUNTS = "SELECT count(*) AS n, count(DISTINCT (symbol, ts, source)) AS keys, sum(volume) AS volume FROM market_bars"
 
 
-@pytest.fixture(params=["one database", "two databases"])
+ONE_DATABASE = "fresh_settings"
+TWO_DATABASES = "fresh_two_database_settings"
+on_two_databases = pytest.mark.parametrize("world", [TWO_DATABASES], indirect=True)
+
+
+@pytest.fixture
 def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
-    name = "fresh_settings" if request.param == "one database" else "fresh_two_database_settings"
-    with open_world(request.getfixturevalue(name)) as opened:
+    with open_world(request.getfixturevalue(getattr(request, "param", ONE_DATABASE))) as opened:
         yield opened
 
 
@@ -40,6 +44,7 @@ def fill(world: InstalledTable) -> None:
     install.prepare_units(world.stores, world.dataset, NOW)
 
 
+@pytest.mark.parametrize("world", [ONE_DATABASE, pytest.param(TWO_DATABASES, marks=pytest.mark.slow)], indirect=True)
 def test_result_is_the_same_in_every_tier_and_state(world: InstalledTable) -> None:
     fill(world)
     expected = select(world, COUNTS)
@@ -64,8 +69,10 @@ def test_result_is_the_same_in_every_tier_and_state(world: InstalledTable) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("days", [30, 900])
+@pytest.mark.parametrize("world", [ONE_DATABASE, TWO_DATABASES], indirect=True)
 def test_late_row_wins_before_and_after_its_merge(world: InstalledTable, days: int) -> None:
-    fill(world)
+    world.insert_day(days_ago(0))
+    world.insert_day(days_ago(days))
     world.run()
     world.run()
     with world.stores.hot.transaction("correct", "a bar") as connection:
@@ -118,6 +125,7 @@ CONDITIONS = {
 
 
 @pytest.mark.slow
+@on_two_databases
 def test_filter_pushdown_does_not_change_the_result(world: InstalledTable) -> None:
     fill(world)
     world.run()

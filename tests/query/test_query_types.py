@@ -8,7 +8,8 @@ from decimal import Decimal, InvalidOperation
 import psycopg2
 import pytest
 
-from tests.support.setups.installation import Installation, days_ago
+from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.installation import days_ago
 
 BARS = ["--dataset", "index_bars", "--set", "market=US", "--set", "timeframe=1d", "--set", "source=mine"]
 WIDE = "1234567890123456789012345678901234567890"
@@ -117,7 +118,9 @@ REFUSED = {
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+    return install_datasets(
+        fresh_settings, tmp_path, "market_bars", "index_bars", "technical_indicators", "financial_statements"
+    )
 
 
 def rows_of(site, statement):

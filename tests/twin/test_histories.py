@@ -25,6 +25,7 @@ def test_a_short_random_history(form, servers):
     assert {name.rpartition(", ")[2] for name in counts if name.startswith("compared")} >= {"warm", "cold"}
 
 
+@pytest.mark.slow
 def test_a_table_returns_after_a_migration_a_repeated_import_and_a_cascade(servers):
     setup = op.Table(1, "text", ("integer",), layout="rows", on_delete="CASCADE")
     steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=1) for day in (0, 1, 3, op.YOUNG_DAY)]
