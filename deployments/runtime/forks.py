@@ -231,7 +231,10 @@ def fork(body: Callable[[], int], closing: socket.socket | None = None) -> int:
             closing.close()
         code = body()
     except SystemExit as exc:
-        code = exc.code if isinstance(exc.code, int) else int(exc.code is not None)
+        if exc.code is None or isinstance(exc.code, int):
+            code = exc.code or 0
+        else:
+            sys.stderr.write(f"{exc.code}\n")  # as the interpreter does for `sys.exit("message")`
     except BaseException:
         log.exception("a forked process failed")
     finally:

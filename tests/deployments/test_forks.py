@@ -31,3 +31,14 @@ print(len(shared), threading.active_count())
 def test_forking_parent_has_one_thread_and_no_writable_shared_memory(parent: str) -> None:
     done = run_program([sys.executable, "-c", parent + INSPECT], Path(__file__).parents[2])
     assert done.stdout.split() == ["0", "1"], done.stderr
+
+
+def test_a_fork_prints_the_message_that_it_exits_with():
+    program = """
+import os, sys
+from deployments.runtime.forks import fork
+for code in (None, 3, "no policy"):
+    print(os.waitstatus_to_exitcode(os.waitpid(fork(lambda: sys.exit(code)), 0)[1]), flush=True)
+"""
+    done = run_program([sys.executable, "-c", program], Path(__file__).parents[2])
+    assert (done.stdout.split(), done.stderr) == (["0", "3", "1"], "no policy\n")
