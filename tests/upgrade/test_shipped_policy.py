@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 
 from infra.make_env import COMPOSE, make_lines
 from tests.support.wait import run_program
@@ -17,7 +18,8 @@ from tiering.settings import configured_policies, load_settings
 from tiering.shipped_policy import is_released_policy
 
 CURRENT, RELEASED = (Path(PROJECT, "deployments", name) for name in ("policies.yaml", "policies-0.3.yaml"))
-KEPT = RELEASED if is_released_policy(CURRENT) else CURRENT
+COPIES = [yaml.safe_load(file.read_text()) for file in CURRENT.parent.glob("policies-*.yaml")]
+KEPT = RELEASED if yaml.safe_load(CURRENT.read_text()) in COPIES else CURRENT
 """The policy of an earlier installation. A change that is not yet released counts as its owner's edit."""
 OLD_ENV = "TIERING_HOT_PG_URL=postgresql:///a\nTIERING_WARM_PG_URL=postgresql:///a\nTIERING_S3_URL=http://127.0.0.1:1\n"
 
@@ -42,6 +44,12 @@ def write_stack_env(env):
 @pytest.mark.parametrize("release", RELEASES[2:])
 def test_the_policy_of_each_release_since_0_3_is_shipped(release):
     assert is_released_policy(check_out(release) / "deployments" / "policies.yaml")
+
+
+def test_a_release_has_a_copy_of_its_policy():
+    """Without the copy, the upgrade would change the policy of installations from before 0.4."""
+    headings = [line for line in Path(PROJECT, "CHANGELOG.md").read_text().splitlines() if line.startswith("## ")]
+    assert headings[0].endswith("unreleased") or is_released_policy(CURRENT), "see CONTRIBUTING.md on releases"
 
 
 def test_the_client_package_has_every_shipped_policy():
