@@ -17,7 +17,7 @@ import pytest
 from tests.embedded.programs import running_programs
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
-from tiering.embedded import Stack
+from tiering.embedded import SERVICES, Stack
 
 pytestmark = pytest.mark.slow
 
@@ -57,10 +57,8 @@ def assert_changed(running, service, before):
     programs.require_progress()
 
 
-@pytest.mark.parametrize(
-    ("service", "step"),
-    [("postgres", "written"), ("redis", "drawn"), ("mongo", "drawn"), ("s3", "written")],
-)
+@pytest.mark.parametrize("step", ["drawn", "written"])
+@pytest.mark.parametrize("service", SERVICES)
 def test_a_change_is_completed_although_the_command_is_killed(running, service, step):
     command, before = start_change(*running[:2], service, step)
     os.killpg(command.pid, signal.SIGKILL)

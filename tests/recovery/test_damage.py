@@ -95,7 +95,6 @@ def test_reconcile_replaces_a_damaged_object_from_the_vault(shared):
     assert damage.read(shared, key) == intact
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("column", ["amount", ""], ids=["value", "page header"])
 def test_a_query_names_a_damaged_object_and_its_hint_repairs_it(shared, column):
     before, key = totals(shared), shared.lake_keys()[0]
