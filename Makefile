@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow check format docs site lock bench faults soak matrix lowest engines client installed image clean moved
+.PHONY: help demo up down status test test-all test-slow durations check format docs site lock bench faults soak matrix lowest engines client installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -159,6 +159,9 @@ test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds
 
 test-slow: $(TEST_STAMP) ## run slow tests for BUDGET minutes, recently changed features first; list the rest
 	@$(PYTEST) $(STOP_HANGS) --budget $(BUDGET)
+
+durations: $(TEST_STAMP) ## run all tests, and record their cost in tests/durations.tsv (T=folder_or_file)
+	@$(PYTEST) --record-durations
 
 bench: $(TEST_STAMP) ## run or resume the benchmarks (FULL=1: full size); writes build/bench.json
 	@$(VENV)/bin/tiering servers install >/dev/null

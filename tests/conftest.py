@@ -22,6 +22,7 @@ from redis import RedisCluster
 from xdist.scheduler import LoadFileScheduling
 
 from tests.support.children import share_no_lock_with_forks
+from tests.support.durations import file_of, sort_longest_first
 from tests.support.logins import make_logins_cheap
 from tests.support.seeds import load_hypothesis_profile
 from tests.support.setups.installation import Installation
@@ -31,7 +32,7 @@ from tiering.cli.output import PIPE_COLUMNS
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
-pytest_plugins = ["tests.support.budget"]
+pytest_plugins = ["tests.support.budget", "tests.support.durations"]
 _numbers = itertools.count(1)
 
 PREFECT_TESTS = ("tests/flows/", "tests/history/test_histories.py", "tests/twin/")
@@ -41,12 +42,14 @@ _PREFECT = pytest.StashKey[Any]()
 load_hypothesis_profile()
 
 
-class _FilesAndFlows(LoadFileScheduling):
-    """Give each file, and all flow tests, to one worker: module fixtures and a Prefect server are expensive."""
+def _group_of(nodeid: str) -> str:
+    """Name the tests that one worker runs together: module fixtures and a Prefect server are expensive."""
+    return "tests/flows" if nodeid.startswith(PREFECT_TESTS) else file_of(nodeid)
 
+
+class _FilesAndFlows(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
-        file = str(super()._split_scope(nodeid))
-        return "tests/flows" if file.startswith(PREFECT_TESTS) else file
+        return _group_of(nodeid)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileScheduling:
@@ -62,19 +65,12 @@ def pytest_configure() -> None:
     share_no_lock_with_forks()
 
 
-LONGEST = (*PREFECT_TESTS, "tests/faults/", "tests/regions/", "tests/cli/", "tests/embedded/", "tests/recovery/")
-SHORTEST = ("tests/policy/", "tests/test_", "tests/deployments/test_prefect_yaml")
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the longest files first and the pure ones last, so that no worker waits for a long file at the end."""
-
-    def rank(item: pytest.Item) -> int:
-        if item.nodeid.startswith(SHORTEST) or "/plan/" in item.nodeid:
-            return len(LONGEST) + 1
-        return next((n for n, prefix in enumerate(LONGEST) if item.nodeid.startswith(prefix)), len(LONGEST))
-
-    items.sort(key=rank)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Sort the selected tests by their recorded durations. A budget has an order of its own."""
+    yield
+    if config.getoption("--budget") is None:
+        sort_longest_first(items, config.rootpath, _group_of)
 
 
 def pytest_collection_finish() -> None:

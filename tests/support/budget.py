@@ -16,6 +16,8 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
+from tests.support.durations import file_of
+
 COMMITS = 20
 LAYERS = {"tiering", "tests", "support", "plan", "stores", "api", "tasks", "flows", "deployments", "cli", "__init__"}
 """Parts of a path that name no feature."""
@@ -42,10 +44,6 @@ def _git(root: Path, *arguments: str) -> str:
     return subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False).stdout
 
 
-def _file_of(nodeid: str) -> str:
-    return nodeid.partition("::")[0]
-
-
 class Budget:
     """Workers leave out what would start after the deadline; the controller counts what reported nothing."""
 
@@ -58,9 +56,9 @@ class Budget:
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         changed = _git(config.rootpath, "log", f"-{COMMITS}", "--name-only", "--format=").splitlines()
         head = _git(config.rootpath, "rev-parse", "HEAD")
-        files = order_files({_file_of(item.nodeid) for item in items if item.get_closest_marker("slow")}, changed, head)
-        items[:] = [item for item in items if _file_of(item.nodeid) in files]
-        items.sort(key=lambda item: files.index(_file_of(item.nodeid)))
+        files = order_files({file_of(item.nodeid) for item in items if item.get_closest_marker("slow")}, changed, head)
+        items[:] = [item for item in items if file_of(item.nodeid) in files]
+        items.sort(key=lambda item: files.index(file_of(item.nodeid)))
         self._selected = [item.nodeid for item in items]
 
     @pytest.hookimpl(optionalhook=True)
@@ -75,7 +73,7 @@ class Budget:
         self._reached.add(report.nodeid)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        left = Counter(_file_of(nodeid) for nodeid in self._selected if nodeid not in self._reached)
+        left = Counter(file_of(nodeid) for nodeid in self._selected if nodeid not in self._reached)
         title = f"{left.total()} of {len(self._selected)} tests not reached within {self._minutes:g} minutes"
         terminalreporter.section(title)
         for file, count in sorted(left.items()):
