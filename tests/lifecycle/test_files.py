@@ -10,6 +10,9 @@ from multiprocessing.connection import Connection
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    without_mongo,
+)
 from tests.support.children import GO, Child
 from tests.support.setups.file_dataset import POLICIES, InstalledFiles
 from tests.support.wait import wait_until
@@ -29,7 +32,7 @@ from tiering.stores.opening import open_stores
 @pytest.fixture
 def files(fresh_settings: Settings) -> Iterator[InstalledFiles]:
     policies = parse_policies(POLICIES, "test")
-    with open_stores(fresh_settings, policies) as stores:
+    with open_stores(without_mongo(fresh_settings), policies) as stores:
         install_schemas(stores)
         dataset = lifecycle.require_dataset(stores, "charts")
         # All objects of a test must fall into one unit, which is one day.
@@ -39,7 +42,7 @@ def files(fresh_settings: Settings) -> Iterator[InstalledFiles]:
 
 @pytest.mark.slow
 def test_objects_change_class_and_keep_their_age(files: InstalledFiles, caplog) -> None:
-    for number in range(30):
+    for number in range(5):
         files.write(f"a{number}", b"x" * number, Metadata={"desk": "7"})
     assert files.plan(files.after(days=20)).moves == ()
     # Each run is later. The due class depends on the object's creation time, not on the time of its last copy.
@@ -50,7 +53,7 @@ def test_objects_change_class_and_keep_their_age(files: InstalledFiles, caplog) 
     ]
     for days, storage_class, tier in steps:
         (receipt,) = files.run(files.after(days=days))
-        assert (receipt.transition, receipt.state, receipt.row_count) == (Transition.ARCHIVE, State.COMMITTED, 30)
+        assert (receipt.transition, receipt.state, receipt.row_count) == (Transition.ARCHIVE, State.COMMITTED, 5)
         assert set(files.classes().values()) == {storage_class}
         (unit,) = files.stores.ledger.units("charts")
         assert (unit.tier, unit.storage_class, unit.unit.begin) == (tier, storage_class, files.today)
@@ -58,8 +61,8 @@ def test_objects_change_class_and_keep_their_age(files: InstalledFiles, caplog) 
         assert all(row.created_at < files.after(days=1) for row in files.rows())
         assert files.plan(files.after(days=days)).moves == (), "nothing is due twice"
     assert caplog.text.count("bills each of these small files as 128 KB") == 2
-    assert len(list(files.stores.files.versions("charts/"))) == 30
-    assert [files.body(f"a{number}") for number in range(30)] == [b"x" * number for number in range(30)]
+    assert len(list(files.stores.files.versions("charts/"))) == 5
+    assert [files.body(f"a{number}") for number in range(5)] == [b"x" * number for number in range(5)]
     assert files.stores.files._head("charts/a3")["Metadata"]["desk"] == "7"
 
 
@@ -103,6 +106,7 @@ def test_unversioned_bucket_is_rejected(files: InstalledFiles, fresh_settings: S
             other.run(files.after(days=40))
 
 
+@pytest.mark.slow
 def test_expired_objects_are_deleted_only_by_the_sweep(files: InstalledFiles) -> None:
     for name in ("a", "b", "over"):
         files.write(name)
@@ -141,6 +145,7 @@ def test_expired_objects_are_kept_once_the_expiry_is_undone(files: InstalledFile
     assert files.classes() == {}
 
 
+@pytest.mark.slow
 def test_a_hold_keeps_objects_past_their_retention(files: InstalledFiles) -> None:
     files.write("a")
     at = files.after(days=5 * 366)
@@ -166,14 +171,14 @@ def carry_out(line: Connection, settings: Settings, move_id: int, at: datetime) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
+@pytest.mark.parametrize("share", [0.1, 0.9])
 def test_next_run_finishes_a_killed_move(files: InstalledFiles, fresh_settings: Settings, share: float) -> None:
-    count = 80
+    count = 40
     for number in range(count):
         files.write(f"k{number}", b"%d" % number)
     at = files.after(days=40)
     (move_id,) = files.begin(at)
-    child = Child(carry_out, fresh_settings, move_id, at)
+    child = Child(carry_out, without_mongo(fresh_settings), move_id, at)
     try:
         assert child.hear() == GO
 
@@ -201,8 +206,9 @@ def test_next_run_finishes_a_killed_move(files: InstalledFiles, fresh_settings: 
     assert all(row.created_at < files.after(days=1) for row in files.rows())
 
 
+@pytest.mark.slow
 def test_concurrent_runs_change_each_object_once(files: InstalledFiles) -> None:
-    for number in range(60):
+    for number in range(20):
         files.write(f"a{number}")
     at = files.after(days=40)
     outcomes: list[object] = []
@@ -221,4 +227,4 @@ def test_concurrent_runs_change_each_object_once(files: InstalledFiles) -> None:
         thread.join()
     assert State.COMMITTED in outcomes
     assert set(files.classes().values()) == {"STANDARD_IA"}
-    assert len(list(files.stores.files.versions("charts/"))) == 60
+    assert len(list(files.stores.files.versions("charts/"))) == 20

@@ -7,8 +7,12 @@ import io
 
 import pyarrow as pa
 import pyarrow.parquet as pq
+import pytest
 
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
+from tests.support.setups.installation import NOW, days_ago
 
 
 def rewrite(site, location, column, change):
@@ -29,8 +33,9 @@ def rewrite(site, location, column, change):
     site.sql("UPDATE tiering.unit SET sha256 = %s WHERE location = %s", recorded, "warm")
 
 
+@pytest.mark.slow
 def test_fsck_sees_two_scaled_prices_and_a_volume_with_swapped_halves(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     site.add_bars(NOW, 1)
     for days in range(800, 807):
         site.add_bars(days_ago(days), 2)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
 from tests.support import undone
 from tests.support.setups.installation import NOW, days_ago
 
@@ -13,7 +16,8 @@ def codes(ran):
 
 
 @pytest.mark.slow
-def test_restore_is_not_reported_as_tampering(site):
+def test_restore_is_not_reported_as_tampering(fresh_settings, tmp_path):
+    site = SmallInstallation.on(fresh_settings, tmp_path)
     for days in (1, 30):
         site.add_bars(days_ago(days), 5)
     site.move("market_bars", "hot-to-warm")
@@ -37,7 +41,8 @@ def test_restore_is_not_reported_as_tampering(site):
 
 
 @pytest.mark.slow
-def test_missing_lake_files_are_findings_and_the_check_goes_on(site):
+def test_missing_lake_files_are_findings_and_the_check_goes_on(fresh_settings, tmp_path):
+    site = SmallInstallation.on(fresh_settings, tmp_path, "market_bars", "news")
     for days in (1, 900):
         site.add_bars(days_ago(days), 5)
         site.add_articles(days_ago(days), 5)

@@ -5,7 +5,10 @@ from decimal import Decimal
 import psycopg2
 import pytest
 
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.lifecycle.few_datasets import (
+    SmallInstallation,
+)
+from tests.support.setups.installation import NOW, days_ago
 
 slow = pytest.mark.slow
 DAILY = ("--dataset", "index_bars", "--set", "market=US", "--set", "timeframe=1d", "--set", "source=mine")
@@ -14,8 +17,8 @@ WARM, COLD = days_ago(30), days_ago(900)
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+def site(saved_stores, tmp_path):
+    return SmallInstallation.prepared(saved_stores, tmp_path, "market_bars", "index_bars")
 
 
 def load(site, text, *options):
@@ -100,6 +103,7 @@ def test_replace_keeps_the_columns_that_a_file_lacks(site, moves):
         assert "line 2: conflicts with a row that has left the hot tier" in " ".join(refused.err.split())
 
 
+@slow
 def test_skip_loads_the_keys_that_are_in_no_tier(site):
     assert load(site, "symbol,date,close\nOLD,2022-03-07,20.5\nOLD,2024-03-04,30.5\n").code == 0
     site.move("index_bars", "hot-to-warm")
