@@ -73,6 +73,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         sort_longest_first(items, config.rootpath, _group_of)
 
 
+def pytest_runtest_teardown() -> None:
+    """Keep the run interruptible: a command such as `stream` replaces these handlers for the rest of its process."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
+
+
 def pytest_collection_finish() -> None:
     """Exempt imported objects from garbage collection, and collect less often; it took 5 % of the time."""
     gc.collect()
