@@ -234,7 +234,7 @@ def fork(body: Callable[[], int], closing: socket.socket | None = None) -> int:
         if exc.code is None or isinstance(exc.code, int):
             code = exc.code or 0
         else:
-            sys.stderr.write(f"{exc.code}\n")  # as the interpreter does for `sys.exit("message")`
+            log.error("%s", exc.code)  # the message of `sys.exit("message")`
     except BaseException:
         log.exception("a forked process failed")
     finally:
