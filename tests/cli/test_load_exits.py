@@ -10,7 +10,7 @@ import sys
 import psycopg2
 import pytest
 
-from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.wait import wait_until
 from tiering.ingest.files.text import BLOCK_BYTES
 
@@ -21,7 +21,7 @@ ROWS = BLOCK_BYTES // 800
 
 @pytest.fixture
 def installation(fresh_settings, tmp_path):
-    return install_datasets(fresh_settings, tmp_path, "market_bars")
+    return FewDatasets.on(fresh_settings, tmp_path, "market_bars")
 
 
 def rows(first):

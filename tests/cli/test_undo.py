@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.runbooks.pages import Shell, follows
-from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import NOW, days_ago
 from tests.text.outputs import terminal
 from tiering.cli import commands as cli
@@ -26,12 +26,12 @@ TYPO = ("overrides: {retention: 50y}", "overrides: {retention: 5y}")
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    return install_datasets(fresh_settings, tmp_path, "market_bars", "index_bars")
+    return FewDatasets.on(fresh_settings, tmp_path, "market_bars", "index_bars")
 
 
 @pytest.fixture(scope="module")
 def empty_site(module_settings, tmp_path_factory):
-    return install_datasets(module_settings, tmp_path_factory.mktemp("undo"), "market_bars", "news")
+    return FewDatasets.on(module_settings, tmp_path_factory.mktemp("undo"), "market_bars", "news")
 
 
 def warm_years(site, *years):
@@ -113,7 +113,7 @@ def test_small_expiries_add_up_and_a_held_unit_returns_against_the_policy(site):
 
 @slow
 def test_since_undoes_every_later_move_and_erased_rows_do_not_return(fresh_settings, tmp_path):
-    site = install_datasets(fresh_settings, tmp_path, "social_posts")
+    site = FewDatasets.on(fresh_settings, tmp_path, "social_posts")
     posts = [{"_id": n, "publish_time": days_ago(200), "author": {"user_id": f"user-{n % 2}"}} for n in range(10)]
     extra = {"platform": "x", "message_id": "m", "symbol": "AAPL"}
     with site.mongo() as database:

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.deletion.notes import TABLE, NotesInstallation
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tiering.context import reuse_stores
 
 

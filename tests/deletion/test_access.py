@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, WARM, NotesInstallation, time_of
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import LATEST, open_sync_access

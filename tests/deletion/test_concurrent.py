@@ -9,7 +9,7 @@ from pymongo import MongoClient
 from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, TODAY, WARM, NotesInstallation
 from tests.deletion.stopped_moves import stop_before_commit, stores_of
 from tests.history.kill import run_killed
-from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tiering.context import reuse_stores
 from tiering.deletion import api
 from tiering.deletion.condition import build_condition
@@ -81,7 +81,7 @@ def test_an_open_move_does_not_publish_the_deleted_rows(site, dataset):
 
 @slow
 def test_the_rows_that_quarantined_a_unit_can_be_deleted(fresh_settings, tmp_path):
-    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "market_bars")
+    site = FewDatasets.on(without_mongo(fresh_settings), tmp_path, "market_bars")
     site.add_bars(TODAY, 1)
     site.add_bars(TODAY.replace(month=1), 3)
     site.sql("UPDATE hot.market_bars SET low = -1 WHERE symbol = 'S2'")

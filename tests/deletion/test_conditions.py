@@ -3,7 +3,7 @@
 import pytest
 
 from tests.deletion.notes import DOCUMENTS, HOT, TABLE, time_of
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.reporting import DASHBOARD, ReportingInstallation
 from tiering.context import reuse_stores
 

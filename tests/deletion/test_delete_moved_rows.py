@@ -3,13 +3,13 @@
 import pytest
 
 from tests.support.people import OTHER, PERSON, add_activity, rows_of
-from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
 
 
 @pytest.mark.slow
 def test_all_300_events_of_a_customer_are_deleted(fresh_settings, tmp_path):
-    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "user_activity")
+    site = FewDatasets.on(without_mongo(fresh_settings), tmp_path, "user_activity")
     for at, each in ((NOW, 16), (days_ago(40), 184), (days_ago(800), 100)):
         add_activity(site, at, each=each)
     site.move("user_activity", "hot-to-warm", "warm-to-cold")

@@ -18,7 +18,7 @@ from tests.support.people import (
     rows_of,
     stored_rows,
 )
-from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
 
 
@@ -38,7 +38,7 @@ def reconcile(site):
 
 
 def test_a_restore_drops_no_hold(fresh_settings, tmp_path):
-    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "market_bars")
+    site = FewDatasets.on(without_mongo(fresh_settings), tmp_path, "market_bars")
     site.add_bars(NOW, 1)
     site.add_bars(days_ago(4000), 10)
     with undone.in_postgres(site):

@@ -11,7 +11,7 @@ import pytest
 from tests.erasure.sites import TABLES
 from tests.history.kill import run_killed
 from tests.support.seeds import choose_seed
-from tests.support.setups.few_shipped import FewDatasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.personal_data import PERSON, fill, open_people
 from tests.support.setups.table_dataset import NOW
 from tiering.erasure.api import erase_person, plan_erasure
@@ -30,7 +30,7 @@ STRIDE = 7
 def test_rerun_completes_a_killed_erasure(fresh_settings: Settings, tmp_path: Path) -> None:
     seed = choose_seed()
     dice = random.Random(seed)
-    site = FewDatasets.create(fresh_settings, tmp_path, *TABLES)
+    site = FewDatasets.configured(fresh_settings, tmp_path, *TABLES)
     with (tmp_path / ".env").open("a") as file:  # the killed command runs in another directory
         file.write(f"TIERING_POLICIES='{site.policy_file}'\n")
     words = ("erase", "--user", PERSON, "--reason", "request 27", "--at", NOW)

@@ -24,7 +24,7 @@ from tests.support.people import (
     stored_rows,
 )
 from tests.support.setups import personal_data
-from tests.support.setups.few_shipped import FewDatasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import NOW, days_ago
 from tiering.access.plan.sessions import user_key
 from tiering.context import load_policies, reuse_stores
@@ -41,7 +41,7 @@ LATER = NOW + timedelta(hours=1)
 @pytest.fixture
 def site(request, fresh_settings, tmp_path):
     if other_datasets := getattr(request, "param", ()):
-        return FewDatasets.installed(fresh_settings, tmp_path, "user_activity", *other_datasets)
+        return FewDatasets.on(fresh_settings, tmp_path, "user_activity", *other_datasets)
     return install_activity(fresh_settings, tmp_path)
 
 

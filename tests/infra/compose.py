@@ -25,7 +25,7 @@ from typing import Any
 import pytest
 from dotenv import dotenv_values
 
-from tests.support.in_process import run_in_process
+from tests.support.commands import run_in_process
 from tests.support.wait import run_program, wait_until
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import read_log_tail
@@ -165,7 +165,7 @@ class Compose:
             return self.exec(name, "python", "-m", "tiering.cli", *words)
         command = self._command(name, words)
         assert command.directory is not None
-        return run_in_process(list(map(str, command.arguments)), command.directory, command.environment)
+        return run_in_process(command.environment, command.directory, *map(str, command.arguments))
 
     def log(self, name: str) -> Path:
         """Return the file with a service's output."""

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.lifecycle.few_datasets import without_mongo
 from tests.lifecycle.saved_stores import SavedStores
+from tests.support.setups.few_datasets import without_mongo
 
 
 @pytest.fixture(scope="module")

@@ -1,12 +1,11 @@
 """The shipped policy with only the datasets that a test uses, because install, sweep and fsck visit each one."""
 
-import re
 from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
 
-from tests.support.setups.installation import SHIPPED, Installation
+from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.table_dataset import InstalledTable, own_policies
 from tiering.lifecycle import install
 from tiering.model import Form
@@ -19,10 +18,6 @@ TWO = "two databases"
 def on(*layouts):
     """Run a test with its `world` in each of these layouts. Without this mark, it has one database."""
     return pytest.mark.parametrize("world", layouts, indirect=True)
-
-
-def without_mongo(settings):
-    return settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
 
 
 def only(policies, *names):
@@ -65,7 +60,7 @@ def prepared_bars(request, prepare=lambda world: None):
         yield world
 
 
-class SmallInstallation(Installation):
+class SmallInstallation(FewDatasets):
     """It has the named datasets, by default `market_bars`, and MongoDB only if they need it."""
 
     datasets = ("market_bars",)
@@ -75,16 +70,7 @@ class SmallInstallation(Installation):
         datasets = datasets or cls.datasets
         if all(own_policies().dataset(name).form is Form.TABLE for name in datasets):
             settings = without_mongo(settings)
-        site = super().configured(settings, directory)
-        site.datasets = datasets
-        site.set_policy()
-        return site
-
-    @classmethod
-    def on(cls, settings, directory, *datasets):
-        site = cls.configured(settings, directory, *datasets)
-        site.ok("install")
-        return site
+        return super().configured(settings, directory, *datasets)
 
     @classmethod
     def prepared(cls, saved_stores, directory, *datasets, prepare=lambda site: None):
@@ -97,15 +83,3 @@ class SmallInstallation(Installation):
 
         saved_stores.reset(install_and_prepare)
         return site
-
-    def set_policy(self, *replacements):
-        sections, _, datasets = SHIPPED.read_text().partition("\ndatasets:\n")
-        # These sections name the other datasets.
-        text = re.sub(r"(?m)^(schedules|disaster_recovery|hot_windows):\n(  .*\n)+", "", sections) + "\ndatasets:\n"
-        for name in self.datasets:
-            text += re.search(rf"(?m)^  {name}:\n(    .*\n)+", datasets)[0]
-        for old, new in replacements:
-            assert old in text, old
-            text = text.replace(old, new)
-        (self.directory / "deployments").mkdir(exist_ok=True)
-        (self.directory / "deployments" / "policies.yaml").write_text(text)

@@ -6,9 +6,7 @@ import logging
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access

@@ -9,12 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    ONE,
-    TWO,
-    open_bars,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import ONE, TWO, open_bars, prepared_bars
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import InstalledTable, days_ago

@@ -14,9 +14,7 @@ from tests.lifecycle.archived_units import (
     unit,
     with_ladder,
 )
-from tests.lifecycle.few_datasets import (
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.setups.table_dataset import InstalledTable
 from tiering import errors
 from tiering.lifecycle import api as lifecycle

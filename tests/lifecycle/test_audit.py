@@ -14,11 +14,7 @@ from contextlib import suppress
 import pytest
 
 import tiering.sql
-from tests.lifecycle.few_datasets import (
-    TWO,
-    on,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import TWO, on, prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle.compliance.audit import anchor_head, check_chain

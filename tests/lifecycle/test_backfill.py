@@ -10,9 +10,7 @@ from decimal import Decimal
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors

@@ -7,9 +7,7 @@ from datetime import timedelta
 import psycopg2
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access

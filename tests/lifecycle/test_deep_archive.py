@@ -10,9 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.lifecycle.archived_units import DEEP, IA, OLD, make_cold_unit, unit, with_ladder
-from tests.lifecycle.few_datasets import (
-    open_bars,
-)
+from tests.lifecycle.few_datasets import open_bars
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago

@@ -4,9 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    without_mongo,
-)
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tiering import errors

@@ -10,9 +10,7 @@ import yaml
 from pyiceberg.catalog.sql import SqlCatalog
 from sqlalchemy import make_url
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.setups.installation import days_ago
 
 pytestmark = pytest.mark.slow

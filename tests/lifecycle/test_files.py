@@ -10,10 +10,8 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    without_mongo,
-)
 from tests.support.children import GO, Child
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.file_dataset import POLICIES, InstalledFiles
 from tests.support.wait import wait_until
 from tiering import errors

@@ -7,10 +7,7 @@ from io import BytesIO
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    open_bars,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import open_bars, prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install

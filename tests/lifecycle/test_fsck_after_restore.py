@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support import undone
 from tests.support.setups.installation import NOW, days_ago
 

@@ -13,11 +13,9 @@ import pytest
 import sqlalchemy
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-    without_mongo,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.servers.site_lake_service import SiteLakeService
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation
 from tests.support.setups.shop import FAMILY, OrdersInstallation

@@ -8,9 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support import undone
 from tests.support.people import WEST, MirrorRegion, contents
 from tests.support.setups.installation import NOW

@@ -12,10 +12,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    open_bars,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import open_bars, prepared_bars
 from tests.support.growth import calls
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, own_policies
 from tests.support.wait import wait_until

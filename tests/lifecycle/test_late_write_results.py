@@ -5,9 +5,7 @@ from decimal import Decimal
 import psycopg2
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.setups.installation import NOW, days_ago
 
 slow = pytest.mark.slow

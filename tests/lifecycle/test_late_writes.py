@@ -13,10 +13,8 @@ import psycopg2
 import psycopg2.errors
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    without_mongo,
-)
 from tests.support.seeds import choose_seed
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, own_policies
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin

@@ -10,10 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-    only,
-)
+from tests.lifecycle.few_datasets import SmallInstallation, only
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support import undone
 from tests.support.setups.access_client import client, run

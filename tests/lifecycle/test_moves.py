@@ -7,13 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    ONE,
-    TWO,
-    on,
-    open_bars,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import ONE, TWO, on, open_bars, prepared_bars
 from tests.support.servers.older_postgres import MAJORS, older_postgres
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors

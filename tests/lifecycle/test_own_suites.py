@@ -9,9 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    open_bars,
-)
+from tests.lifecycle.few_datasets import open_bars
 from tests.support.setups.document_dataset import open_documents
 from tests.support.setups.table_dataset import POLICIES, days_ago
 from tiering import errors

@@ -13,10 +13,7 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
-from tests.lifecycle.few_datasets import (
-    connect_bars,
-    open_bars,
-)
+from tests.lifecycle.few_datasets import connect_bars, open_bars
 from tests.lifecycle.saved_stores import SavedStores
 from tests.support.commands import environment
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago

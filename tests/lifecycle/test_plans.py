@@ -19,9 +19,7 @@ import pytest
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import errors

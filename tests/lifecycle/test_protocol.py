@@ -9,12 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    TWO,
-    on,
-    open_bars,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import TWO, on, open_bars, prepared_bars
 from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors

@@ -9,13 +9,7 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    ONE,
-    TWO,
-    connect_bars,
-    on,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import ONE, TWO, connect_bars, on, prepared_bars
 from tests.support.children import GO, kill_after
 from tests.support.seeds import choose_seed
 from tests.support.setups.lake_table import outside_catalog

@@ -8,9 +8,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.lifecycle.validations import move_of, validated
 from tests.support.difficult import HALF, NUL
 from tests.support.setups.installation import NOW, days_ago

@@ -10,9 +10,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.tiered_bars import AGES, remarks, session, spread
 from tiering import access, errors

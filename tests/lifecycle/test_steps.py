@@ -6,9 +6,7 @@ import pickle
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    open_bars,
-)
+from tests.lifecycle.few_datasets import open_bars
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle

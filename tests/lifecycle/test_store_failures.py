@@ -14,10 +14,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import (
-    open_bars,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import open_bars, prepared_bars
 from tests.lifecycle.store_failures import assert_clear, with_settings
 from tests.support.fakes import Tripwire, wired
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer

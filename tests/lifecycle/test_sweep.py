@@ -9,9 +9,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import install

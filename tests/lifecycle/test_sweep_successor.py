@@ -2,9 +2,7 @@
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    SmallInstallation,
-)
+from tests.lifecycle.few_datasets import SmallInstallation
 from tests.support.setups.installation import NOW, days_ago
 
 

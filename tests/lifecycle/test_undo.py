@@ -7,12 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.lifecycle.few_datasets import (
-    ONE,
-    TWO,
-    on,
-    prepared_bars,
-)
+from tests.lifecycle.few_datasets import ONE, TWO, on, prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle

@@ -1,6 +1,6 @@
 """The shop with only the datasets that a test moves."""
 
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
 
 

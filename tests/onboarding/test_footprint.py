@@ -4,7 +4,7 @@ import psycopg2
 import pytest
 
 from tests.support.setups.application import OneTableApplication
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
 
 ENUM = "CREATE TYPE st AS ENUM ('new', 'done', 'unused')"

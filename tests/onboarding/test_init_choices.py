@@ -6,7 +6,7 @@ import re
 import pytest
 import yaml
 
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tiering.context import reuse_stores
 

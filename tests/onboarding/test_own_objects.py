@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support import undone
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.leads import TIMES, LeadsApplication
 from tiering.context import reuse_stores

@@ -10,7 +10,7 @@ from tests.onboarding.round_trip import round_trip
 from tests.onboarding.tutorial import follow_tutorial
 from tests.runbooks.pages import Shell
 from tests.support.seeds import choose_seed
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import Installation
 
 pytestmark = pytest.mark.slow

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.setups.few_shipped import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.setups.shop import OrdersInstallation
 from tiering.context import reuse_stores

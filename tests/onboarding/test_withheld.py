@@ -4,7 +4,7 @@ import pytest
 
 from tests.onboarding.shops import keep_one_month, open_orders
 from tests.support.setups.application import OneTableApplication
-from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.shop import FAMILY
 
@@ -103,7 +103,7 @@ def test_children_follow_a_cascade_and_a_drop(fresh_two_database_settings, tmp_p
 
 @slow
 def test_a_managed_partition_returns_without_its_bad_row_and_moves_again_with_it(fresh_settings, tmp_path):
-    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "market_bars")
+    site = FewDatasets.on(without_mongo(fresh_settings), tmp_path, "market_bars")
     for at in (days_ago(60), NOW):
         site.add_bars(at, 5)
     site.move("market_bars", "hot-to-warm")

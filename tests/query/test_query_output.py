@@ -15,7 +15,7 @@ from pyarrow import parquet
 from python_calamine import CalamineWorkbook
 
 from tests.support.difficult import TEXTS
-from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.few_datasets import FewDatasets
 
 ACME = "SELECT 'ACME' AS symbol, 10.5 AS close"
 FORMULAS = ["=1+1", "+86 10", "-2+3", "@SUM(A1)", "\t=1", "\r=1", "  =1", "\uff1d1"]
@@ -24,7 +24,7 @@ HARMLESS = ["a=1", "-1.5", "'=1", "贵州茅台", ""]
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    return install_datasets(fresh_settings, tmp_path, "market_bars", "index_bars", "technical_indicators")
+    return FewDatasets.on(fresh_settings, tmp_path, "market_bars", "index_bars", "technical_indicators")
 
 
 def as_process(site, *words, **environment):

@@ -8,7 +8,7 @@ from decimal import Decimal, InvalidOperation
 import psycopg2
 import pytest
 
-from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import days_ago
 
 BARS = ["--dataset", "index_bars", "--set", "market=US", "--set", "timeframe=1d", "--set", "source=mine"]
@@ -118,7 +118,7 @@ REFUSED = {
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    return install_datasets(
+    return FewDatasets.on(
         fresh_settings, tmp_path, "market_bars", "index_bars", "technical_indicators", "financial_statements"
     )
 

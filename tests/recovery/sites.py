@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import Installation
 from tiering.recovery import api
 from tiering.recovery.plan.report import document_of
@@ -18,10 +19,6 @@ DATASETS = {
     "fields: {symbol: text, title: text}",
     "audit_log": "class: audit_logs, time_column: ts, key: [ts, event_id], lock: true, storage: {GLACIER_IR: 1y}",
 }
-
-
-def without_mongo(settings):
-    return settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
 
 
 def write_policy(site, dataset, classes=CLASSES):

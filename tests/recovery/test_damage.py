@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.recovery.sites import without_mongo
 from tests.support import damage
 from tests.support.damage import LAKE_BACKUPS, ROWS, flip_bit, reconcile, sweep, totals
 from tests.support.people import EAST, WEST, MirrorRegion, erase
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tests.support.setups.lake_table import outside_catalog
 from tiering import errors

@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 
-from tests.recovery.sites import without_mongo
 from tests.support import damage, undone
 from tests.support.damage import LAKE_BACKUPS, ROWS, reconcile, sweep, totals
 from tests.support.people import erase
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
 
 WINDOW = "sweep: {restore_window: 7d}\n"

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import io
 import json
+import logging
 import os
+import signal
 import subprocess
+import sys
+import zoneinfo
 from collections.abc import Callable, Mapping
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from pathlib import Path
@@ -44,16 +48,28 @@ def environment(settings: Settings) -> dict[str, str]:
 def run_in_process(
     variables: Mapping[str, str], directory: Path | str, *words: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command with exactly these variables, without the seconds that a new process spends on imports."""
-    out = io.StringIO()
+    """Run a command with exactly these variables, without the seconds that a new process spends on imports.
+
+    What it changes in this process is undone. Not for `up`, which adopts and stops children.
+    """
+    old_environment = dict(os.environ)
+    old_path = list(sys.path)
+    old_handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     err = io.StringIO()
-    before = dict(os.environ)
+    warnings = logging.StreamHandler(err)  # a process prints them, but here pytest has configured logging
+    warnings.setLevel(logging.WARNING)
+    logging.getLogger("tiering").addHandler(warnings)
     _set_environment(variables)
     try:
-        with chdir(directory), redirect_stdout(out), redirect_stderr(err):
+        with chdir(directory), redirect_stdout(io.StringIO()) as out, redirect_stderr(err):
             code = cli.run(words)
     finally:
-        _set_environment(before)
+        logging.getLogger("tiering").removeHandler(warnings)
+        _set_environment(old_environment)
+        sys.path[:] = old_path
+        zoneinfo.reset_tzpath()
+        for number, handler in old_handlers.items():
+            signal.signal(number, handler)
     return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
 
 

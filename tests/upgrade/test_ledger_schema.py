@@ -15,7 +15,7 @@ from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
 import tiering.sql
-from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import days_ago
 from tests.support.setups.table_dataset import own_policies
 from tiering import errors
@@ -158,7 +158,7 @@ def test_an_interrupted_migration_changes_nothing(url):
 
 @pytest.mark.slow
 def test_a_newer_ledger_is_refused_by_name(fresh_settings, tmp_path):
-    site = install_datasets(fresh_settings, tmp_path, "market_bars", "news")
+    site = FewDatasets.on(fresh_settings, tmp_path, "market_bars", "news")
     site.sql(f"UPDATE tiering.schema_version SET version_num = '{LEDGER_VERSION + 1}'")
     hold = ("hold", "place", "news", "--reason", "a case")
     for words in (("install",), ("run", "hot-to-warm"), ("sweep",), ("fsck",), hold):
@@ -208,7 +208,7 @@ def test_concurrent_processes_migrate_once(url):
 
 @pytest.mark.slow
 def test_commands_work_on_the_databases_of_a_release_without_install(fresh_two_database_settings, tmp_path):
-    site = install_datasets(fresh_two_database_settings, tmp_path, "market_bars")
+    site = FewDatasets.on(fresh_two_database_settings, tmp_path, "market_bars")
     site.sql("DROP TABLE tiering.hot_mark")
     site.sql("DROP SCHEMA tiering CASCADE", database="warm")
     create_version_1(fresh_two_database_settings.warm_pg_url)

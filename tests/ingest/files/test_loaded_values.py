@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tiering.context import reuse_stores
 
 OHLCV = "open,high,low,close,volume"
@@ -17,7 +17,7 @@ OHLCV = "open,high,low,close,volume"
 
 @pytest.fixture(scope="module")
 def installation(module_settings, tmp_path_factory):
-    return FewDatasets.installed(without_mongo(module_settings), tmp_path_factory.mktemp("site"), "index_bars")
+    return FewDatasets.on(without_mongo(module_settings), tmp_path_factory.mktemp("site"), "index_bars")
 
 
 @pytest.fixture

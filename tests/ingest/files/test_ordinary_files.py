@@ -9,7 +9,7 @@ from decimal import Decimal
 import pytest
 
 from tests.ingest.files.parsing import write_workbook
-from tests.support.setups.few_shipped import FewDatasets
+from tests.support.setups.few_datasets import FewDatasets
 from tests.support.setups.installation import days_ago
 from tiering.context import reuse_stores
 
@@ -47,7 +47,7 @@ def utc(*parts):
 
 @pytest.fixture(scope="module")
 def installation(module_settings, tmp_path_factory):
-    site = Loader.create(module_settings, tmp_path_factory.mktemp("site"), "index_bars", "news")
+    site = Loader.configured(module_settings, tmp_path_factory.mktemp("site"), "index_bars", "news")
     site.edit_policy("\ndatasets:\n", f"\ndatasets:\n{EVENTS}")
     site.ok("install")
     return site

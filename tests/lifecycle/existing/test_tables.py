@@ -8,8 +8,9 @@ import psycopg2
 import pytest
 from pymongo import MongoClient
 
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
-from tests.support.setups.shop import OrdersInstallation, without_mongo
+from tests.support.setups.shop import OrdersInstallation
 from tiering import errors
 from tiering.stores.postgres import locks
 

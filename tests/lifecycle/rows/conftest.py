@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from tests.support.setups.shop import EVENTS, FAMILY, TABLES, OrdersInstallation, without_mongo
+from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.shop import EVENTS, FAMILY, TABLES, OrdersInstallation
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
-from tests.support.setups.shop import without_mongo
 
 pytestmark = pytest.mark.slow
 POLICY = """

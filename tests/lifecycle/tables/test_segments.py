@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from tests.support.pg_tables import connect, describe, make_torture, run
-from tests.support.setups.shop import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.table_dataset import days_ago, open_world, own_policies
 from tiering import errors
 from tiering.lifecycle import api as lifecycle

@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tests.support.builders import bars, dataset, unit
-from tests.support.setups.shop import without_mongo
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle

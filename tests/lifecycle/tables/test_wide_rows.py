@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tests.support.pg_tables import connect, run
+from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
-from tests.support.setups.shop import without_mongo
 from tiering.lifecycle.tables.large_values import VALUE_BYTES_MAX
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.postgres.read_only_engine import read_rows

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from prefect.workers.process import ProcessWorker
 
-from tests.support.in_process import run_in_process
+from tests.support.commands import run_in_process
 from tiering.embedded.processes import inherited_environment
 from tiering.prefect_api import PrefectServer
 
@@ -52,7 +52,7 @@ class SharedPrefectServer:
 
     def call(self, project: Path, *words, code=0, **variables):
         """Like `tiering`, in this process."""
-        return _read_document(run_in_process([*words, "--json"], project, self.environment(**variables)), code)
+        return _read_document(run_in_process(self.environment(**variables), project, *words, "--json"), code)
 
 
 def _read_document(done, code):

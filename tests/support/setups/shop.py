@@ -48,11 +48,6 @@ PARENT_AND_CHILD = ("orders", "items")
 EVENTS = ("events",)
 
 
-def without_mongo(settings):
-    """Return settings for tables only. Every command and every step would otherwise check MongoDB's owner."""
-    return settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
-
-
 def write_suite(file, column):
     """Write a suite that a negative value in a column fails."""
     expectation = {"type": "expect_column_values_to_be_between", "kwargs": {"column": column, "min_value": 0}}
