@@ -140,6 +140,7 @@ CAMPAIGNS = (
     Campaign("gateway.differential", "tests.gateway.differential", "--commands 400", part("--commands", 10_000, 400)),
     Campaign("gateway.fuzz", "tests.gateway.fuzz", "50000", lambda s: [str(scaled(2_000_000, s))], writes=False),
     Campaign("regions.scaler", "tests.scaling.plan.series", "--series 300", part("--series", 20_000, 100)),
+    Campaign("regions.aborts", "tests.regions.test_abort", "150", lambda s: [str(scaled(5000, s, 150))], writes=False),
     Campaign("regions.cuts", "tests.faults.regions.cuts", "--events 6", part("--events", 200, 10)),
     Campaign("regions.way_back", "tests.faults.regions.switches", "--switches 2", part("--switches", 20, 2)),
     Campaign("regions.mirror_kill", "tests.faults.mirror_kills", "--kills 4", part("--kills", 100, 5)),

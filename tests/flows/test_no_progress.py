@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from contextlib import closing, contextmanager
 
@@ -84,13 +85,14 @@ def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, proce
     with closing(FaultyProxy(fresh_settings.s3_url)) as proxy:
         processes.variables["TIERING_S3_URL"] = proxy.url
         with processes.worker():
-            proxy.before[b".parquet HTTP"] = over.wait
-            ended = run_once(env={SETTING: "5"})
-            assert ended.type is StateType.FAILED
-            assert ended.message.startswith("NoProgress: run warm-to-cold: no progress for"), ended.message
-            wait_until(lambda: len(forks_of(fork_server)) == 2, "only the worker and its keeper to be left")
-            assert client.read_flow_run(ended.state_details.flow_run_id).state.type is StateType.FAILED
-            assert active_slots(client, f"deployment:{deployment.id}") == 0
+            for engine in ({}, {"command": f"{sys.executable} -m prefect.engine"}):  # ours, and a stock worker's
+                proxy.before[b".parquet HTTP"] = over.wait
+                ended = run_once(env={SETTING: "5"}, **engine)
+                assert ended.type is StateType.FAILED
+                assert ended.message.startswith("NoProgress: run warm-to-cold: no progress for"), ended.message
+                wait_until(lambda: len(forks_of(fork_server)) == 2, "only the worker and its keeper to be left")
+                assert client.read_flow_run(ended.state_details.flow_run_id).state.type is StateType.FAILED
+                assert active_slots(client, f"deployment:{deployment.id}") == 0
             assert run_once().type is StateType.COMPLETED
         over.set()
     assert len(world.cold_rows()) == len(rows) // 2

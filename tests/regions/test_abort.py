@@ -6,6 +6,7 @@ The real protocol runs on a reference witness and reference databases, whose pro
 from __future__ import annotations
 
 import random
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -147,10 +148,10 @@ class SimulatedRegions:
         abort.run(plan, [self], "Grace", plan.phrase, NOW)
 
 
-@pytest.mark.slow
-def test_exactly_one_region_ends_writable():
-    first, outcomes = choose_seed(), set()
-    for seed in range(first, first + HISTORIES):
+def run_histories(count, first_seed):
+    """Assert that exactly one region ends writable. Return the outcomes that occurred: (was fenced, is promoted)."""
+    outcomes = set()
+    for seed in range(first_seed, first_seed + count):
         world = SimulatedRegions(random.Random(seed))
         try:
             for _ in range(2):
@@ -166,4 +167,15 @@ def test_exactly_one_region_ends_writable():
             exc.add_note(f"seed {seed}")
             raise
         outcomes.add((world.fencings > 0, world.is_promoted))
-    assert outcomes >= {(True, True), (True, False)}
+    return outcomes
+
+
+@pytest.mark.slow
+def test_exactly_one_region_ends_writable():
+    assert run_histories(HISTORIES, choose_seed()) >= {(True, True), (True, False)}
+
+
+if __name__ == "__main__":
+    history_count = int(sys.argv[1])
+    run_histories(history_count, int(sys.argv[2]))
+    print({"histories": history_count})

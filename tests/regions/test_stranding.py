@@ -21,11 +21,8 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.regions import Step
-from tiering.regions.abort import FailoverAbort
 from tiering.regions.candidate import open_candidate
-from tiering.regions.config import load_all_region_settings
 from tiering.regions.failover import open_failover, run_switch
-from tiering.regions.servers import open_fences
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import load_settings
 
@@ -167,9 +164,7 @@ def test_promotion_with_an_unknown_result_is_aborted_only_once_its_server_is_off
     assert abort(pair, phrase).code == 1
     pair.stacks[pair.follower].stop("postgres")
     assert abort(pair).code == 1
-    aborting = FailoverAbort(failover(pair))  # the command would wait for the default TTL of the lease
-    fences = open_fences(load_all_region_settings(pair.settings, POLICY), pair.leader)
-    aborting.run(aborting.plan(), fences, "Grace", phrase, datetime.now(UTC))
+    assert abort(pair, phrase).code == 0
     pair.start()
     require_only_the_leader_writes(pair)
 
