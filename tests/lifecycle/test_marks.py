@@ -22,6 +22,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.plan.marks import HOT_MONGO, LAKE, DivergenceKind, Mark, MarkState, compare_marks
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
 from tiering.model import Transition
@@ -212,6 +213,17 @@ def test_new_ledger_reuses_no_id_and_accepts_marks_that_come_back(site):
     site.add_bars(days_ago(100), 1)
     site.move("market_bars", "hot-to-warm")
     assert site.sql("SELECT min(move_id) FROM tiering.move")[0][0] > used
+
+
+def test_reconciliation_accepts_unknown_marks_only_in_the_stores_that_took_part():
+    """The ledger was restored to mark 3, and reconciled at mark 6 with settings that lacked MongoDB."""
+    abandoned, settlement = Mark(5, "abandoned", {"news": days_ago(100)}), Mark(6, "settlement")
+    state, known = MarkState(settled=6, confirmed={LAKE: 6, HOT_MONGO: 3}), {settlement.token}
+
+    assert compare_marks(LAKE, [abandoned, settlement], known, state) is None
+    divergence = compare_marks(HOT_MONGO, [abandoned], known, state)
+    assert divergence is not None
+    assert (divergence.kind, divergence.horizons) == (DivergenceKind.AHEAD, abandoned.horizons)
 
 
 @pytest.mark.slow
