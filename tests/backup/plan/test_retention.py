@@ -18,6 +18,7 @@ from tests.backup.plan.histories import (
     AOF,
     FULL,
     INCREMENTAL,
+    MONGO,
     PG,
     History,
     Moment,
@@ -32,7 +33,7 @@ from tests.backup.plan.histories import (
 )  # fmt: skip
 from tests.backup.plan.retention_checks import check_moments, kept_of, plan_of, promised
 from tiering.backup.plan.retention import PROVEN_MIN, RetentionPlan
-from tiering.model.backup import BackupState, CatalogueEntry, LogRange, StoreStrategy
+from tiering.model.backup import BackupState, CatalogueEntry, LogRange, StoreName, StoreStrategy
 
 SAMPLE = 300
 SEED = 20261123
@@ -207,6 +208,23 @@ def test_without_a_pitr_window_a_backup_keeps_the_wal_that_makes_it_consistent()
     history.logs += [log_range(PG, "1", 1, 10_000 + hour, 10_001 + hour, hour) for hour in range(10)]
     add_backup(history, random.Random(0), FULL, Moment(4, "1", 1, 10_005), 10_004, (0, 0, 1, 0))
     assert kept_of(plan_of(history)) == (history.entries, [history.logs[4]])
+
+
+@pytest.mark.parametrize("store", [MONGO, PG])
+def test_the_range_in_which_the_replay_of_the_base_backup_starts_is_kept(store: StoreName) -> None:
+    """The random histories start and end every backup at the boundary of a range, which a real server does not."""
+    history = History(StoreStrategy(store, (), {FULL: timedelta(days=6)}, timedelta(days=1)), at_hour(48))
+    branch = 1 if store is PG else 0
+    for hour in range(48):
+        begins, ends = 10_000 + 10 * hour, 10_010 + 10 * hour
+        history.moments.append(Moment(hour, "1", branch, ends))
+        history.logs.append(log_range(store, "1", branch, begins, ends, hour))
+    add_backup(history, random.Random(0), FULL, Moment(4, "1", branch, 10_046), 10_043, (0, 0, 1, 0))
+
+    entries, logs = kept_of(plan_of(history))
+
+    assert check_moments(history, entries, logs) == len(promised(history))
+    assert logs == history.logs[4:]
 
 
 def test_new_timeline_keeps_the_wal_that_leads_to_it() -> None:
