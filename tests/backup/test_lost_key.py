@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import os
 from base64 import b64encode
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -16,11 +17,15 @@ from tests.backup.plan.retention_checks import kept_of, plan_of
 from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.chunks import chunk_prefix
+from tiering.backup.files.restore import restore_snapshot
+from tiering.backup.files.take import SnapshotSources, take_snapshot
 from tiering.backup.interface import verify_objects
 from tiering.backup.lake.take import take_inventory as back_up_lake
 from tiering.backup.postgres.wal.archive import read_histories, store_history
+from tiering.backup.retention import LEFTOVER_AFTER, expire_backups
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.model.backup import BackupState, CatalogueEntry
+from tiering.model.backup import BackupKind, BackupState, BackupStrategy, CatalogueEntry, StoreName, StoreStrategy
 from tiering.recovery import baseline, evidence
 
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
@@ -91,3 +96,26 @@ def test_retention_keeps_every_target_that_the_lost_key_could_restore():
         assert restorable(history, lost, older)[0] <= restorable(history, lost, logs)[0]
         checked += bool(plan_of(history).removed_logs) and not plan.refused
     assert checked > 3
+
+
+def test_retention_keeps_the_chunks_of_a_snapshot_whose_key_is_lost(vault, tmp_path):
+    store, taken_at = StoreName.APPLICATION_DATA, datetime(2024, 3, 4, tzinfo=UTC)
+    strategy = BackupStrategy((StoreStrategy(store, (), {BackupKind.FULL: timedelta(days=90)}),))
+    (data := tmp_path / "data").mkdir()
+    snapshots = []
+    for hour, key in enumerate((OLD, NEW)):
+        (data / "note").write_text(f"written at hour {hour}")
+        at = taken_at + timedelta(hours=hour)
+        snapshots.append(take_snapshot(Catalogue(vault(key)), store, SnapshotSources({"": data}), at))
+    unreferenced = vault(NEW).put(f"{chunk_prefix(store, 'main')}00/unreferenced", b"a crash left it").name
+    for path in (tmp_path / "vault").rglob("*"):  # new chunks are never deleted
+        os.utime(path, (taken_at.timestamp(),) * 2)
+
+    def expire(*keys):
+        return expire_backups(Catalogue(vault(*keys)), strategy, taken_at + 2 * LEFTOVER_AFTER, "test", apply=True)[0]
+
+    assert expire(NEW).is_applied
+
+    restore_snapshot(vault(NEW, OLD), snapshots[0], tmp_path / "restored")
+    assert (tmp_path / "restored" / "note").read_text() == "written at hour 0"
+    assert expire(NEW, OLD).leftovers == (unreferenced,)
