@@ -31,6 +31,7 @@ from tiering.context import load_policies, reuse_stores
 from tiering.erasure import api
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.plan.compliance import ErasureRegistry, ErasureRequest, keyed_hash
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
@@ -97,6 +98,18 @@ def test_restored_rows_are_erased_again_and_later_ones_stay(site):
     assert first["opened_at"] <= first["closed_at"] < first["backups_until"]
     assert reapply(site) == []
     assert not [key for key, body in contents(site) if PERSON.encode() in body]
+
+
+def test_a_person_who_returned_and_was_erased_again_is_covered_up_to_the_second_erasure():
+    salt = bytes(range(32))
+    registry = ErasureRegistry(
+        ErasureRequest(erasure_id, salt.hex(), keyed_hash(salt, PERSON), "a request", "test", at, at)
+        for erasure_id, at in ((1, days_ago(30)), (2, NOW))
+    )
+
+    times = (days_ago(40), days_ago(10), NOW, LATER)
+    assert [registry.covers(PERSON, at) for at in times] == [True, True, True, False]
+    assert not registry.covers(OTHER, days_ago(10))
 
 
 @pytest.mark.slow
