@@ -7,8 +7,10 @@ from datetime import UTC, datetime
 
 import pytest
 
+from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
 from tiering.regions.plan.failover import automatic_refusals, plan_failover, refuse_if_lossy
+from tiering.regions.plan.status import StoreObservation, evaluate_regions
 
 NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)
 POLICY = RegionPolicy("east", ("west", "north"), "north")
@@ -85,3 +87,16 @@ def test_cache_never_prevents_a_failover_or_a_switchover(east: Role) -> None:
     assert "it is down" in plan.markdown
     assert automatic_refusals(POLICY, plan, NOW) == []
     assert automatic_refusals(POLICY, replace(plan, manual=("postgresql/main",)), NOW)
+
+
+@pytest.mark.parametrize("role", [Role.COPY, Role.PRIMARY])
+def test_database_without_a_heartbeat_never_takes_over_automatically(role: Role) -> None:
+    """Nothing says how much it lacks. One that accepts writes may be an empty server at the replica's address."""
+
+    def refusals(database: StoreObservation) -> list[str]:
+        lost = StoreObservation("postgresql/main", Role.SILENT, problem="it is down")
+        status = evaluate_regions(POLICY, {"east": [lost], "west": [database]}, NOW)
+        return automatic_refusals(POLICY, plan_failover(POLICY, status, "west", "east", is_guarded=True), NOW)
+
+    assert refusals(StoreObservation("postgresql/main", Role.COPY, [first_beat("east", NOW)])) == []
+    assert ["postgresql/main" in refusal for refusal in refusals(StoreObservation("postgresql/main", role))] == [True]
