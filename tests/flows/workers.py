@@ -13,12 +13,13 @@ from typing import Any
 from uuid import UUID
 
 import psutil
+import pytest
 from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 
 from deployments import apply
 from deployments.runtime.bringup import PRELOAD_VARIABLES
-from deployments.runtime.engine import SOCKET
+from deployments.runtime.engine import SOCKET, has_fork_server
 from deployments.runtime.prefect_settings import CLIENT_TUNING, QUERY_SECONDS
 from tests.support.setups.flow_runs import PROJECT
 from tests.support.setups.installation import Installation
@@ -96,6 +97,8 @@ def running(command: ServerCommand) -> Iterator[ProcessIdentity]:
 @contextmanager
 def run_fork_server(variables: dict[str, str], project: Path, checkout: Path = PROJECT) -> Iterator[ProcessIdentity]:
     """Run a fork server for the workers and runs in a project's directory."""
+    if not has_fork_server():
+        pytest.skip("the fork server needs pidfds, which macOS and conda-forge's Python lack")
     home = Path(variables["PREFECT_HOME"])
     arguments = launched(checkout, "deployments.resident", "--home", str(home))
     with running(ServerCommand("resident", arguments, home / "resident.log", variables, project)) as process:
