@@ -1,7 +1,7 @@
 """Verify an erasure by scanning every object version, text column, document and Redis key for the person's name.
 
-The name matches as a whole value in subject columns and as a word elsewhere; see `DataSubject.pattern`. Short names
-occur by chance in raw bytes, so they are searched for only in decoded data.
+The name matches as a whole value in subject columns and as a word elsewhere; see `DataSubject.is_mentioned_in`.
+Short names occur by chance in raw bytes, so they are searched for only in decoded data.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ def _is_repaired(bucket: S3Objects, damaged: ObjectVersion) -> bool:
 
 
 def _scan_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person: DataSubject) -> Iterator[str]:
-    if not person.has_short_name and person.pattern.search(data):
+    if not person.has_short_name and person.is_mentioned_in(data):
         yield "raw bytes"
     if data[:4] == b"PAR1":
         file.seek(0)
@@ -177,7 +177,7 @@ def _scan_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, pers
                 yield "Avro block" if is_avro else "compressed text"
         except (errors.CorruptCopy, IndexError, ValueError, OSError, zlib.error):
             yield f"damaged {'Avro' if is_avro else 'compressed text'}, which cannot be scanned"
-    elif person.has_short_name and person.is_mentioned_in(data[:]):
+    elif person.has_short_name and person.is_mentioned_in(data):
         yield "text"
 
 

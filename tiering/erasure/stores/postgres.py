@@ -33,6 +33,19 @@ _IN_SCOPE = """(n.nspname = ANY(%s) OR c.oid IN (
 _TEXT_TYPES = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
 _NAME = sql.SQL("(SELECT current_setting('tiering.person'))")
 _PATTERN = sql.SQL("(SELECT current_setting('tiering.person_pattern'))")
+# The name as a value of another type, or null if it is none. A failed cast would put the name into the server's log.
+_NAME_AS_INTEGER = """
+    CASE WHEN name !~ '^-?[0-9]{1,19}$' THEN NULL
+         WHEN name::numeric BETWEEN -9223372036854775808 AND 9223372036854775807 THEN name::bigint END"""
+_NAME_BY_TYPE = {
+    "smallint": _NAME_AS_INTEGER,
+    "integer": _NAME_AS_INTEGER,
+    "bigint": _NAME_AS_INTEGER,
+    "numeric": "CASE WHEN name ~ '^(NaN|-?Infinity|-?[0-9]+([.][0-9]+)?)$' THEN name::numeric END",
+    "uuid": "CASE WHEN name ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$' THEN name::uuid END",
+    "character": "name::bpchar",
+    "citext": "name::citext",
+}
 PARALLEL_VACUUMS = 4
 """Tables vacuumed in parallel, because each VACUUM spends time waiting for the disk."""
 
@@ -43,7 +56,8 @@ class PersonTable:
 
     Attributes:
         name: `schema.table`.
-        subject_type: the column's type; an array in a compressed table whose segments mix several people.
+        subject_type: the column's type, or a domain's base type; an array in a compressed table whose segments mix
+            several people.
         is_compressed: its rows are compressed segments.
         is_sealed: it has the trigger that blocks writes.
         time_type: the type of the dataset's time column; empty if the table lacks it.
@@ -68,14 +82,17 @@ def person_tables(connection: Connection, dataset: Dataset, dataset_names: Seque
     """
     rows = fetch(
         connection,
-        """SELECT n.nspname, c.relname, format_type(a.atttypid, a.atttypmod),
+        """SELECT n.nspname, c.relname,
+                  CASE WHEN t.typtype = 'd' AND t.typcategory <> 'A' THEN format_type(t.typbasetype, t.typtypmod)
+                       ELSE format_type(a.atttypid, a.atttypmod) END,
                   EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'segment' AND NOT attisdropped)
                   AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'unit_begin'),
                   EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'sealed_rows'),
                   coalesce((SELECT format_type(atttypid, atttypmod) FROM pg_attribute WHERE attrelid = c.oid
                             AND attname = %(time)s AND NOT attisdropped), ''), is_hot
            FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-           JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = %(subject)s AND NOT a.attisdropped,
+           JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = %(subject)s AND NOT a.attisdropped
+           JOIN pg_type t ON t.oid = a.atttypid,
            LATERAL (SELECT coalesce(pg_partition_root(c.oid), c.oid) = to_regclass(%(hot)s)) AS root (is_hot)
            WHERE (is_hot OR n.nspname = ANY(%(schemas)s)) AND c.relkind = 'r' ORDER BY 1, 2""",
         {
@@ -121,7 +138,13 @@ def _person_condition(column: str, kind: str) -> sql.Composed:
         return sql.SQL("{} = ANY({}::text[])").format(_NAME, value)
     if kind == "text" or kind.startswith("character varying"):
         return sql.SQL("{} = {}").format(value, _NAME)
-    return sql.SQL("{}::text = {}").format(value, _NAME)
+    has_same_text = sql.SQL("{}::text = {}").format(value, _NAME)
+    typed_name = _NAME_BY_TYPE.get(kind.partition("(")[0])
+    if typed_name is None:
+        return has_same_text
+    # Only a comparison in the column's type can use its index. The text decides, as in the lake: `007` is not 7.
+    template = sql.SQL("{} = (SELECT {} FROM current_setting('tiering.person') AS name) AND {}")
+    return template.format(value, sql.SQL(typed_name), has_same_text)
 
 
 def _is_time_type(dataset: Dataset, kind: str) -> bool:
