@@ -269,6 +269,25 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("change", ["DELETE FROM {}", "UPDATE {} SET volume = volume + 1"], ids=["lost", "changed"])
+def test_merge_that_damages_older_rows_does_not_replace_the_warm_unit(world: InstalledTable, change: str) -> None:
+    world.insert_day(days_ago(30))
+    world.insert_day(days_ago(0))
+    world.run(Transition.HOT_TO_WARM)
+    world.insert_day(days_ago(30), symbols=1, minutes=1, source="late")
+    rows = world.rows()
+    (move_id,) = world.begin(Transition.MERGE)
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY])
+    stage = world.stores.ledger.read_move(move_id).target
+    with world.stores.warm.transaction("spoil", stage) as connection:
+        assert execute(connection, f"{change.format(stage)} WHERE symbol = 'S2' AND ts = %s", (days_ago(30),)) == 1
+    with pytest.raises(errors.FingerprintMismatch, match="older rows"):
+        lifecycle.run_move(world.stores, move_id, world.now, "test")
+    assert world.stores.ledger.read_move(move_id).state is State.QUARANTINED
+    assert world.rows() == rows
+
+
+@pytest.mark.slow
 def test_a_hold_keeps_superseded_copies_from_the_sweep(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
