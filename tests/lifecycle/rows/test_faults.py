@@ -160,3 +160,20 @@ def test_a_reused_key_and_a_trigger_keep_only_their_rows_from_returning(open_sho
     shop.own(TRIGGER.format("touch", f"BEFORE INSERT ON events FOR EACH ROW {SKIP_TRIGGER}", touch))
     shop.run("events")
     shop.assert_all_in_place("events")
+
+
+@slow
+@pytest.mark.parametrize("action", ["NEW.sku = 'touched'", "RETURN NULL"], ids=["changes", "skips"])
+def test_a_trigger_on_a_child_keeps_the_row_and_its_parent_from_returning(open_shop, action):
+    shop = open_shop(PARENT_AND_CHILD, "DROP TABLE IF EXISTS notes; DELETE FROM orders WHERE id BETWEEN 5 AND 600")
+    require_positive(shop, "orders", "total")
+    shop.both("UPDATE orders SET total = -1 WHERE id = 1")
+    touch = f"IF NEW.id = 6 THEN {action}; END IF; RETURN NEW"
+    shop.own(TRIGGER.format("touch", "BEFORE INSERT ON items FOR EACH ROW", touch))
+    assert shop.run("orders").code == 3
+    shop.assert_same_answer(*PARENT_AND_CHILD)
+    assert shop.sql("SELECT id FROM hot.orders_sealed") == [(3,)]
+    assert "inserted: touch" in shop.sql("SELECT problem FROM tiering.move WHERE dataset = 'orders'")[0][0]
+    shop.own(TRIGGER.format("touch", f"BEFORE INSERT ON items FOR EACH ROW {SKIP_TRIGGER}", touch))
+    shop.run("orders")
+    shop.assert_all_in_place(*PARENT_AND_CHILD)
