@@ -230,3 +230,19 @@ def test_document_that_moved_to_another_unit_is_visible_only_there(world: Instal
     assert sum(file.row_count for file in in_lake) == len(everything), "no reader of the lake sees it twice"
     sweep(world.stores, later, "test")
     assert fsck(world.stores, later, deep=True).findings == ()
+
+
+@pytest.mark.slow
+def test_document_that_moved_to_the_start_of_the_next_unit_has_left_its_own(world: InstalledCollection) -> None:
+    """Its old version goes cold while the new one is hot, and must not reappear when that is deleted."""
+    moved, *others = world.news(days_ago(300), 3)
+    world.insert([moved, *others])
+    world.run(Transition.HOT_TO_WARM)
+    moved["publish_time"] = days_ago(299)
+    world.insert([moved])
+    assert [receipt.state for receipt in world.run(Transition.WARM_TO_COLD)] == [State.COMMITTED]
+    assert world.seen() == raw([moved, *others])
+    assert world.hot.delete_one({"_id": moved["_id"]}).deleted_count == 1
+    assert world.seen() == raw(others)
+    world.run(Transition.MERGE)
+    assert sum(file.row_count for file in world.stores.lake.files("news")) == len(others)
