@@ -54,6 +54,18 @@ def test_a_hold_keeps_the_children_from_expiring(open_shop):
     assert shop.sql(left) == [(0,)]
 
 
+def test_a_hold_on_a_child_keeps_the_trash_of_its_whole_family(open_shop):
+    shop = open_shop(FAMILY)
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    shop.ok("hold", "place", "items", "--reason", "a lawsuit")
+    shop.ok("sweep", "--at", "2200-01-01T00:00Z")
+    left = "SELECT dataset FROM tiering.trash WHERE reclaimed_at IS NULL"
+    assert {name for (name,) in shop.sql(left)} == set(FAMILY)
+    shop.ok("hold", "lift", "items", "--reason", "settled")
+    shop.ok("sweep", "--at", "2200-01-01T00:00Z")
+    assert shop.sql(left) == []
+
+
 def test_a_delete_and_its_undo_reach_sealed_rows_and_rows_without_a_time(open_shop):
     shop = open_shop(PARENT_AND_CHILD + EVENTS, two_databases=True)
     shop.both("ALTER TABLE events ALTER at DROP NOT NULL; INSERT INTO events VALUES (5000, 5, NULL)")
