@@ -1,5 +1,6 @@
 """A database restored to before a mistake has the rows that it had then, or reconcile reports the difference."""
 
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -9,6 +10,9 @@ from tests.support.damage import LAKE_BACKUPS, ROWS, reconcile, sweep, totals
 from tests.support.people import erase
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
+from tiering.backup.catalogue import new_backup_id, open_catalogue
+from tiering.model.backup import LOGICAL_SUFFIX, Backup, BackupKind, StoreName
+from tiering.settings import load_recovery_settings
 
 WINDOW = "sweep: {restore_window: 7d}\n"
 DELETED = 100
@@ -79,6 +83,33 @@ def test_our_own_backups_keep_them_without_a_policy_key(install, has_backup):
     delete(site)
     reasons = [item["reason"] for item in sweep(site, 29).json["swept"] if item["location"].endswith(original)]
     assert any("a restored database may need it" in reason for reason in reasons) == has_backup
+
+
+def publish_dump(catalogue, at):
+    """Record a logical backup without contents, and return its id. A real one cannot be dated in the past."""
+    kind = BackupKind.FULL
+    backup_id = new_backup_id(kind, at) + LOGICAL_SUFFIX
+    catalogue.publish(Backup(backup_id, StoreName.POSTGRESQL, "main", kind, None, "", at, at, "", "", (), {}))
+    return backup_id
+
+
+@pytest.mark.slow
+def test_an_object_superseded_between_two_dumps_stays_as_long_as_the_older_one(install):
+    site = install("backup_strategy: {postgresql: {full: daily 02:00 UTC, retention: 7d}}")
+    [original] = site.lake_keys()
+    merge(site)
+    [(merged_at,)] = site.sql("SELECT trashed_at FROM tiering.trash WHERE store = 'lake'")
+    catalogue = open_catalogue(load_recovery_settings(site.directory / ".env"))
+    older_id, _ = (publish_dump(catalogue, merged_at + timedelta(days=days)) for days in (-3, 3))
+
+    swept = site.ok("sweep", "--at", "2200-01-01T00:00Z", "--json")
+    assert original in site.lake_keys()
+    assert older_id in swept.out
+
+    vault = catalogue.vault
+    vault.discard([stat.key for stat in vault.list_objects(f"catalogue/postgresql/main/{older_id}/")])
+    site.ok("sweep", "--at", "2200-01-01T00:00Z", "--json")
+    assert original not in site.lake_keys()
 
 
 @pytest.mark.slow
