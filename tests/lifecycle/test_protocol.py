@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -12,6 +13,7 @@ import pytest
 from tests.lifecycle.few_datasets import TWO, on, open_bars, prepared_bars
 from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import InstalledTable, days_ago
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
@@ -234,6 +236,28 @@ def oid_of(world: InstalledTable, record: MoveRecord) -> int:
     with world.stores.warm.transaction("look", record.target) as connection:
         ((oid,),) = fetch(connection, "SELECT %s::regclass::oid::bigint", (record.target,))
     return int(oid)
+
+
+def test_takeover_waits_for_a_transaction_that_has_checked_its_lease(world: InstalledTable) -> None:
+    """Otherwise a run that stalls after the check could overwrite the copy that the next run has verified."""
+    world.insert_day(days_ago(30))
+    world.insert_day(days_ago(0))
+    (move_id,) = world.begin(Transition.HOT_TO_WARM)
+    ledger = world.stores.ledger
+    waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+
+    def take_lease(owner: str) -> MoveRecord:
+        """Lose the lease's lock at once, as a run does whose connection breaks."""
+        with ledger.lease(move_id, owner) as record:
+            return record
+
+    stalled = take_lease("first")
+    with ThreadPoolExecutor(1) as pool, world.stores.warm.transaction("write", "a copy") as connection:
+        ledger.require_lease(connection, stalled)
+        takeover = pool.submit(take_lease, "second")
+        wait_until(lambda: takeover.done() or fetch(connection, waiting), "the takeover waits or ends")
+        assert not takeover.done(), "the first run can still write"
+    assert takeover.result().lease_epoch == stalled.lease_epoch + 1
 
 
 def test_lease_connection_has_keepalives_on_both_ends(world: InstalledTable) -> None:
