@@ -149,13 +149,20 @@ def test_a_connection_that_swallows_a_request_stops_the_run_while_its_lease_is_r
         pass
 
 
-def test_a_copy_over_a_slow_link_is_progress(settings):
-    with proxied(settings.hot_pg_url) as (proxy, url), closing(Postgres(url, "hot")) as database:
-        proxy.held_up[b"~~~"] = 0.01
-        with step(2), database.transaction("copy", "rows") as connection, connection.cursor() as cursor:
-            with open(os.devnull, "wb") as nowhere:
-                cursor.copy_expert("COPY (SELECT repeat('~', 100000) FROM generate_series(1, 100)) TO STDOUT", nowhere)
-            assert cursor.rowcount == 100
+class SlowReader:
+    def write(self, row):
+        time.sleep(0.05)
+
+
+def test_a_copy_to_a_slow_reader_is_progress(stack, database):
+    """Over a Unix socket: TCP would buffer megabytes, and the server would be done long before the reader."""
+    [(directory, port)] = ask(database, "SELECT current_setting('unix_socket_directories'), inet_server_port()")
+    login = urlsplit(stack.postgres.url("postgres")).netloc.rpartition("@")[0]
+    url = SecretStr(f"postgresql://{login}@/postgres?host={directory}&port={port}")
+    with closing(Postgres(url, "hot")) as local, step(2), local.transaction("copy", "rows") as connection:
+        cursor = connection.cursor()
+        cursor.copy_expert("COPY (SELECT repeat('~', 50000) FROM generate_series(1, 100)) TO STDOUT", SlowReader())
+        assert cursor.rowcount == 100
 
 
 def test_calls_that_succeed_are_progress(fresh_settings):
@@ -173,7 +180,8 @@ def test_work_of_the_process_and_of_its_children_is_progress():
             pass
     with step(2):
         spin = "import time\nends = time.monotonic() + 5\nwhile time.monotonic() < ends: pass"
-        subprocess.run([sys.executable, "-c", spin], check=True)
+        # Linux shares the CPU between sessions. In the test's own, a busy machine leaves the child under a tenth.
+        subprocess.run([sys.executable, "-c", spin], check=True, start_new_session=True)
 
 
 def test_time_between_steps_does_not_count():
