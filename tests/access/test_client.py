@@ -99,6 +99,7 @@ def test_ten_thousand_misses_cost_one_query(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_undecodable_entry_is_reloaded(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
@@ -237,6 +238,7 @@ def test_range_across_all_tiers_returns_each_row_once(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_client_notices_moved_units(place: Place) -> None:
     world, settings = place
     world.insert_day(days_ago(900))

@@ -118,6 +118,7 @@ def test_expired_sessions_are_removed_from_every_master(url):
         assert [remove_expired(redis, now + seconds) for seconds in (0, 1500, 1500, 2500)] == [0, 30, 0, 30]
 
 
+@pytest.mark.slow
 def test_keys_of_a_migrating_slot_stay_usable(settings: Settings, url: SecretStr) -> None:
     """With half of the keys migrated, each is read, written and deleted on its master (ASK). Then all are MOVED."""
     user = "u-4711"

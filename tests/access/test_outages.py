@@ -103,6 +103,7 @@ async def assert_gives_up(call: Awaitable[object], budget: float) -> None:
     assert all(float(seconds) <= budget for seconds in timeouts), caught.value
 
 
+@pytest.mark.slow
 def test_redis_down(settings: Settings, redis: OneRedis) -> None:
     async def work() -> None:
         async with client(settings) as access:

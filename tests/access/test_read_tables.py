@@ -179,6 +179,7 @@ def test_every_type_and_filter(databases, request, caplog):
         asyncio.run(finish(work()))
 
 
+@pytest.mark.slow
 def test_jsonb_stays_a_dict_in_the_lake(one):
     begin, end = datetime(2024, 1, 1, tzinfo=UTC), datetime(2024, 2, 1, tzinfo=UTC)
     row = {"symbol": "SHAPE", "indicator": "rsi", "timeframe": "1d", "value": 55.5, "params": {"window": 14}}

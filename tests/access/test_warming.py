@@ -141,6 +141,7 @@ def test_warmed_keys_are_hits_and_a_second_run_skips_them(
     assert (ended.value.code, len(again["failed"])) == (1, 2)
 
 
+@pytest.mark.slow
 def test_budget_holds_and_a_full_redis_evicts_only_idle_keys(
     desk: tuple[InstalledTable, Settings], redis: OneRedis
 ) -> None:

@@ -21,6 +21,7 @@ def opened(fresh_settings, redis_url, tmp_path):
         yield site, access
 
 
+@pytest.mark.slow
 def test_times_without_a_zone_and_fractions_are_refused_by_every_mode(opened):
     site, access = opened
     refused = (
@@ -43,6 +44,7 @@ def test_times_without_a_zone_and_fractions_are_refused_by_every_mode(opened):
     assert site.sql("SELECT volume FROM hot.market_bars") == [(100,), (100,)]
 
 
+@pytest.mark.slow
 def test_rows_of_one_call_keep_the_columns_that_each_omits(opened):
     site, access = opened
     site.sql("ALTER TABLE hot.technical_indicators ADD levels integer[], ADD note varchar(3) DEFAULT 'new'")

@@ -133,6 +133,7 @@ def test_foreign_keys_get_their_order_and_a_flush_reports_rejections(bank):
     assert bank.sql("SELECT count(*) FROM hot.notes") == [(10,)]
 
 
+@pytest.mark.slow
 def test_a_replay_respects_later_changes_of_a_table(bank):
     bank.open_accounts(4)
     write_and_kill(bank.settings, "accounts", [account(number, 1) for number in range(1, 8)])

@@ -46,6 +46,7 @@ def priced(row: dict[str, Any], price: int) -> dict[str, Any]:
     return {**row, **dict.fromkeys(("open", "high", "low", "close"), Decimal(price))}
 
 
+@pytest.mark.slow
 def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
     world, settings = place
     warm, cold = days_ago(30), days_ago(900)
@@ -79,6 +80,7 @@ def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
     assert [home.unit.generation for home in world.stores.ledger.units("market_bars")] == [2, 2]
 
 
+@pytest.mark.slow
 def test_partial_row_is_rejected_before_its_unit_starts_to_move(place: Place) -> None:
     """Between seal and commit the ledger still shows the unit as hot, but such a row would null the other columns."""
     world, settings = place
@@ -122,6 +124,7 @@ def test_archival_rows_are_in_the_lake_on_return(place: Place) -> None:
     assert (unit.tier, unit.unit.generation, unit.row_count) == (Tier.COLD, 3, 3), "the last write ran to completion"
 
 
+@pytest.mark.slow
 def test_rows_may_name_their_columns_in_any_order(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
@@ -186,6 +189,7 @@ def test_large_write_is_split_into_records_and_is_atomic(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_infinite_timestamps_and_lookalike_documents_do_not_block_later_writes(place: Place) -> None:
     async def work() -> None:
         async with client(place[1], drain=1.0) as access:

@@ -67,6 +67,7 @@ def test_configuration_is_restored_and_changes_are_detected(fresh_settings: Sett
     assert not list(there.rglob(".env*"))
 
 
+@pytest.mark.slow
 def test_env_is_backed_up_without_the_keys(fresh_settings: Settings, tmp_path: Path) -> None:
     site = Installation.on(fresh_settings, tmp_path)
     before = (tmp_path / ".env").read_text()

@@ -9,6 +9,7 @@ from tests.deletion.notes import COLD, DATASETS, HOT, TABLE, WARM, unit_of
 slow = pytest.mark.slow
 
 
+@slow
 def test_a_condition_that_is_missing_or_mistyped_deletes_nothing(site):
     site.write(TABLE, [HOT])
     mistyped = [" ", "persn = 'anna'", "length(person)", "person = 'x') OR (true", "true LIMIT 1", "true; SELECT 1"]

@@ -70,6 +70,7 @@ def test_path_comes_first_on_request_and_only_for_new_data(stack, strays, tmp_pa
     assert Stack(stack.directory, {"postgres", "mongo"}).changed_programs() == {}
 
 
+@pytest.mark.slow
 def test_offline_a_new_stack_runs_on_path_and_stays_there(offline, tmp_path, monkeypatch):
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "mongod").symlink_to(offline / "mongod")

@@ -70,6 +70,7 @@ def writing(stack: Stack) -> Iterator[list[int]]:
     assert not problems
 
 
+@pytest.mark.slow
 def test_replicas_are_added_and_removed_under_write_load(running: Stack) -> None:
     with writing(running) as acknowledged:
         before = len(acknowledged)

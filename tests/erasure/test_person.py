@@ -178,6 +178,7 @@ def test_short_name_does_not_match_longer_names(people: PersonalDatasets) -> Non
     assert "12" not in left
 
 
+@pytest.mark.slow
 def test_only_one_erasure_at_a_time(people: PersonalDatasets) -> None:
     with people.stores.warm.lock_operation("erase", "a person", ""), pytest.raises(errors.LeaseHeld):
         erase_person(people.stores, WHO, "request 25", "test", NOW)

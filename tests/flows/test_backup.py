@@ -166,6 +166,7 @@ def test_backups_that_vanished_from_the_bucket_are_reported(catalogue: Catalogue
     assert "mongodb/main: the bucket has no backup of it any more" in (state.message or "")
 
 
+@pytest.mark.slow
 def test_a_run_of_an_old_schedule_does_nothing_but_a_manual_one_backs_up(
     catalogue: Catalogue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -138,6 +138,7 @@ def test_a_bad_unit_is_quarantined_visibly_in_every_run(world: InstalledTable) -
     )
 
 
+@pytest.mark.slow
 def test_a_failing_unit_stops_no_other_and_is_named_in_the_run_its_task_and_its_result(world: InstalledTable) -> None:
     for days in (30, 31, 0):
         world.insert_day(days_ago(days))
@@ -206,6 +207,7 @@ def test_a_store_that_is_down_is_one_error_that_names_it(
     assert "Traceback" not in caplog.text
 
 
+@pytest.mark.slow
 def test_concurrent_runs_move_every_unit_once(world: InstalledTable) -> None:
     days = range(20, 23)
     for day in (*days, 0):

@@ -35,6 +35,7 @@ def heated(world: InstalledTable, redis_url: SecretStr, monkeypatch: pytest.Monk
     return world
 
 
+@pytest.mark.slow
 def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: InstalledTable) -> None:
     assert run(placement, dataset=BARS, dry_run=True).message == "dry run, nothing was changed"
     assert ask(heated, "SELECT * FROM tiering.pin") == []

@@ -92,6 +92,7 @@ def test_problem_of_one_unit_does_not_affect_its_group(world: InstalledTable) ->
     assert len(world.rows()) == len(rows)
 
 
+@pytest.mark.slow
 def test_graph_has_the_five_steps_and_their_true_states(world: InstalledTable) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))

@@ -53,6 +53,7 @@ def assert_refused(world: GatewayWithTwin, cause: str) -> None:
     assert world.through.users.find_one() is None
 
 
+@pytest.mark.slow
 def test_a_dump_that_is_restored_after_a_recall_is_refused_until_the_rebuild(world: GatewayWithTwin) -> None:
     world.trim(BARS)
     dump = DatabaseDump(world, world.direct)

@@ -128,6 +128,7 @@ def test_rows_depend_only_on_the_seed(world: InstalledTable) -> None:
     assert hashed(1) != hashed(2)
 
 
+@pytest.mark.slow
 def test_rows_option_sets_the_minimum_size(world: InstalledTable) -> None:
     seeded = seed_dataset(world.stores, "market_bars", NOW, SeedScale(symbols=5, rows=20_000))
     assert seeded.rows >= 15_600, "the newest session is cut at now"

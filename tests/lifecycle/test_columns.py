@@ -251,6 +251,7 @@ def test_wider_types_are_followed(world: InstalledTable, settings: Settings) -> 
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
+@pytest.mark.slow
 def test_incompatible_type_change_quarantines_the_affected_units(world: InstalledTable) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'a', s, 5")
     install.install_dataset(world.stores, world.dataset)

@@ -86,6 +86,7 @@ def test_small_files_become_one_and_every_reader_sees_the_same_rows(
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
+@pytest.mark.slow
 def test_a_query_reads_the_compacted_file_or_else_its_parts(world: InstalledTable) -> None:
     before, objects = rows(world), world.stores.objects
     [done] = join(world)

@@ -324,6 +324,7 @@ def test_children_and_sealed_rows_are_converted_in_two_databases(fresh_two_datab
     shop.assert_all_in_place(*FAMILY)
 
 
+@slow
 def test_a_dry_run_shows_values_and_converts_nothing(site):
     site.both(f"{SCALE}, ALTER doc TYPE jsonb")
     preview = site.ok("convert", "t", "--set", "v = v * 10", "--dry-run", "--json").json

@@ -46,6 +46,7 @@ def connection(url):
     connection.close()
 
 
+@pytest.mark.slow
 def test_a_table_is_validated_in_postgresql_and_in_pandas_in_the_order_of_its_suite(connection):
     condition = {"row_condition": 'col("sensor")=="s0"', "condition_parser": "great_expectations"}
     schema = {"properties": {"unit": {"type": "string"}}}

@@ -96,6 +96,7 @@ def test_links_have_no_credentials(settings, monitor, external, wanted):
     assert validation_results.data_docs_url(changed, "x") == wanted
 
 
+@pytest.mark.slow
 def test_a_quarantined_result_is_explained_forced_and_loses_its_samples_to_a_delete(site):
     quarantine(site)
     assert listed(site) == [(BAD, "hot-to-warm", "quarantined")]

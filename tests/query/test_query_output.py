@@ -108,6 +108,7 @@ def test_json_files_of_any_length_are_valid(site):
     assert "Rename" in site.tiering("query", "SELECT 1 AS a, 2 AS a", "--out", "n.json").err
 
 
+@pytest.mark.slow
 def test_csv_guards_formulas_and_says_so(site):
     site.sql(
         """ALTER TABLE hot.technical_indicators ADD notional numeric;

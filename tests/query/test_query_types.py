@@ -224,6 +224,7 @@ def test_every_type_that_is_stored_as_text_gives_the_answer_of_postgresql(site):
         assert "email" in site.ok("query", on_dataset(statement), "--json").json["warnings"][0]
 
 
+@pytest.mark.slow
 def test_prices_are_multiplied_without_overflow(site):
     (site.directory / "bars.csv").write_text(
         "Date,Open,High,Low,Close,Volume\n2024-03-04,50.1,50.9,49.8,50.5,1000\n"

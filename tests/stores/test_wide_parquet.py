@@ -43,6 +43,7 @@ def measure(batches, peaks: list[int]) -> Iterator[pa.RecordBatch]:
         yield batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distinct_keys", [1, 7, 10**9])
 def test_merge_holds_few_rows_however_many_runs_and_equal_keys(rng, distinct_keys):
     run_bytes = 1 << 16

@@ -73,6 +73,7 @@ def test_every_recorded_point_is_restored(points, catalogue, urls):
         assert_holds(urls[1], point)
 
 
+@pytest.mark.slow
 def test_every_backup_is_verified_by_a_test_restore(points, catalogue, urls):
     for entry in catalogue.entries(StoreName.MONGODB):
         assert "embedded" in entry.backup.facts

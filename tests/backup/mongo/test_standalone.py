@@ -82,6 +82,7 @@ def restore(backups, url, to="latest"):
     return backups.restore(RestoreRequest(to, url.get_secret_value(), now(), is_approved=True))
 
 
+@pytest.mark.slow
 def test_documents_that_move_during_the_backup_are_restored_once(database, backups, take, url):
     count = 2 * BATCH_DOCUMENTS
     database.zinc.insert_many({"_id": number} for number in range(count))

@@ -67,6 +67,7 @@ def test_it_installs_once_and_reports_size_and_licences_once(mirror):
     assert (len(reports), len(mirror.requests)) == before
 
 
+@pytest.mark.slow
 def test_programs_that_are_left_out_are_downloaded_when_they_are_needed(mirror):
     directory = install(quiet, without=["mongod", "redis-server"])
     assert (mirror.offsets(mirror.mongo), mirror.offsets(mirror.redis)) == ([], [])
@@ -148,6 +149,7 @@ def test_an_incomplete_installation_is_completed_without_network(mirror, lost):
     assert mirror.requests == []
 
 
+@pytest.mark.slow
 def test_concurrent_first_starts_download_once(mirror):
     mirror.faults = {mirror.mongo: ["stall"]}
     waiting = threading.Semaphore(0)
@@ -258,6 +260,7 @@ def test_only_an_x86_cpu_without_avx_is_refused(place):
         check_cpu(cpuinfo)
 
 
+@pytest.mark.slow
 def test_a_missing_file_is_solved_within_the_major_version_also_for_an_offline_folder(mirror, place, monkeypatch):
     del mirror.packages[mirror.mongo]
     mirror.add("mongodb", "8.3.0")

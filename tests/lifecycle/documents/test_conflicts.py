@@ -214,6 +214,7 @@ def test_an_undo_does_not_put_the_kept_version_in_the_trash(site):
     site.require_twin_after_untier()
 
 
+@pytest.mark.slow
 def test_a_stopped_untier_does_not_double_the_other_counters(site):
     site.fill("late: refuse").tier()
     site.count_view(WARM)

@@ -394,6 +394,7 @@ def test_noise_around_a_threshold_does_not_change_a_pin() -> None:
     assert set(verbs[1:]) == {"keep", "renew"}
 
 
+@pytest.mark.slow
 def test_the_work_of_scoring_grows_linearly_with_the_units() -> None:
     def count_calls(units: int) -> int:
         begin = builders.unit("2000-01-01").begin

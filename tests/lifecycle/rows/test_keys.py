@@ -20,6 +20,7 @@ def quarantine_problem(shop, transition="hot-to-warm"):
     return problem
 
 
+@pytest.mark.slow
 def test_a_quiet_month_moves(open_shop):
     shop = open_shop(EVENTS)
     shop.move("events", "hot-to-warm")

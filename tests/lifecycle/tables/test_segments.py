@@ -169,6 +169,7 @@ def test_a_unit_that_needs_several_readers_reaches_the_lake_unchanged(fresh_sett
         assert sorted(tuple(row.values()) for row in query(world.stores, statement.format("")).to_pylist()) == expected
 
 
+@pytest.mark.slow
 def test_rewritten_segments_and_a_new_column_are_exported(world):
     world.run(Transition.COMPRESS, at=EARLIER)
     tamper(world, world.stores.ledger.units("market_bars")[0].location, "UPDATE {} SET segment = segment")

@@ -117,6 +117,7 @@ def copy_long_rows(url: str, columns, target, is_streamed: bool) -> int:
             return write_rows(target, "back", columns, batches)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_the_server_never_buffers_all_long_rows(pg_url: str, is_streamed: bool) -> None:
     columns = make_long_rows(pg_url)
@@ -143,6 +144,7 @@ def test_a_late_rejected_row_takes_the_earlier_statements_with_it(pg_url: str, i
     assert run(pg_url, "SELECT count(*) FROM back") == [(0,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_a_row_longer_than_a_statement_is_copied_but_only_in_a_transaction(pg_url: str, is_streamed: bool) -> None:
     columns, target = make_long_rows(pg_url), connect(pg_url)
