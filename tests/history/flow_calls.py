@@ -47,5 +47,6 @@ def call_flow(prefect, site, flow, **parameters):
     except TieringError as error:
         document = {"error": {"type": type(error).__name__}}
     messages = [state.message, *document.get("problems", {}).values()]  # the state has only their beginnings
+    messages += [receipt["problem"] for receipt in document.get("receipts", ()) if receipt["problem"]]
     is_done = state.is_completed() and state.name != "Quarantined"
     return CommandResult(0 if is_done else 1, json.dumps(document, default=str), "\n".join(messages))

@@ -222,4 +222,16 @@ KEPT = {
             *(Read(reader="live", day=0, last=0, seed=seed) for seed in range(8)),
         ),
     ),
+    # A flow that quarantines a unit has the cause and its remedy in the receipt, not in its state's message.
+    "a flow merges a document that conflicts with its moved version": History(
+        Collection(databases=1),
+        (
+            Write(way="upsert", day=0, slots=ALL, seed=1),
+            Write(way="upsert", day=30000, slots=ALL, seed=1),
+            Move(transition="hot-to-warm", day=0),
+            Write(way="operators", day=0, slots=(1,), seed=1),
+            Move(transition="merge", day=0, by_flow=True),
+            Read(reader="query rows", day=0, last=0, seed=0),
+        ),
+    ),
 }
