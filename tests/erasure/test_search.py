@@ -25,6 +25,7 @@ PEOPLE = {
     "numeric(9, 2)": "n",
     "uuid": "md5(n::text)::uuid",
     "character(8)": "'u' || n",
+    "bpchar": "'u' || n",
     "varchar(8)": "'u' || n",
     "citext": "'u' || n",
     "person_id": "n",

@@ -44,6 +44,7 @@ _NAME_BY_TYPE = {
     "numeric": "CASE WHEN name ~ '^(NaN|-?Infinity|-?[0-9]+([.][0-9]+)?)$' THEN name::numeric END",
     "uuid": "CASE WHEN name ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$' THEN name::uuid END",
     "character": "name::bpchar",
+    "bpchar": "name::bpchar",
     "citext": "name::citext",
 }
 PARALLEL_VACUUMS = 4
