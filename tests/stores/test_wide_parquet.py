@@ -69,7 +69,8 @@ def test_neighbouring_large_rows_are_spread_over_row_groups(small_rows):
     assert max(group["total_byte_size"] for group in pq.read_metadata(file).to_dict()["row_groups"]) <= 25 * MIB
     found = list(read_parquet_batches(file, COLUMNS))
     assert all(len(batch) == 1 or row_sizes(batch).sum() <= BATCH_BYTES for batch in found)
-    assert pa.Table.from_batches(found).cast(SCHEMA).equals(pa.Table.from_batches(batches[::-1]))
+    # No cast: Arrow reserves the dictionary's mean length for each row, 77 GB here, which the system allocator refuses.
+    assert pa.Table.from_batches(found).to_pydict() == pa.Table.from_batches(batches[::-1]).to_pydict()
 
 
 @pytest.mark.parametrize("sort", [["id"], ["body", "id"]], ids=["general", "fast path"])
