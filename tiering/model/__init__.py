@@ -192,7 +192,7 @@ class Dataset:
         table_key: the key as the policy names it, if that lacks the time column, which `key` then adds.
         parent, children: the datasets whose rows leave together. `parent` does not list its own children.
         acknowledge: the obstacles that its owner accepts, such as a trigger that takes rows which leave for deleted.
-        replica_lag_seconds: batches of rows wait while a replica is further behind; 0 if they never wait.
+        replica_lag_seconds: bulk writes wait while a replica is further behind; 0 if they never wait.
         append_only: whether it has no key, so that no row replaces another. `key` is then the time column alone.
     """
 

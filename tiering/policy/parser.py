@@ -226,12 +226,10 @@ def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyK
 
 
 def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
-    """Read the keys of an ordinary table. Across the tiers, its rows are identified by their key and their time."""
-    if not dataset.table:
-        if "replica_lag_seconds" in fields:
-            raise (at / "replica_lag_seconds").error("applies only to a dataset with `table`", "Remove the key.")
-        return dataset
-    if dataset.key and dataset.time_column not in dataset.key:
+    """Read the keys of a table. Across the tiers, an ordinary one's rows are identified by their key and time."""
+    if dataset.hot != "postgresql" and "replica_lag_seconds" in fields:
+        raise (at / "replica_lag_seconds").error("applies only to a dataset in PostgreSQL", "Remove the key.")
+    if dataset.table and dataset.key and dataset.time_column not in dataset.key:
         dataset = replace(dataset, table_key=dataset.key, key=(*dataset.key, dataset.time_column))
     lag = _read_amount(fields.get("replica_lag_seconds", dataset.replica_lag_seconds), at / "replica_lag_seconds")
     return replace(dataset, replica_lag_seconds=lag)

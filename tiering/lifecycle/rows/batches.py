@@ -1,8 +1,7 @@
-"""Short transactions on the owner's tables: their size, their locks, and waiting for replicas and migrations."""
+"""Short transactions on the owner's tables: their size, their locks, and waiting for migrations."""
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
@@ -13,6 +12,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.pacer import WritePacer, pacer_of
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
 from tiering.lifecycle.schema.value_changes import require_converted
@@ -26,8 +26,6 @@ from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
 
-log = logging.getLogger(__name__)
-
 BATCH_SECONDS = 0.025
 """The time for which a batch should hold its row locks. The number of rows adapts to it."""
 
@@ -38,8 +36,6 @@ BYTES_MAX = 16 << 20
 
 ROW_LOCK_MS, TABLE_LOCK_MS = 10, 250
 """The longest waits for a lock. Both are below `deadlock_timeout`, so a deadlock fails the batch, not the writer."""
-
-LAG_POLL_SECONDS, LAG_WAIT_SECONDS = 0.25, 600.0
 
 
 @dataclass(slots=True)
@@ -57,9 +53,9 @@ class BatchConnection:
     members: tuple[TransferTable, ...]
     signature: str
     has_links: bool
+    pacer: WritePacer
     size: int = ROWS_FIRST
     _latency: float = float("inf")
-    _polled_at: float = float("-inf")
 
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
@@ -73,7 +69,7 @@ class BatchConnection:
         Raises:
             CommitConflict: a lock was not granted in time, or a definition has changed. Open the batches again.
         """
-        self._wait_for_replicas()
+        self.pacer.wait()
         tables, requested_at = [member.table for member in self.members], time.perf_counter()
         with self.transaction() as connection:
             # A batch that a server crash loses has moved nothing, so its locks need not wait for the WAL flush.
@@ -142,23 +138,6 @@ class BatchConnection:
         if batch:
             yield batch
 
-    def _wait_for_replicas(self) -> None:
-        limit, started_at = self.dataset.replica_lag_seconds, time.monotonic()
-        while limit and time.monotonic() >= self._polled_at + LAG_POLL_SECONDS:
-            is_first, self._polled_at = self._polled_at < started_at, time.monotonic()
-            with self.transaction() as connection:
-                lagging_replicas = ", ".join(catalog.lagging_replicas(connection, limit))
-            if not lagging_replicas:
-                return
-            if time.monotonic() > started_at + LAG_WAIT_SECONDS:
-                hint = "The next run continues. For a delayed replica, raise the dataset's `replica_lag_seconds`."
-                raise errors.StoreUnavailable(
-                    "move rows of", self.dataset.table, f"replicas lag: {lagging_replicas}", hint
-                )
-            if is_first:
-                log.warning("waiting for replicas table=%s lag=%s", self.dataset.table, lagging_replicas)
-            time.sleep(LAG_POLL_SECONDS)
-
 
 def _row_size(connection: Connection, table: str) -> sql.Composable:
     """Return the SQL for a row's size. The lock keeps its columns until the transaction ends."""
@@ -193,4 +172,4 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str) -> Iterato
                     follow_columns(stores, member, layout)
             members = tuple(read_members(connection, dataset, sealed_table, unknown_columns))
             has_links = bool(links.list_links(connection, dataset))
-        yield BatchConnection(connection, dataset, members, signature, has_links)
+        yield BatchConnection(connection, dataset, members, signature, has_links, pacer_of(stores, stores.hot, dataset))

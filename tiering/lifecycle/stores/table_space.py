@@ -130,3 +130,19 @@ def find_wal_lag(connection: Connection) -> tuple[int, str]:
                     WHERE lsn IS NOT NULL AND NOT pg_is_in_recovery() ORDER BY lsn, name LIMIT 1"""
     row = fetch_one(connection, statement)
     return (row[0], row[1]) if row else (0, "")
+
+
+def find_replay_lag(connection: Connection) -> tuple[float, int, str] | None:
+    """Return the seconds and bytes that the slowest replica or subscriber has to replay, and its name."""
+    statement = """SELECT extract(epoch FROM replay_lag)::float8, (pg_current_wal_flush_lsn() - replay_lsn)::bigint,
+                          application_name
+                   FROM pg_stat_replication
+                   WHERE CASE WHEN pg_is_in_recovery() THEN false ELSE replay_lsn < pg_current_wal_flush_lsn() END
+                     AND replay_lag IS NOT NULL ORDER BY replay_lag DESC LIMIT 1"""
+    row = fetch_one(connection, statement)
+    return (row[0], row[1], row[2]) if row else None
+
+
+def read_wal_segment_bytes(connection: Connection) -> int:
+    """Return the size of a WAL segment."""
+    return int(fetch_value(connection, "SELECT pg_size_bytes(current_setting('wal_segment_size'))"))

@@ -94,11 +94,3 @@ def row_bytes(connection: Connection, table: str) -> float | None:
                     WHERE oid IN (TABLE tree) AND relkind = 'r' AND reltuples > 0"""
     size: float | None = fetch_value(connection, statement, {"table": regclass(table)})
     return size
-
-
-def lagging_replicas(connection: Connection, seconds: float) -> list[str]:
-    """Describe the replicas and subscribers whose replay is more than `seconds` behind. Archivers replay nothing."""
-    statement = """SELECT format('%%s (%%s s)', application_name, round(extract(epoch FROM replay_lag), 1))
-                   FROM pg_stat_replication
-                   WHERE replay_lag > make_interval(secs => %s) AND replay_lsn < pg_current_wal_flush_lsn()"""
-    return [text for (text,) in fetch(connection, statement, (seconds,))]

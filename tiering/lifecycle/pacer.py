@@ -1,0 +1,122 @@
+"""Pace bulk writes to PostgreSQL: between two short transactions, wait for replicas and for `sweep.wal_budget`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.stores import table_space
+from tiering.model import Dataset
+from tiering.model.text import format_bytes
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import Postgres
+
+log = logging.getLogger(__name__)
+
+Reading = TypeVar("Reading")
+
+POLL_SECONDS = 0.25
+
+STALLED_SECONDS = 600.0
+"""A wait fails when the lag has not shrunk for this long."""
+
+EARLY_STALLED_SECONDS = 1.0
+"""A replica's lag goes on growing while it replays a burst, so writes already pause at half the limit. They continue
+when that has not helped for this long, as with a replica that is delayed on purpose."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Lag:
+    size_bytes: int
+    cause: str
+    hint: str
+    is_over_limit: bool = True
+
+
+@dataclass(slots=True)
+class WritePacer:
+    """Paces one operation's writes to one database. A limit of 0 or None is no limit."""
+
+    database: Postgres
+    subject: str
+    replica_lag_seconds: float
+    wal_bytes_max: int | None
+    stalled_seconds: float = STALLED_SECONDS
+    _polled_at: float = float("-inf")
+    _unreadable_limits: set[str] = field(default_factory=set)
+
+    def wait(self) -> None:
+        """Return when the next transaction may write. Call it outside a transaction, as often as you like.
+
+        Raises:
+            StoreUnavailable: a replica, slot or archive is too far behind, and is not catching up.
+        """
+        if time.monotonic() < self._polled_at + POLL_SECONDS:
+            return
+        self._wait_for("replicas", self._find_replica_lag)
+        self._wait_for("the WAL budget", self._find_wal_lag)
+        self._polled_at = time.monotonic()
+
+    def _wait_for(self, name: str, find_lag: Callable[[], _Lag | None]) -> None:
+        least_bytes = float("inf")
+        shrunk_at = time.monotonic()
+        has_warned = False
+        while lag := find_lag():
+            if lag.size_bytes < least_bytes:
+                least_bytes = lag.size_bytes
+                shrunk_at = time.monotonic()
+            stalled_seconds = time.monotonic() - shrunk_at
+            if not lag.is_over_limit:
+                if stalled_seconds > EARLY_STALLED_SECONDS:
+                    return
+            elif stalled_seconds > self.stalled_seconds:
+                cause = f"{lag.cause}, and is not catching up"
+                raise errors.StoreUnavailable("write rows of", self.subject, cause, lag.hint)
+            elif not has_warned:
+                log.warning("waiting for %s subject=%s cause=%s. %s", name, self.subject, lag.cause, lag.hint)
+                has_warned = True
+            time.sleep(POLL_SECONDS)
+
+    def _find_replica_lag(self) -> _Lag | None:
+        if not self.replica_lag_seconds:
+            return None
+        seconds, size_bytes, replica = self._read("replica_lag_seconds", table_space.find_replay_lag) or (0, 0, "")
+        if seconds <= self.replica_lag_seconds / 2:
+            return None
+        cause = f"the replica {replica} is {seconds:.1f} s behind"
+        hint = "Check that it replays WAL. For a delayed replica, raise the dataset's `replica_lag_seconds`."
+        return _Lag(size_bytes, cause, hint, seconds > self.replica_lag_seconds)
+
+    def _find_wal_lag(self) -> _Lag | None:
+        if not self.wal_bytes_max:
+            return None
+        size_bytes, reader = self._read("sweep.wal_budget", table_space.find_wal_lag) or (0, "")
+        if size_bytes < self.wal_bytes_max:
+            return None
+        # An archive takes only whole segments, so no wait would bring its lag below one.
+        if size_bytes <= (self._read("sweep.wal_budget", table_space.read_wal_segment_bytes) or 0):
+            return None
+        hint = f"Check that it is receiving WAL, or raise `sweep.wal_budget` ({format_bytes(self.wal_bytes_max)})."
+        return _Lag(size_bytes, f"{reader} is {format_bytes(size_bytes)} of WAL behind", hint)
+
+    def _read(self, limit: str, read: Callable[[Connection], Reading]) -> Reading | None:
+        if limit in self._unreadable_limits:
+            return None
+        try:
+            with self.database.transaction("measure the lag of", self.database.name) as connection:
+                return read(connection)
+        except errors.PermanentError as exc:  # the views may be revoked, and Aurora can refuse WAL functions
+            log.warning("`%s` is not enforced on %s: %s", limit, self.database.name, exc.cause)
+            self._unreadable_limits.add(limit)
+            return None
+
+
+def pacer_of(stores: Stores, database: Postgres, dataset: Dataset) -> WritePacer:
+    """Return a pacer with the policy's limits for a dataset."""
+    return WritePacer(database, dataset.name, dataset.replica_lag_seconds, stores.policies.budget.wal_bytes)
