@@ -19,7 +19,7 @@ from tiering.cli.table import Table as Table
 from tiering.cli.table import print_tables
 from tiering.manual import resolve_citations
 from tiering.model.plain import plain as plain
-from tiering.model.text import lines, log_record, one_line
+from tiering.model.text import PROGRESS_LOGGER, lines, log_record, one_line
 
 FAILED, BAD_ARGUMENTS, DIFFERENCES = 1, 2, 3
 PIPE_COLUMNS = 200
@@ -35,10 +35,12 @@ def exit_code(error: errors.TieringError) -> int:
 
 
 def prepare_logging() -> None:
-    """Send warnings and errors of all loggers to stderr."""
+    """Send warnings and errors of all loggers, and the progress of long work, to stderr."""
     logging.setLogRecordFactory(log_record)
     handler = logging.StreamHandler()
-    handler.setLevel(logging.WARNING)  # on the handler, because Great Expectations lowers its own loggers' level
+    # On the handler, because Great Expectations lowers its own loggers' level.
+    handler.addFilter(lambda record: record.levelno >= logging.WARNING or record.name == PROGRESS_LOGGER)
+    logging.getLogger(PROGRESS_LOGGER).setLevel(logging.INFO)
     logging.basicConfig(handlers=[handler], format="%(levelname)s %(name)s: %(message)s")
 
 

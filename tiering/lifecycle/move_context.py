@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial, reduce
 from typing import TypeVar, Unpack
 
 from psycopg2 import sql
@@ -26,6 +29,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
+from tiering.stores.postgres.pieces import SplitRelation, split_relation
 
 First = TypeVar("First")
 Second = TypeVar("Second")
@@ -175,10 +179,21 @@ def fingerprint_relation(
     subject: str,
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
-    """Compute a relation's fingerprint inside PostgreSQL: one scan, independent of our decoders."""
+    """Compute a relation's fingerprint inside PostgreSQL: one scan in pieces, independent of our decoders.
+
+    Raises:
+        CommitConflict: the table changed meanwhile.
+    """
     hashed_columns = compared_columns(dataset, columns)
-    with database.transaction("fingerprint", subject, read_only=True) as connection:
-        return pghash.fingerprint(connection, relation, hashed_columns, dataset.key, version)
+    hash_piece = partial(pghash.fingerprint, columns=hashed_columns, key=dataset.key, version=version)
+    return sum_piece_fingerprints(split_relation(database, relation, subject), hash_piece)
+
+
+def sum_piece_fingerprints(
+    split: SplitRelation, hash_piece: Callable[[Connection, sql.Composable], Fingerprint]
+) -> Fingerprint:
+    """Hash each piece of a relation in its own transaction, and add up the results."""
+    return reduce(operator.add, split.map("fingerprint", hash_piece, lambda fingerprint: fingerprint.row_count))
 
 
 def require_equal_fingerprints(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
@@ -203,5 +218,7 @@ def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes
 def run_concurrently(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
     """Run two functions concurrently and return both results. The first one's error is raised after both finish."""
     with ThreadPoolExecutor(2) as pool:
-        first_result, second_result = pool.submit(first), pool.submit(second)
+        # With the caller's context, their log lines reach its flow run.
+        first_result = pool.submit(copy_context().run, first)
+        second_result = pool.submit(copy_context().run, second)
         return first_result.result(), second_result.result()

@@ -32,6 +32,25 @@ class Fingerprint:
     columns: tuple[ColumnPrint, ...]
     version: int = FINGERPRINT_VERSION
 
+    def __add__(self, other: Fingerprint) -> Fingerprint:
+        """Return the fingerprint of the rows of both; ValueError if their versions or columns differ."""
+        return self._combine(other, 1)
+
+    def __sub__(self, other: Fingerprint) -> Fingerprint:
+        """Return the fingerprint without some of its rows; ValueError if their versions or columns differ."""
+        return self._combine(other, -1)
+
+    def _combine(self, other: Fingerprint, sign: int) -> Fingerprint:
+        other_columns = {column.name: column for column in other.columns}
+        if self.version != other.version or other_columns.keys() != {column.name for column in self.columns}:
+            raise ValueError("fingerprints of different versions or columns cannot be combined")
+        columns = []
+        for column in self.columns:
+            value_count = column.value_count + sign * other_columns[column.name].value_count
+            hash_sum = column.hash_sum + sign * other_columns[column.name].hash_sum
+            columns.append(ColumnPrint(column.name, value_count, hash_sum % 2**64))
+        return Fingerprint(self.row_count + sign * other.row_count, tuple(columns), self.version)
+
     def differences(self, other: Fingerprint) -> list[str]:
         """Describe each difference, such as `rows 10 != 9` or `column close: hash …`; empty if equal."""
         if self.version != other.version:

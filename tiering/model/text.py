@@ -13,6 +13,9 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
+PROGRESS_LOGGER = "tiering.progress"
+"""The only logger whose INFO lines a command prints."""
+
 _UNSAFE = {"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"}
 """Unicode categories: control, format, surrogate, private use, unassigned, and line and paragraph separators."""
 

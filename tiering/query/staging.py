@@ -17,7 +17,7 @@ from tiering import errors
 from tiering.model import EXACT_COLUMN
 from tiering.query.engine import DatasetScan, Progress, duck_type, quote_identifier, quote_literal
 from tiering.query.stores import duck
-from tiering.stores.arrow.sizes import size_bound, split_batch
+from tiering.stores.arrow.sizes import decode_dictionary, size_bound, split_batch
 
 TABLE_BYTES_MAX = 24 << 20
 
@@ -93,7 +93,7 @@ def _split(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
 
 def _decode(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Remove the dictionaries, which only some batches of a column have."""
-    arrays = [array.dictionary_decode() if isinstance(array, pa.DictionaryArray) else array for array in batch.columns]
+    arrays = [decode_dictionary(array) for array in batch.columns]
     return pa.record_batch(arrays, names=batch.schema.names)
 
 

@@ -42,6 +42,7 @@ from tiering.lifecycle.checkpoints.report import (
 )
 from tiering.model import Column, Kind
 from tiering.policy.spans import EPOCH
+from tiering.stores.arrow.sizes import decode_dictionary
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
 
 Mask: TypeAlias = pa.BooleanArray | None
@@ -208,7 +209,7 @@ def _mask_out_of_range(integers: pa.Array, lowest: int | None, highest: int | No
 
 
 def _unexpected_pairs(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
-    a, b = (side.dictionary_decode() if isinstance(side, pa.DictionaryArray) else _as_numbers(side) for side in arrays)
+    a, b = (_as_numbers(decode_dictionary(side)) for side in arrays)
     has_floats = any(column.kind in FLOATS for column in check.columns)
     if has_floats:
         a, b = (side.cast(pa.float64(), safe=False) for side in (a, b))

@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.checkpoints.engines import columns_read, find_problems, is_row_wise, needs_pandas
 from tiering.lifecycle.checkpoints.gx import Json, run_gx_checkpoint
 from tiering.model import EXACT_COLUMN
+from tiering.stores.arrow.sizes import decode_dictionary
 from tiering.stores.postgres import read_only_engine
 
 if TYPE_CHECKING:
@@ -174,7 +175,7 @@ def _define_frame(sources: Any) -> Any:
 def _decode_array(array: pa.Array) -> pa.Array:
     """Convert the encodings of internal batches to types that pandas compares by value."""
     if pa.types.is_dictionary(array.type):
-        return array.dictionary_decode()
+        return decode_dictionary(array)
     if pa.types.is_decimal(array.type):
         return array.cast(pa.decimal128(array.type.precision, array.type.scale))
     return array

@@ -47,6 +47,7 @@ from tiering.stores.parquet.description import LakeFileDescription
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres.connection import identifier
+from tiering.stores.scratch_space import require_scratch_space
 from tiering.stores.warm.segments import Segments, array_columns
 from tiering.suite_files import load_suite
 
@@ -307,7 +308,9 @@ def open_lake_file(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
 
     Raises:
         CorruptCopy: the size or hash does not match the ledger.
+        StoreFull: the scratch directory has no space for the object.
     """
+    require_scratch_space(stores.scratch_dir, record.size_bytes, "download", str(record.unit))
     hint = f"All other copies are kept. If the unit is cold, run `tiering scrub --object {record.location}`."
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         try:

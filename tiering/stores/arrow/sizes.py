@@ -78,3 +78,21 @@ def is_free_text(distinct_values: pa.Array) -> bool:
     if len(distinct_values) <= _LONG_WORDS_MAX:
         return False
     return bool(np.count_nonzero(value_sizes(distinct_values) > _SHORT_WORD_BYTES) > _LONG_WORDS_MAX)
+
+
+def decode_dictionary(array: pa.Array) -> pa.Array:
+    """Return the values of a dictionary array, and any other array unchanged.
+
+    Arrow's own decoding reserves the dictionary's mean length for each row: gigabytes, if one of few values is long.
+    """
+    if not isinstance(array, pa.DictionaryArray):
+        return array
+    words = array.dictionary
+    if not is_variable_length(words.type) or words.nbytes * len(array) <= BATCH_BYTES * len(words):
+        return array.dictionary_decode()
+    if array.null_count == len(array):
+        return pa.nulls(len(array), words.type)
+    # Empty values that no row uses lower the mean, until no more is reserved than the dictionary's own size.
+    offsets = pa.py_buffer(np.zeros(len(array) + 1, np.int64))
+    padding = pa.Array.from_buffers(words.type, len(array), [None, offsets, pa.py_buffer(b"")])
+    return pa.concat_arrays([words, padding]).take(array.indices)

@@ -21,6 +21,7 @@ from tiering.stores.arrow.buffers import numeric_array, numpy_values, validity_m
 from tiering.stores.arrow.sizes import (
     BATCH_BYTES,
     FIXED_BYTES,
+    decode_dictionary,
     is_variable_length,
     split_batch,
     split_by_size,
@@ -139,7 +140,7 @@ class SortedRows:
                 self.words[name].is_open = False
             return array
         codes = self.words[name].translate_codes(array) if self.words[name].is_open else None
-        return array.dictionary_decode() if codes is None else codes
+        return decode_dictionary(array) if codes is None else codes
 
     def _sort_buffer(self) -> pa.Table:
         self._batch_bytes = 0
@@ -227,7 +228,7 @@ class SortedRows:
         for name, words in self.words.items():
             if not words.is_open and pa.types.is_integer(part.schema.field(name).type):
                 codes = part.column(name)
-                text = words.words.take(codes.combine_chunks() if isinstance(codes, pa.ChunkedArray) else codes)
+                text = decode_dictionary(self._with_words(name, codes.combine_chunks()))
                 part = part.set_column(part.schema.get_field_index(name), name, text)
         return part
 
@@ -264,7 +265,7 @@ class SortedRows:
             return [()] * len(column)
         array = column.combine_chunks()
         if name in self.words and pa.types.is_integer(array.type):
-            values = self.words[name].words.take(array).to_pylist()
+            values = decode_dictionary(self._with_words(name, array)).to_pylist()
         elif is_rankable(array.type):
             values = storage_array(array).to_pylist()
         else:

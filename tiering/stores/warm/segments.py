@@ -60,6 +60,11 @@ class Segments(sql.Composable):
         """Build the subquery. Most readers use `stored_relation` instead, some for thousands of units."""
         return f"({decompress_query(self.table, self._dataset, self._columns).as_string(context)}) AS unpacked"
 
+    def restrict(self, condition: sql.Composable) -> sql.Composable:
+        """Return the subquery for the segments whose `ctid` meets a condition."""
+        rows = decompress_query(self.table, self._dataset, self._columns)
+        return sql.SQL("({} WHERE {}) AS unpacked").format(rows, condition)
+
     def stored_relation(self, columns: Sequence[Column]) -> sql.Composable:
         """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
         series, wanted_names = series_columns(self._dataset), {column.name for column in columns}

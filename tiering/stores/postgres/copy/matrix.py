@@ -17,6 +17,7 @@ from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Kind
 from tiering.stores.arrow.buffers import boolean_values, validity_mask
 from tiering.stores.arrow.exact import parse_exact_value
+from tiering.stores.arrow.sizes import decode_dictionary
 from tiering.stores.postgres.copy.decode import UNIX_TO_PG_DAYS, UNIX_TO_PG_MICROSECONDS
 
 NULL, PRESENT, SPECIAL = 0, 1, 2
@@ -113,7 +114,7 @@ class ColumnMatrix:
     def _fill_exact(self, columns: Sequence[Column], exact: pa.Array) -> None:
         """Write the values of `_exact` into their cells."""
         if isinstance(exact, pa.DictionaryArray):
-            exact = exact.dictionary_decode()
+            exact = decode_dictionary(exact)
         indices = {c.name: i for i, c in enumerate(columns)}
         for row in np.flatnonzero(validity_mask(exact)).tolist():
             try:

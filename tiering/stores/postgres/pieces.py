@@ -1,0 +1,215 @@
+"""Split a table that does not change into `ctid` ranges, so that no transaction lasts as long as the whole scan.
+
+The pieces share no snapshot. Instead, each read is followed by a comparison of the table's stamp: its file and size,
+its columns, and the version of the trigger that seals it, which every write to a sealed table must first disable or
+drop. A stage table has no such trigger, and only the holder of its move's lease writes to it.
+
+Source: https://www.postgresql.org/docs/release/14.0/ (TID range scans)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, Protocol, TypeVar, runtime_checkable
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.stores.pipe import map_in_background
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, identifier
+from tiering.stores.progress import Progress
+
+Result = TypeVar("Result")
+
+PIECE_BYTES = 32 << 20
+"""About a second of work. The PostgreSQL setting `tiering.piece_bytes` can lower it."""
+LANES = 3
+"""Pieces that are read at once: as many backends as a parallel scan has by default."""
+
+_SHARED_BYTES_MIN = 1 << 19
+_INLINE_BYTES = 1_024
+"""A smaller row is covered by the size of its block."""
+_COMPRESSION_RATIO = 8
+"""Assumed for a compressed value of a type whose length cannot be read without decompressing it."""
+
+_DESCRIBE = """
+    SELECT pg_relation_size(c.oid), coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0),
+           current_setting('block_size')::int, pg_size_bytes(nullif(current_setting('tiering.piece_bytes', true), '')),
+           ARRAY[concat_ws(' ', c.oid, pg_relation_filenode(c.oid), pg_relation_size(c.oid),
+                           extract(epoch FROM pg_postmaster_start_time()),
+                           (SELECT xmin FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'sealed_rows'))]
+           || ARRAY(SELECT concat_ws(' ', attname, atttypid, atttypmod) FROM pg_attribute
+                    WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)
+    FROM pg_class c WHERE c.oid = to_regclass(%s) AND relkind = 'r' AND NOT relhassubclass"""
+
+
+@runtime_checkable
+class DerivedRelation(Protocol):
+    """A subquery in which each row comes from one row of one table."""
+
+    table: str
+
+    def restrict(self, condition: sql.Composable) -> sql.Composable:
+        """Return the subquery, with an alias, for the rows of the table whose `ctid` meets a condition."""
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """Some rows of a table: the `condition` on its `ctid`, and the `relation` that yields them."""
+
+    condition: sql.Composable
+    relation: sql.Composable
+
+
+@dataclass(frozen=True, slots=True)
+class SplitRelation:
+    """A relation and its pieces, of which there is at least one.
+
+    Attributes:
+        table: the quoted name of the table; empty if the relation cannot be split.
+        size_bytes: the size of the table, with TOAST and without indexes.
+        has_toast_data: whether it stores values out of line.
+    """
+
+    database: Postgres
+    relation: sql.Composable
+    subject: str
+    pieces: tuple[Piece, ...]
+    table: str = ""
+    stamp: tuple[str, ...] = ()
+    size_bytes: int = 0
+    has_toast_data: bool = False
+
+    def require_unchanged(self, connection: Connection) -> None:
+        """Raise CommitConflict if the table has changed since it was split. Call it after reading a piece."""
+        if not self.stamp:
+            return
+        description = fetch_one(connection, _DESCRIBE, (self.table,))
+        # A column that was added since comes last, and changes none of those that are being read.
+        if description is None or tuple(description[-1][: len(self.stamp)]) != self.stamp:
+            cause = f"table {self.table} was changed or rewritten while it was being read"
+            raise errors.CommitConflict("read", self.subject, cause, "It will be read again from its start.")
+
+    def prefer_range_scan(self, connection: Connection) -> None:
+        """Keep this transaction from scanning the whole table for one piece, with parallel workers."""
+        if len(self.pieces) > 1:
+            execute(connection, "SET LOCAL enable_seqscan = off")
+
+    @contextmanager
+    def transaction(self, operation: str) -> Iterator[Connection]:
+        """Open a read-only transaction for one piece. At its end, raise CommitConflict if the table has changed."""
+        with self.database.transaction(operation, self.subject, read_only=True) as connection:
+            self.prefer_range_scan(connection)
+            yield connection
+            self.require_unchanged(connection)
+
+    def map(
+        self,
+        operation: str,
+        read: Callable[[Connection, sql.Composable], Result],
+        count_rows: Callable[[Result], int] | None = None,
+    ) -> Iterator[Result]:
+        """Call `read` with each piece's relation in its own `transaction`, several at once. Yield the results in order.
+
+        Progress is logged in rows, or in pieces without `count_rows`.
+        """
+
+        def read_piece(piece: Piece) -> Result:
+            with self.transaction(operation) as connection:
+                return read(connection, piece.relation)
+
+        if len(self.pieces) == 1:
+            yield read_piece(self.pieces[0])
+            return
+        progress = Progress(operation, self.subject, len(self.pieces), "row" if count_rows else "piece")
+        for result in map_in_background(read_piece, self.pieces, LANES):
+            progress.advance(count_rows(result) if count_rows else 1, work=1)
+            yield result
+
+
+def split_relation(
+    database: Postgres, relation: sql.Composable, subject: str, piece_bytes: int = PIECE_BYTES, readers: int = 1
+) -> SplitRelation:
+    """Split a table or a `DerivedRelation`. Any other relation, such as a view or a partitioned table, is one piece.
+
+    Args:
+        database: where the relation is. What the caller's open transaction has written is not seen.
+        relation: an identifier, or a parenthesised subquery with an alias.
+        subject: for errors and progress.
+        piece_bytes: the most that a piece has in blocks, and again in TOASTed values besides those of its first row.
+        readers: make the number of block ranges a multiple of this, unless they would be tiny.
+    """
+    whole = Piece(sql.SQL("true"), relation)
+    table = identifier(relation.table) if isinstance(relation, DerivedRelation) else relation
+    if not isinstance(table, sql.Identifier):
+        return SplitRelation(database, relation, subject, (whole,))
+    with database.transaction("split", subject) as connection:
+        name = table.as_string(connection)
+        description = fetch_one(connection, _DESCRIBE, (name,))
+    if description is None:
+        return SplitRelation(database, relation, subject, (whole,))
+    heap_bytes, toast_bytes, block_bytes, configured_bytes, stamp = description
+    piece_bytes = max(block_bytes, min(piece_bytes, configured_bytes or piece_bytes))
+    size_bytes = heap_bytes + toast_bytes
+    readers = max(1, min(readers, size_bytes // _SHARED_BYTES_MIN))
+    range_count = -(-heap_bytes // (piece_bytes * readers)) * readers
+    edges = {(heap_bytes // block_bytes * number // range_count, 0) for number in range(range_count)} - {(0, 0)}
+    if toast_bytes * _COMPRESSION_RATIO > piece_bytes:
+        block_ranges = SplitRelation(database, table, subject, _build_pieces(table, sorted(edges)))
+        edges.update(_find_toast_edges(block_ranges, name, piece_bytes))
+    pieces = _build_pieces(relation, sorted(edges))
+    return SplitRelation(database, relation, subject, pieces, name, tuple(stamp), size_bytes, toast_bytes > 0)
+
+
+def _build_pieces(relation: sql.Composable, edges: Sequence[tuple[int, int]]) -> tuple[Piece, ...]:
+    """Build the pieces before, between and after some positions (block, item)."""
+    if not edges:
+        return (Piece(sql.SQL("true"), relation),)
+    positions = [sql.Literal(f"({block},{item})") for block, item in ((0, 0), *edges)]
+    conditions = [sql.SQL("ctid >= {} AND ctid < {}").format(begin, end) for begin, end in pairwise(positions)]
+    conditions.append(sql.SQL("ctid >= {}").format(positions[-1]))
+    return tuple(Piece(condition, _restrict(relation, condition)) for condition in conditions)
+
+
+def _restrict(relation: sql.Composable, condition: sql.Composable) -> sql.Composable:
+    if isinstance(relation, DerivedRelation):
+        return relation.restrict(condition)
+    return sql.SQL("(SELECT * FROM {} WHERE {}) AS piece").format(relation, condition)
+
+
+def _find_toast_edges(block_ranges: SplitRelation, name: str, piece_bytes: int) -> Iterator[Any]:
+    """Yield the positions at which a range's long values pass each multiple of `piece_bytes`.
+
+    The mean per block would not do, because long values often arrive together. Only their pointers are read.
+    """
+    template = sql.SQL(
+        """SELECT (min(ctid)::text::point)[0]::bigint, (min(ctid)::text::point)[1]::int
+           FROM (SELECT ctid, div(sum(size) OVER (ORDER BY ctid), {}) AS number
+                 FROM (SELECT ctid, {} AS size FROM {} WHERE {}) AS sizes WHERE size > {}) AS numbered
+           WHERE number > 0 GROUP BY number"""
+    )
+    for piece in block_ranges.pieces:
+        with block_ranges.transaction("split") as connection:
+            size = _row_size(connection, name)
+            statement = template.format(
+                sql.Literal(piece_bytes), size, block_ranges.relation, piece.condition, sql.Literal(_INLINE_BYTES)
+            )
+            edges = fetch(connection, statement)
+        yield from edges
+
+
+def _row_size(connection: Connection, name: str) -> sql.Composable:
+    """Return the SQL for the approximate size of a row's variable-length values after decompression."""
+    statement = """SELECT attname, atttypid = ANY('{text,varchar,bytea}'::regtype[]) FROM pg_attribute
+                   WHERE attrelid = %s::regclass AND attlen = -1 AND attnum > 0 AND NOT attisdropped"""
+    estimate = "pg_column_size({0})::bigint * CASE WHEN pg_column_compression({0}) IS NULL THEN 1 ELSE {1} END"
+    sizes: list[sql.Composable] = [sql.SQL("0::bigint")]
+    for column, has_length in fetch(connection, statement, (name,)):
+        template = sql.SQL("octet_length({0})" if has_length else estimate)
+        size = template.format(sql.Identifier(column), sql.Literal(_COMPRESSION_RATIO))
+        sizes.append(sql.SQL("coalesce({}, 0)").format(size))
+    return sql.SQL(" + ").join(sizes)

@@ -1,0 +1,33 @@
+"""Check the free space of the scratch directory before it is needed."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from pathlib import Path
+
+from tiering import errors
+from tiering.model.text import format_bytes
+
+HINT = "Free disk space there, or set TIERING_SCRATCH_DIR to a directory on a larger file system."
+
+
+def require_scratch_space(scratch_dir: Path | None, needed_bytes: int, operation: str, subject: str) -> None:
+    """Require free space in the scratch directory, which defaults to the system's. Nothing is reserved.
+
+    Raises:
+        StoreFull: there is less than `needed_bytes`.
+        SettingsError: the directory cannot be read.
+    """
+    directory = scratch_dir or tempfile.gettempdir()
+    try:
+        free_bytes = shutil.disk_usage(directory).free
+    except OSError as exc:
+        cause = f"the scratch directory {directory} cannot be used: {exc.strerror}"
+        raise errors.SettingsError(operation, subject, cause, "Create it, or correct TIERING_SCRATCH_DIR.") from exc
+    if free_bytes < needed_bytes:
+        cause = (
+            f"it needs about {format_bytes(needed_bytes)} of scratch space, "
+            f"but {directory} has only {format_bytes(free_bytes)} free"
+        )
+        raise errors.StoreFull(operation, subject, cause, HINT)
