@@ -91,11 +91,6 @@ EXCEPTIONS = {
         ("destroys", "tiering/lifecycle/tables/reattach.py", function): "its own copy, or rows as they return"
         for function in ("_attach_copy", "_attach_refused_rows", "_drop_stage_table", "_fill_partition")
     },
-    (
-        "destroys",
-        "tiering/lifecycle/tables/hot_to_warm.py",
-        "create_stage",
-    ): "begins its own unfinished stage table anew",
     **{
         (
             "destroys",

@@ -12,8 +12,10 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents.rehydrate import DocumentReadCopies
 from tiering.lifecycle.move_context import require_equal_fingerprints
+from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.tables.stored_unit import open_stored_unit
+from tiering.lifecycle.tables.stage import Fence, Stage
+from tiering.lifecycle.tables.stored_unit import load_stage
 from tiering.model import Dataset, Form, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -51,27 +53,33 @@ class TableReadCopies:
     def create(
         self, stores: Stores, dataset: Dataset, record: UnitRecord, actor: str
     ) -> Iterator[tuple[Connection, str, int]]:
-        """Load a table and attach it. Two concurrent runs each build one; the second then finds the first's copy."""
-        unit, warm = record.unit, stores.warm_tables
-        with (
-            open_stored_unit(stores, dataset, record, record_layout(stores, dataset, actor).stored) as cold_copy,
-            stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
-        ):
-            table = partitions.stage_table(unit, f"copy{connection.get_backend_pid()}")
-            partitions.create_like(connection, table, partitions.warm_parent(dataset.name), unit, dataset)
-            cold_copy.load(connection, table, partial(require_equal_fingerprints, f"{unit} (read copy)"))
+        """Load a stage table and attach it; LeaseHeld if another run is loading it."""
+        unit = record.unit
+        columns = record_layout(stores, dataset, actor).stored
+
+        def lock_unit(connection: Connection) -> None:
             lock_copy(connection, dataset.name, unit.begin)
             require_unit_unchanged(connection, record)
-            self.forget(stores, connection, dataset, unit.begin)
-            location = warm.put(connection, dataset, unit, table)
-            yield connection, location, warm.size_bytes(connection, dataset, location)
+
+        table = partitions.stage_table(unit, "copy")
+        pacer = pacer_of(stores, stores.warm, dataset)
+        stage = Stage(table, partitions.warm_parent(dataset.name), unit, pacer, Fence(stores.warm, lock_unit))
+        with stage.hold(dataset):
+            require_equal = partial(require_equal_fingerprints, f"{unit} (read copy)")
+            load_stage(stores, dataset, record, columns, stage, require_equal)
+            with stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+                lock_unit(connection)
+                self.forget(stores, connection, dataset, unit.begin)
+                stage.require_intact(connection)
+                location = stores.warm_tables.put(connection, dataset, unit, table)
+                yield connection, location, stores.warm_tables.size_bytes(connection, dataset, location)
 
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
         """Detach the partition and drop it."""
         drop_read_copy(connection, stores.warm_tables, dataset, begin)
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
-        """Do nothing: a crash leaves no table behind."""
+        """Do nothing: a crash leaves only a stage table, which the sweep drops like any other."""
 
 
 READ_COPIES: dict[Form, ReadCopies] = {Form.TABLE: TableReadCopies(), Form.DOCUMENTS: DocumentReadCopies()}

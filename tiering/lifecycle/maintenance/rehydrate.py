@@ -1,9 +1,9 @@
 """Rehydration: load cold units into temporary read copies, as warm partitions or as collections (documents/).
 
-The cold object stays authoritative and published. One transaction loads the hash-checked object, verifies the rows
-against the ledger's fingerprint, attaches the copy and records it, so a crash leaves nothing behind and a rerun does
-only what is missing. A move that changes the unit drops the copy in its own commit (`drop_read_copy`), so readers of
-the warm table never see a superseded row.
+The cold object stays authoritative and published. The hash-checked object is loaded under a staging name and verified
+against the ledger's fingerprint. One transaction attaches the copy and records it, so a rerun does only what is
+missing. A move that changes the unit drops the copy in its own commit (`drop_read_copy`), so readers of the warm table
+never see a superseded row.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def rehydrate_unit(
     """
     if request.verb is RehydrationAction.NOTHING:
         return RehydrationResult(request.unit, "as it is", request.text)
-    retry = retry_policy(errors.CommitConflict, attempts=LOCK_ATTEMPTS, pause=0.1)
+    retry = retry_policy(errors.CommitConflict, errors.LeaseHeld, attempts=LOCK_ATTEMPTS, pause=0.1)
     result: RehydrationResult = retry(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
     log.info("rehydrated unit=%s state=%s rows=%d", result.unit, result.state, result.row_count)
     return result
@@ -133,7 +133,7 @@ def _rehydrate_unit(
 def _create_read_copy(
     stores: Stores, dataset: Dataset, record: UnitRecord, now: datetime, until: datetime, actor: str
 ) -> CopyRecord:
-    """Create and record one unit's read copy in one transaction."""
+    """Create and record one unit's read copy."""
     unit = record.unit
     with READ_COPIES[dataset.form].create(stores, dataset, record, actor) as (connection, location, size):
         copy = CopyRecord(unit, location, record.row_count, size, now, until)

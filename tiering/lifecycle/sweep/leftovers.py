@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.errors import CorruptCopy, PermanentError, TransientError
+from tiering.lifecycle.stores import stage_tables
 from tiering.lifecycle.sweep.run import SweepResult
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_of
@@ -29,7 +30,7 @@ PARTITIONS_AT_ONCE = 50
 
 
 def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
-    """Yield the database, name and size of each stage table that no open move uses."""
+    """Yield the database, name and size of each stage table that no open move, untier or rehydration uses."""
     for database in {stores.warm, stores.hot}:
         with database.transaction("list", "stage tables") as connection:
             tables = fetch(
@@ -38,19 +39,23 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
                    JOIN pg_namespace n ON n.oid = c.relnamespace
                    WHERE n.nspname = 'tiering_stage' AND c.relkind IN ('r', 'p')""",
             )
+            held_tables = {name for name, _ in tables if stage_tables.is_held(connection, name)}
         # Moves of all datasets: one that is temporarily removed from the policy file still has its open moves.
         moves = stores.ledger.moves(None, OPEN_STATES)
         in_use = {partitions.stage_table(move.unit, kind) for move in moves for kind in STAGE_KINDS}
+        in_use |= held_tables
         yield from ((database, name, size) for name, size in sorted(tables) if name not in in_use)
 
 
 def sweep_stage_tables(stores: Stores, dry_run: bool) -> list[SweepResult]:
-    """Drop the stage tables that no open move uses."""
+    """Drop the stage tables that nothing uses."""
     results = []
     for database, name, size in unused_stage_tables(stores):
         if not dry_run:
             with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-                partitions.drop(connection, name)
+                if stage_tables.is_held(connection, name):  # since it was listed
+                    continue
+                stage_tables.drop_stage_table(connection, name)
         results.append(SweepResult(database.name, name, size, "left by a crashed run"))
     return results
 

@@ -7,22 +7,31 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
 from tiering.lifecycle.effects import TransitionEffects
-from tiering.lifecycle.lake.lake_file import read_rows
+from tiering.lifecycle.lake.lake_file import read_rows, warm_relation
 from tiering.lifecycle.move_context import (
     MoveContext,
     compared_columns,
     fingerprint_relation,
     require_equal_fingerprints,
 )
+from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.value_changes import require_converted
-from tiering.model import State, Tier
+from tiering.lifecycle.tables.hot_to_warm import create_stage
+from tiering.model import Column, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
-from tiering.stores.warm.segments import Segments, array_columns
+from tiering.stores.postgres.pieces import Piece, split_relation
+from tiering.stores.warm.segments import Segments, analyze_segments, append_segments, array_columns
+
+COMPRESS_BYTES = 512 << 20
+"""The rows of one transaction. No segment spans two pieces, so smaller ones would compress less well."""
 
 
 class TableCompression(TransitionEffects):
@@ -40,24 +49,19 @@ class TableCompression(TransitionEffects):
     def copy(self, context: MoveContext) -> MoveRecord:
         """Write the compressed copy, either beside the rows or in place, depending on the engine.
 
-        The rows are fingerprinted first, because compressing in place leaves no source to read afterwards. In that case
-        the comparison runs in the same transaction, so a difference rolls the compression back.
+        The rows are fingerprinted first, because compressing in place leaves no source to read afterwards.
         """
         require_converted(context.stores, context.dataset, [ChangeKind.TEXT])
-        unit, columns = context.unit_record(Tier.WARM), context.stored_columns()
-        warm, dataset, subject = context.stores.warm_tables, context.dataset, str(context.unit)
-        hashed_columns = compared_columns(dataset, columns)
-        with context.stores.warm.transaction("compress", subject) as connection:
-            context.stores.ledger.require_lease(connection, context.record)
-            rows = warm.relation(connection, dataset, unit, columns)
-            source = pghash.fingerprint(connection, rows, hashed_columns, dataset.key)
-            target = warm.compress(connection, dataset, unit, context.unit, columns)
-            if target == unit.location:
-                relation = warm.compressed_relation(connection, dataset, target, columns)
-                require_equal_fingerprints(
-                    subject, source, pghash.fingerprint(connection, relation, hashed_columns, dataset.key)
-                )
-            size = warm.size_bytes(connection, dataset, target)
+        stores = context.stores
+        columns = context.stored_columns()
+        rows = warm_relation(context, columns)
+        source = fingerprint_relation(stores.warm, rows, context.dataset, columns, str(context.unit))
+        if stores.warm_tables.compressed_types(context.dataset, columns):
+            target = _write_segments(context, rows, columns)
+        else:
+            target = _compress_in_place(context, source, columns)
+        with stores.warm.transaction("measure", str(context.unit)) as connection:
+            size = stores.warm_tables.size_bytes(connection, context.dataset, target)
         details = MoveDetails(compressed_fingerprint=fingerprint_to_json(source))
         return context.advance_and_commit(State.COPIED, target=target, bytes_after=size, details=details)
 
@@ -100,3 +104,37 @@ class TableCompression(TransitionEffects):
             context.stores.ledger.put_unit(connection, new_record)
             context.audit(connection, "compress", before=record.bytes_before, after=record.bytes_after)
             return context.advance(connection, State.COMMITTED, target=location)
+
+
+def _write_segments(context: MoveContext, rows: sql.Composable, columns: tuple[Column, ...]) -> str:
+    """Write the unit's segments to a stage table, a piece at a time, and return its name."""
+    stage = create_stage(context, partitions.stage_table(context.unit, "packed"), is_compressed=True)
+    split = split_relation(context.stores.warm, rows, str(context.unit), COMPRESS_BYTES)
+    next_number = 0
+
+    def write_piece(connection: Connection, piece: Piece) -> int:
+        nonlocal next_number
+        row_count, next_number = append_segments(
+            connection, context.dataset, context.unit, piece.relation, stage.table, columns, next_number
+        )
+        if piece in (split.pieces[0], split.pieces[-1]):  # the first, or autovacuum would analyze the arrays meanwhile
+            analyze_segments(connection, context.dataset, stage.table, columns)
+        return row_count
+
+    stage.write_pieces(split, write_piece, "compress")
+    return stage.table
+
+
+def _compress_in_place(context: MoveContext, source: Fingerprint, columns: tuple[Column, ...]) -> str:
+    """Compress and compare in one transaction, so that a difference rolls the compression back."""
+    stores = context.stores
+    dataset = context.dataset
+    record = context.unit_record(Tier.WARM)
+    pacer_of(stores, stores.warm, dataset).wait()
+    with stores.warm.transaction("compress", str(context.unit)) as connection:
+        stores.ledger.require_lease(connection, context.record)
+        target = stores.warm_tables.compress(connection, dataset, record, context.unit, columns)
+        rows = stores.warm_tables.compressed_relation(connection, dataset, target, columns)
+        actual = pghash.fingerprint(connection, rows, compared_columns(dataset, columns), dataset.key)
+        require_equal_fingerprints(str(context.unit), source, actual)
+    return target

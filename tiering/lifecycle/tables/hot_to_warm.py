@@ -12,15 +12,17 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, run_concurrently, verify_copy
+from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables.large_values import require_supported_sizes
 from tiering.lifecycle.tables.seal import sealer_of
+from tiering.lifecycle.tables.stage import Fence, Stage
 from tiering.model import State, Tier, Transition
 from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
-from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
+from tiering.stores.postgres.pieces import split_relation
 
 
 class TableHotToWarm(CheckedTransitionEffects):
@@ -99,25 +101,22 @@ class TableHotToWarm(CheckedTransitionEffects):
             return context.advance(connection, State.COMMITTED, target=location, bytes_after=size)
 
 
-def create_stage(context: MoveContext, stage: str) -> None:
-    """Create an empty stage table in the warm database, replacing that of an earlier attempt."""
-    with context.stores.warm.transaction("stage", str(context.unit)) as connection:
-        context.stores.ledger.require_lease(connection, context.record)
-        partitions.drop(connection, stage)
-        parent = partitions.warm_parent(context.dataset.name)
-        partitions.create_like(connection, stage, parent, context.unit, context.dataset)
+def create_stage(context: MoveContext, table: str, *, is_compressed: bool = False) -> Stage:
+    """Create an empty stage table in the warm database, which only the holder of the move's lease can fill."""
+    stores = context.stores
+    name = context.dataset.name
+    parent = partitions.compressed_parent(name) if is_compressed else partitions.warm_parent(name)
+    fence = Fence(stores.warm, lambda connection: stores.ledger.require_lease(connection, context.record))
+    stage = Stage(table, parent, context.unit, pacer_of(stores, stores.warm, context.dataset), fence)
+    stage.create("unit_begin" if is_compressed else context.dataset)
+    return stage
 
 
 def copy_to_stage(context: MoveContext, source: str, stage: str) -> int:
-    """Stream a hot table into a new stage table of the warm database, and return the row count."""
-    stores, columns = context.stores, context.columns()
-    create_stage(context, stage)
-    with (
-        stores.hot.transaction("read", source, read_only=True) as reader,
-        stores.warm.transaction("write", stage) as writer,
-    ):
-        rows, _ = pgcopy.stream_table(reader, identifier(source), writer, identifier(stage), columns)
-    return rows
+    """Stream a sealed table into a new stage table of the warm database, and return the row count."""
+    columns = context.columns()
+    split = split_relation(context.stores.hot, identifier(source), str(context.unit))
+    return create_stage(context, stage).stream_pieces(split, columns)
 
 
 def retire_source(context: MoveContext) -> None:

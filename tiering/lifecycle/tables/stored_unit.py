@@ -5,9 +5,9 @@ Columns that the copy predates get their initial defaults. A lake file's hash is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import IO
 
 import pyarrow as pa
@@ -16,7 +16,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.schema.columns import column_aligner, recorded_fingerprint, warm_columns
-from tiering.model import Column, Dataset, Fingerprint, Tier
+from tiering.lifecycle.tables.stage import WRITE_BYTES, Stage
+from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Tier
 from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -25,6 +26,7 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute_format, identifier, map_errors
 from tiering.stores.postgres.fingerprint import fingerprint
+from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 
 RequireEqual = Callable[[Fingerprint, Fingerprint], None]
 """Raises the operation's own error unless the expected fingerprint equals the loaded one."""
@@ -50,13 +52,18 @@ class ColdCopy:
 
     def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:
         """Load some rows or columns for a lookup. A part has no fingerprint, so it must never replace the copy."""
+        in_file = self.prepare_table(connection, table)
+        pgcopy.write_rows(connection, identifier(table), in_file, map(narrow, read_parquet_batches(self.file, in_file)))
+
+    def prepare_table(self, connection: Connection, table: str) -> Sequence[Column]:
+        """Give the columns that the file lacks their initial defaults, and return the others."""
         in_file = columns_in_file(self.file, self.columns)
         defaults = {column.name: column.initial_default for column in self.columns if column not in in_file}
         for name, _, _ in partitions.described_columns(connection, table):
             if name in defaults:
                 statement = "ALTER TABLE {} ALTER {} SET DEFAULT {}"
                 execute_format(connection, statement, table, sql.Identifier(name), sql.Literal(defaults[name]))
-        pgcopy.write_rows(connection, identifier(table), in_file, map(narrow, read_parquet_batches(self.file, in_file)))
+        return in_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,3 +106,38 @@ def open_stored_unit(
             execute_format(source, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, record.location)
         relation = stores.warm_tables.relation(source, dataset, record, warm_columns(source, dataset.name))
         yield WarmCopy(dataset, columns, source, column_aligner(source, parent, columns)(relation))
+
+
+def load_stage(
+    stores: Stores,
+    dataset: Dataset,
+    record: UnitRecord,
+    columns: tuple[Column, ...],
+    stage: Stage,
+    require_equal: RequireEqual,
+) -> None:
+    """Fill an empty stage table with a unit's warm or cold copy, a piece at a time, and compare their fingerprints."""
+    if record.tier is Tier.COLD:
+        with open_lake_file(stores, record) as file:
+            with stage.transaction() as connection:
+                in_file = ColdCopy(dataset, columns, file, record.fingerprint).prepare_table(connection, stage.table)
+            stage.write_batches(read_parquet_batches(file, in_file), in_file, record.row_count)
+            if record.fingerprint is None:
+                return
+            expected, columns = recorded_fingerprint(file, record.fingerprint, columns)
+    else:
+        split = _split_warm_unit(stores, dataset, record, columns)
+        stage.stream_pieces(split, columns)
+        expected = stage.fingerprint(columns, dataset.key, FINGERPRINT_VERSION, split)
+    require_equal(expected, stage.fingerprint(columns, dataset.key, expected.version))
+
+
+def _split_warm_unit(
+    stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]
+) -> SplitRelation:
+    """Split a unit's warm rows into pieces that have these columns."""
+    with stores.warm.transaction("read", str(record.unit)) as connection:
+        relation = stores.warm_tables.relation(connection, dataset, record, warm_columns(connection, dataset.name))
+        align = column_aligner(connection, partitions.warm_parent(dataset.name), columns)
+    split = split_relation(stores.warm, relation, str(record.unit), WRITE_BYTES)
+    return replace(split, pieces=tuple(Piece(piece.condition, align(piece.relation)) for piece in split.pieces))

@@ -37,13 +37,12 @@ def row_size(columns: Sequence[Column], stored_bytes_min: int = 0) -> sql.Compos
     return sql.SQL("({})").format(sql.SQL(" + ").join([sql.SQL("0::bigint"), *sizes]))
 
 
-def measure_largest_row(connection: Connection, table: str, columns: Sequence[Column]) -> int:
-    """Return the largest `row_size` in a table."""
+def measure_largest_row(connection: Connection, table: str | sql.Composable, columns: Sequence[Column]) -> int:
+    """Return the largest `row_size` in a table or subquery."""
     if not any(column.kind in VARIABLE_KINDS for column in columns):
         return 0
-    return int(
-        fetch_value(connection, sql.SQL("SELECT max({}) FROM {}").format(row_size(columns), identifier(table))) or 0
-    )
+    rows = identifier(table) if isinstance(table, str) else table
+    return int(fetch_value(connection, sql.SQL("SELECT max({}) FROM {}").format(row_size(columns), rows)) or 0)
 
 
 def has_toast_data(connection: Connection, table: str) -> bool:

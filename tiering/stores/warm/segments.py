@@ -144,13 +144,34 @@ def write_segments(
     connection: Connection, dataset: Dataset, unit: Unit, source: str, stage: str, columns: Sequence[Column]
 ) -> None:
     """Fill an empty table of segments with the rows of a unit's table."""
+    append_segments(connection, dataset, unit, identifier(source), stage, columns, 0)
+    analyze_segments(connection, dataset, stage, columns)
+
+
+def append_segments(
+    connection: Connection,
+    dataset: Dataset,
+    unit: Unit,
+    source: sql.Composable,
+    stage: str,
+    columns: Sequence[Column],
+    first_number: int,
+) -> tuple[int, int]:
+    """Write a table or a piece of it as segments. Return the row count, and the next piece's first segment number."""
     series = series_columns(dataset)
-    arrays = [c for c in columns if c.name not in series]
-    statement = sql.SQL("INSERT INTO {} (unit_begin, segment, row_count, {}) SELECT {}, * FROM ({}) segments").format(
-        identifier(stage),
-        column_list([*series, *(c.name for c in arrays)]),
-        sql.Literal(unit.begin),
-        _select_segments(connection, dataset, source, columns),
+    if not isinstance(source, sql.Identifier):  # to save a sort, the planner might read the whole index for each piece
+        execute(connection, "SET LOCAL enable_indexscan = off")
+    statement = sql.SQL(
+        """WITH written AS (INSERT INTO {stage} (unit_begin, segment, row_count, {names})
+                            SELECT {begin}, {first} + segment, row_count, {names}
+                            FROM ({segments}) segments (segment, row_count, {names}) RETURNING segment, row_count)
+           SELECT coalesce(sum(row_count), 0), coalesce(max(segment) + 1, {first}) FROM written"""
+    ).format(
+        stage=identifier(stage),
+        names=column_list([*series, *(column.name for column in columns if column.name not in series)]),
+        begin=sql.Literal(unit.begin),
+        first=sql.Literal(first_number),
+        segments=_select_segments(connection, dataset, source, columns),
     )
     # pglz takes longer than all the rest of this statement.
     execute(
@@ -158,9 +179,15 @@ def write_segments(
         """SELECT set_config(name, 'lz4', true) FROM pg_settings
            WHERE name = 'default_toast_compression' AND 'lz4' = ANY(enumvals)""",
     )
-    if series[:1] == [dataset.key[0]]:
+    if isinstance(source, sql.Identifier) and series[:1] == [dataset.key[0]]:
         _prefer_index(connection, source)
-    execute(connection, statement)
+    [(row_count, next_number)] = fetch(connection, statement)
+    return row_count, next_number
+
+
+def analyze_segments(connection: Connection, dataset: Dataset, stage: str, columns: Sequence[Column]) -> None:
+    """Gather the statistics of a table of segments, and exclude its arrays from them for good."""
+    arrays = [column for column in columns if column.name not in series_columns(dataset)]
     # Statistics of the arrays would take as long as building them, and no query filters on an array.
     alterations = sql.SQL(", ").join(
         sql.SQL("ALTER {} SET STATISTICS 0").format(sql.Identifier(c.name)) for c in arrays
@@ -168,17 +195,19 @@ def write_segments(
     execute_format(connection, "ALTER TABLE {0} {1}; ANALYZE {0}", stage, alterations)
 
 
-def _prefer_index(connection: Connection, source: str) -> None:
+def _prefer_index(connection: Connection, source: sql.Identifier) -> None:
     """Read a table in key order instead of sorting it, if it is likely to be in memory after the scans before.
 
     The planner assumes a random disk read for each row. `effective_cache_size` is commonly half of the memory.
     """
     statement = """SELECT set_config('enable_seqscan', 'off', true)
                    WHERE pg_relation_size(%s::regclass) < 2 * pg_size_bytes(current_setting('effective_cache_size'))"""
-    execute(connection, statement, (regclass(source),))
+    execute(connection, statement, (source.as_string(connection),))
 
 
-def _select_segments(connection: Connection, dataset: Dataset, source: str, columns: Sequence[Column]) -> sql.Composed:
+def _select_segments(
+    connection: Connection, dataset: Dataset, source: sql.Composable, columns: Sequence[Column]
+) -> sql.Composed:
     """Build the cheapest SELECT of each segment's number, row count, series and arrays, for the rows that a table has.
 
     All arrays of a segment are built from the same input order, so index i is the same row in each. The ORDER BY only
@@ -193,7 +222,7 @@ def _select_segments(connection: Connection, dataset: Dataset, source: str, colu
     forms |= {c.name: "array_agg({0}::text) AS {0}" if _is_array(c) else "array_agg({0}) AS {0}" for c in arrays}
     parts = {
         "values": _select_list(forms),
-        "source": identifier(source),
+        "source": source,
         "order": order,
         "size": sql.Literal(SEGMENT_ROWS),
     }
@@ -209,7 +238,8 @@ def _select_segments(connection: Connection, dataset: Dataset, source: str, colu
                      ORDER BY {order}) rows GROUP BY {group}"""
         ).format(series=column_list(group) if group else sql.SQL("1"), group=column_list([*group, "segment"]), **parts)
     series_query = sql.SQL(
-        "(SELECT count(*)::int AS row_count, {values} FROM (TABLE {source} ORDER BY {order}) rows GROUP BY {}) whole"
+        """(SELECT count(*)::int AS row_count, {values}
+            FROM (SELECT * FROM {source} ORDER BY {order}) rows GROUP BY {}) whole"""
     ).format(column_list(group), **parts)
     if rows_max <= SEGMENT_ROWS:
         return sql.SQL("SELECT 0, * FROM {}").format(series_query)
@@ -225,7 +255,7 @@ def _select_list(forms: Mapping[str, str]) -> sql.Composed:
 
 
 def _survey_series(
-    connection: Connection, dataset: Dataset, source: str, columns: Sequence[Column], limit: int
+    connection: Connection, dataset: Dataset, source: sql.Composable, columns: Sequence[Column], limit: int
 ) -> tuple[list[str], int]:
     """Return the columns that tell a table's series apart, and an upper bound of their length.
 
@@ -240,9 +270,7 @@ def _survey_series(
     statement = sql.SQL(
         "SELECT coalesce(max(n), 0), bool_and(t) FROM (SELECT count(*), {} FROM {} GROUP BY {}) g (n, t)"
     )
-    ((rows_max, is_determined),) = fetch(
-        connection, statement.format(tests, identifier(source), column_list(series[:1]))
-    )
+    ((rows_max, is_determined),) = fetch(connection, statement.format(tests, source, column_list(series[:1])))
     if rows_max > limit and series[1:]:  # counting by all columns takes twice as long
-        rows_max = fetch_value(connection, statement.format(sql.SQL("true"), identifier(source), column_list(series)))
+        rows_max = fetch_value(connection, statement.format(sql.SQL("true"), source, column_list(series)))
     return [name for name in series if not (is_determined and name in trailing)], rows_max

@@ -1,0 +1,45 @@
+"""Reserve, identify and drop stage tables. Functions that take a connection join the caller's transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres.connection import Postgres, fetch_value
+from tiering.stores.postgres.locks import lock_briefly
+
+
+def hold_stage_table(database: Postgres, table: str, subject: str) -> AbstractContextManager[Callable[[], bool]]:
+    """Reserve a stage table's name until the block ends or the process dies; LeaseHeld if another process has it."""
+    return database.lock_operation(f"fill {table}", f"for {subject}", "Wait until it has finished.")
+
+
+def is_held(connection: Connection, table: str) -> bool:
+    """Return whether a process has reserved a stage table. If not, none can until the transaction ends."""
+    statement = "SELECT NOT pg_try_advisory_xact_lock_shared(hashtextextended(%s, 0))"
+    return bool(fetch_value(connection, statement, (f"tiering.fill {table}",)))
+
+
+def read_stamp(connection: Connection, table: str, like: str) -> object:
+    """Lock a stage table against DDL. Return a value that changes when it is replaced, or `like` is altered."""
+    if not partitions.relation_exists(connection, table):
+        return None
+    partitions.lock_table(connection, table, "ACCESS SHARE")
+    table_id = fetch_value(connection, "SELECT %s::regclass::oid", (partitions.regclass(table),))
+    return table_id, partitions.numbered_columns(connection, like)
+
+
+def limit_piece_bytes(connection: Connection, piece_bytes: int) -> int:
+    """Lower the size of a piece to the setting `tiering.piece_bytes`, if there is one."""
+    statement = "SELECT least(%s, pg_size_bytes(nullif(current_setting('tiering.piece_bytes', true), '')))"
+    return int(fetch_value(connection, statement, (piece_bytes,)))
+
+
+def drop_stage_table(connection: Connection, table: str) -> None:
+    """Drop a stage table, if it exists. Its foreign keys make that lock the owner's tables, which must be brief."""
+    if referenced_tables := owner_partitions.referenced_tables(connection, table):
+        lock_briefly(connection, table, *referenced_tables)
+    partitions.drop(connection, table)
