@@ -159,7 +159,7 @@ class NotOwner(PermanentError):
 
 
 class NoProgress(PermanentError):
-    """A flow run was stopped because it made no progress. It is not retried; the next run resumes its work."""
+    """A run was stopped because it made no progress. It is not retried; the next run resumes its work."""
 
 
 class ObjectLocked(PermanentError):

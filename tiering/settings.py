@@ -79,7 +79,7 @@ class WatchdogSettings(BaseSettings):
     model_config = _CONFIG
 
     no_progress_seconds: int = Field(
-        default=1800, ge=0, description="a flow run that makes no progress for this long is stopped; 0: never"
+        default=1800, ge=0, description="a run or request without progress for this long is stopped; 0: never"
     )
 
 

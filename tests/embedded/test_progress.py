@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -23,6 +25,9 @@ from tiering.embedded.processes import (
     wait_ready,
 )
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
+from tiering.embedded.scratch.postgres import LocalScratchPostgres
+from tiering.errors import VerificationError
+from tiering.stores.postgres.connection import Postgres, execute, fetch_value
 
 COMPUTE = "while True: pass"
 SLEEP = "import time; time.sleep(3600)"
@@ -125,3 +130,35 @@ def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     wait_ready("deaf", process, log, lambda: "1" in log.read_text())
     stop_process(process, signal.SIGTERM, 1.0)
     assert not is_running(process)
+
+
+@pytest.mark.slow
+def test_the_cpu_limit_of_a_replay_applies_to_each_wal_segment() -> None:
+    """The `restore_command` stands for the work of a replay: it spins for one CPU second per segment, or forever."""
+    scratch = LocalScratchPostgres(segment_cpu_seconds_max=3)
+    with scratch.directory() as copies:
+        with scratch.start_empty(str(scratch.bin / "initdb")) as server, closing(Postgres(server.url(), "old")) as old:
+            backup = old.connect()
+            execute(backup, "SELECT pg_backup_start('a test', true)")
+            for number in range(5):
+                with old.transaction("write", "WAL") as connection:
+                    execute(connection, f"CREATE TABLE t{number} (); SELECT pg_switch_wal()")
+            with closing(backup):
+                label = fetch_value(backup, "SELECT labelfile FROM pg_backup_stop(false)")
+            for name, limit in (("slow", "1"), ("stuck", "unlimited")):
+                data = shutil.copytree(server.directory, copies / name, ignore=shutil.ignore_patterns("postmaster.*"))
+                command = f"case %f in *.history) ;; *) (ulimit -t {limit}; while :; do :; done) ;; esac; exit 1"
+                (data / "postgresql.auto.conf").write_text(f"restore_command = '{command}'")
+                (data / "recovery.signal").touch()
+                (data / "backup_label").write_text(label)
+        with (
+            scratch.start(copies / "slow", server.user) as restored,
+            closing(Postgres(restored.url(), "new")) as new,
+            new.transaction("read", "the last table") as connection,
+        ):
+            assert fetch_value(connection, "SELECT count(*) FROM t4") == 0
+        with (
+            pytest.raises(VerificationError, match="after 3 CPU seconds"),
+            scratch.start(copies / "stuck", server.user),
+        ):
+            pass

@@ -273,5 +273,5 @@ def test_lease_connection_has_keepalives_on_both_ends(world: InstalledTable) -> 
         parameters = connection.get_dsn_parameters()
         ours = [int(parameters[f"keepalives_{name}"]) for name in ("idle", "interval", "count")]
         assert 0 < ours[0] + ours[1] * ours[2] <= 60
-        assert fetch(connection, "SHOW statement_timeout") == [("2h",)]
+        assert fetch(connection, "SHOW statement_timeout") == [("0",)]
     connection.close()

@@ -26,6 +26,7 @@ from tiering.errors import NoProgress
 from tiering.monitor.watchdog import ProgressWatchdog
 from tiering.regions.stores.witness import PlainRecords
 from tiering.stores.lake.catalog import open_catalog
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, take_advisory_lock
 
@@ -163,6 +164,20 @@ def test_a_copy_to_a_slow_reader_is_progress(stack, database):
         cursor = connection.cursor()
         cursor.copy_expert("COPY (SELECT repeat('~', 50000) FROM generate_series(1, 100)) TO STDOUT", SlowReader())
         assert cursor.rowcount == 100
+
+
+def test_a_long_mongodb_command_is_progress_and_a_swallowed_one_stops_the_run(fresh_settings, monkeypatch):
+    monkeypatch.setenv("TIERING_NO_PROGRESS_SECONDS", "5")
+    over = threading.Event()
+    with proxied(fresh_settings.hot_mongo_url) as (proxy, url), closing(MongoDatabase(url, "hot")) as documents:
+        items = documents.database["items"]
+        items.insert_one({})
+        with step(5):
+            assert items.find_one({"$where": "sleep(7000) || true"})
+        proxy.before[b"swallowed"] = over.wait
+        with pytest.raises(NoProgress), step(2):
+            items.delete_many({"swallowed": True})
+        over.set()
 
 
 def test_calls_that_succeed_are_progress(fresh_settings):

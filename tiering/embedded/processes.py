@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from tiering.embedded.errors import StackError, start_failure
-from tiering.embedded.progress import WaitProgress, list_process_tree, read_stat
+from tiering.embedded.progress import WaitProgress, list_process_tree, list_replayed_segments, read_stat
 
 NOBODY = 65534
 _GATE = ("/bin/sh", "-c", 'read -r line && exec "$@" </dev/null', "sh")
@@ -185,13 +185,19 @@ def _pid_space() -> str:
     return ""
 
 
-def wait_ready(name: str, process: ProcessIdentity, log: Path, is_ready: Callable[[], bool]) -> None:
-    """Poll until a server is ready.
+def wait_ready(
+    name: str,
+    process: ProcessIdentity,
+    log: Path,
+    is_ready: Callable[[], bool],
+    markers: Callable[[], object] = lambda: None,
+) -> None:
+    """Poll until a server is ready. A change of `markers` is progress, and so is the replay of WAL.
 
     Raises:
         StackError: it exited or stalled; the message includes the end of its log.
     """
-    progress = WaitProgress(lambda: [process.pid])
+    progress = WaitProgress(lambda: [process.pid], lambda: (markers(), list_replayed_segments([process.pid])))
     while not is_ready():
         if cause := progress.stall_reason() if is_running(process) else "the process exited":
             raise start_failure(name, cause, log)

@@ -1,13 +1,15 @@
 """Detect stalls by lack of progress instead of by timeouts.
 
 The same work can take any time on a slow, busy or suspended machine. A wait therefore fails only if the processes
-neither use CPU nor change a progress marker for a while, or if they use far more CPU than the work can need.
+neither use CPU nor change a progress marker for a while, or if they use far more CPU than the work up to the next
+marker can need.
 The caller checks the awaited condition, and whether the process is still alive.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -26,6 +28,8 @@ PAUSE_SECONDS, PAUSE_SECONDS_MAX, PAUSE_GROWTH = 0.03, 0.5, 1.05
 WORK_WEIGHT = 2.0
 """The idle seconds that one CPU second cancels. An idle server's timers use less than a third of a core."""
 
+_REPLAY_TITLE = re.compile(r"postgres: .*startup .*([0-9A-F]{24})")
+
 
 class WaitProgress:
     """Monitors the progress of one wait. Call `wait`, or `stall_reason` and `pause` in a loop.
@@ -34,7 +38,7 @@ class WaitProgress:
         pids: returns the processes that do the work; their descendants are included.
         markers: returns a value that changes as the work advances, such as a file size or a count.
         idle_seconds_max: the limit on time without progress. It is summed over polls, so a suspend does not count.
-        work_seconds_max: the limit on the CPU seconds of the work.
+        work_seconds_max: the limit on the CPU seconds of the work since the markers last changed.
     """
 
     def __init__(
@@ -75,12 +79,13 @@ class WaitProgress:
         # The total drops when an orphaned child exits, because no parent inherits its CPU time.
         work_seconds = 0.0 if self._used_seconds is None else max(0.0, used_seconds - self._used_seconds)
         markers = self._read_markers()
+        self._work_seconds += work_seconds
         if markers != self._markers:
+            self._work_seconds = 0.0
             self._idle_seconds = 0.0
         else:
             weight = WORK_WEIGHT * (elapsed if is_busy else min(work_seconds, elapsed))
             self._idle_seconds = max(0.0, self._idle_seconds + elapsed - weight)
-        self._work_seconds += work_seconds
         self._polled_at, self._used_seconds, self._markers = now, used_seconds, markers
         if self._idle_seconds > self._idle_seconds_max:
             return f"no progress for {self._idle_seconds_max:.0f} s"
@@ -106,6 +111,16 @@ def measure_work(pids: Iterable[int]) -> tuple[float, bool]:
             times = process.cpu_times()
             seconds += times.user + times.system + times.children_user + times.children_system
     return max(0.0, seconds), any(map(_is_busy, tree))
+
+
+def list_replayed_segments(pids: Iterable[int]) -> list[str]:
+    """List the WAL segments that these servers are replaying, by process title: they accept no connection yet."""
+    segments = []
+    for pid in pids:
+        for process in list_process_tree(pid):
+            with suppress(psutil.Error):
+                segments += _REPLAY_TITLE.findall(" ".join(process.cmdline()))
+    return segments
 
 
 def list_process_tree(pid: int) -> list[psutil.Process]:

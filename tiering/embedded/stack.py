@@ -33,7 +33,7 @@ from tiering.embedded.processes import (
     wait_ready,
 )
 from tiering.embedded.programs import EXECUTABLES, choose_program
-from tiering.embedded.progress import WaitProgress
+from tiering.embedded.progress import WaitProgress, list_replayed_segments
 from tiering.embedded.redis_cluster import RedisCluster
 from tiering.embedded.replicas import ReadReplica, ReadReplicas
 from tiering.embedded.s3 import BUCKETS, REGION, EmbeddedS3
@@ -457,7 +457,8 @@ class Stack:
     def _wait_ready(self, service: EmbeddedService) -> None:
         """Poll until the service is ready; raise with the end of the log if a process exits or stalls."""
         names = [command.name for command in service.commands()]
-        progress = WaitProgress(partial(self.state.pids, names))
+        pids = partial(self.state.pids, names)
+        progress = WaitProgress(pids, lambda: list_replayed_segments(pids()))
         while not service.is_ready():
             cause = progress.stall_reason()
             for command in service.commands():

@@ -4,10 +4,12 @@ Time counts only while a step is running, so a run may wait for approval or a re
 
 - a step that ends, or a call to a store that succeeds;
 - work of the run's threads or child processes, well above what their timers use;
-- a PostgreSQL backend of the run that is working, or whose COPY or base backup advances.
+- a PostgreSQL backend of the run that is working, or whose COPY or base backup advances;
+- a MongoDB command of the run that the server is working on.
 
-The run is stopped by ending its PostgreSQL sessions; the other drivers have read timeouts. Its steps then fail as after
-a lost connection, release what they hold, and raise NoProgress. Decision 50 has the reasons.
+The run is stopped by ending its PostgreSQL sessions and MongoDB commands; the other drivers have read timeouts. Its
+steps then fail as after a lost connection, release what they hold, and raise NoProgress. A request that only seems to
+be working is ended by `stores/stalls.py`. Decision 50 has the reasons.
 """
 
 from __future__ import annotations
@@ -20,10 +22,9 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from tiering.errors import NoProgress
-from tiering.stores import activity
+from tiering.stores import activity, stalls
 from tiering.stores.postgres import sessions
 
-POLLS_PER_LIMIT, POLL_SECONDS_MAX = 10, 30.0
 GRACE_SECONDS_MAX = 120.0
 """How long the steps of a stopped run have to end."""
 
@@ -49,7 +50,7 @@ class ProgressWatchdog:
         self, flow: str, limit_seconds: float, give_up: Callable[[NoProgress, Mapping[str, str]], None]
     ) -> None:
         self._flow, self._limit_seconds, self._give_up = flow, limit_seconds, give_up
-        self._poll_seconds = min(limit_seconds / POLLS_PER_LIMIT, POLL_SECONDS_MAX)
+        self._poll_seconds = stalls.poll_interval(limit_seconds)
         self._activity, self._other_pids = activity.RunActivity(), frozenset(psutil.pids())
         self._lock = threading.Lock()
         self._steps: dict[str, str] = {}
@@ -105,7 +106,7 @@ class ProgressWatchdog:
             if not self._steps or self._has_progressed():
                 elapsed = 0.0
             else:  # capped, so that the time for which the machine was suspended does not count
-                elapsed = min(time.monotonic() - began, 2 * self._poll_seconds + sessions.ANSWER_SECONDS)
+                elapsed = min(time.monotonic() - began, 2 * self._poll_seconds + stalls.ANSWER_SECONDS)
             with self._lock:
                 if not self._steps:
                     self._is_polling = False

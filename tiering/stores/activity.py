@@ -37,14 +37,18 @@ watched_activities: set[RunActivity] = set()
 """The activities of the runs that are being watched now."""
 
 
-def record_store_call() -> None:
-    """Record that a call to a store has succeeded. If the thread's run is unknown, it counts for all that it may be."""
+def find_thread_activities() -> list[RunActivity]:
+    """Return the activity of this thread's run. If that is unknown, return those of all the runs that it may be."""
     if (thread_activity := current_activity.get()) is not None:
-        thread_activity.calls += 1
-        return
-    for activity in tuple(watched_activities):
-        if threading.current_thread() not in activity.other_threads:
-            activity.calls += 1
+        return [thread_activity]
+    thread = threading.current_thread()
+    return [activity for activity in tuple(watched_activities) if thread not in activity.other_threads]
+
+
+def record_store_call() -> None:
+    """Record that a call to a store has succeeded."""
+    for activity in find_thread_activities():
+        activity.calls += 1
 
 
 def ignore_this_thread() -> None:

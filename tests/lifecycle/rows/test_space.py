@@ -13,16 +13,26 @@ from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
 from tests.support.wait import wait_until
 from tiering.context import open_current_stores
+from tiering.errors import NoProgress
 from tiering.lifecycle.api import begin_moves, plan_dataset
 from tiering.lifecycle.space.budget import begin_wave
 from tiering.lifecycle.stores.collection_space import compact_collection, measure_collection
+from tiering.lifecycle.stores.table_rewrite import require_rewritable, rewrite_table
 from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 BACKLOG = """
     ALTER TABLE events SET (autovacuum_enabled = off), ADD body text; DELETE FROM events WHERE id > 0;
     INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '1 h', repeat(md5(n::text), 30)
     FROM generate_series(1, 2150) n; ANALYZE events"""
 """Three months of about 0.8 MB. Autovacuum could truncate the table, or hold the lock that the sweep's VACUUM needs."""
+SLOW_TO_INDEX = """
+    CREATE EXTENSION pg_repack; CREATE TABLE slow (id int PRIMARY KEY, body char(900)) WITH (fillfactor = 10);
+    INSERT INTO slow SELECT n, n FROM generate_series(1, 140) n;
+    CREATE FUNCTION slowly(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1; END';
+    CREATE INDEX ON slow (slowly(id));
+    CREATE OR REPLACE FUNCTION slowly(int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+    AS 'BEGIN PERFORM pg_sleep(0.1) WHERE current_query() ~ ''^CREATE INDEX''; RETURN $1; END'"""
 FILE = "SELECT pg_relation_filenode('events'), pg_total_relation_size('events')"
 
 
@@ -146,6 +156,27 @@ def test_pg_repack_is_used_where_installed_and_is_no_migration(open_shop, packag
     shop.move("orders", "merge")
     assert shop.count("orders") == 10
     shop.assert_same_answer(*PARENT_AND_CHILD)
+
+
+@pytest.mark.slow
+def test_pg_repack_outlasts_the_owners_timeouts_but_not_an_endless_transaction(packaged_server, monkeypatch, caplog):
+    with closing(Postgres(packaged_server.hot_pg_url, "hot")) as database:
+        with database.transaction("create", "a table") as connection:
+            if not fetch(connection, "SELECT FROM pg_available_extensions WHERE name = 'pg_repack'"):
+                pytest.skip("pg_repack is not installed here")
+            execute(connection, SLOW_TO_INDEX)
+        monkeypatch.setenv("TIERING_NO_PROGRESS_SECONDS", "2")
+        with database.transaction("hold", "a snapshot", read_only=True) as connection:
+            execute(connection, "SELECT 1")
+            notice = f"transactions to finish. First PID: {connection.get_backend_pid()}"
+            with pytest.raises(NoProgress, match=notice):
+                rewrite_table(database, "public.slow", is_online=True)
+        assert notice in caplog.text
+        with database.transaction("limit", "the sessions") as connection:
+            require_rewritable(connection, "public.slow")  # it has removed its trigger
+            for name in ("statement", "idle_in_transaction_session", "idle_session"):
+                execute(connection, f"ALTER DATABASE shop SET {name}_timeout = '2s'")
+        rewrite_table(database, "public.slow", is_online=True)
 
 
 @pytest.fixture

@@ -35,6 +35,7 @@ from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
 
+REPLY_SECONDS = 600
 BATCH_SECONDS = 0.4
 QUIET_SECONDS = 5.0
 SMALL_COUNT, MERGED_BYTES_MAX = 120, 8 << 20
@@ -116,7 +117,7 @@ def stream_oplog(
     while not stop.is_set():
         try:
             with (
-                MongoServer(url, source, TIMEOUT_SECONDS) as server,
+                MongoServer(url, source, TIMEOUT_SECONDS, REPLY_SECONDS) as server,
                 catalogue.lease(StoreName.MONGODB, f"{source}.oplog", f"archiver {threading.get_native_id()}", clock()),
             ):
                 _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap).run(stop)

@@ -34,7 +34,8 @@ def shrink(
         for step in steps:
             output.note(f"{step.location}: {step.method} {step.lock}.")
             if step.needed_bytes:
-                output.note(f"It needs about {format_bytes(step.needed_bytes)} of free space, and writes as much WAL.")
+                wal = format_bytes(step.size_bytes - step.reusable_bytes)
+                output.note(f"It needs about {format_bytes(step.needed_bytes)} of free space, and writes {wal} of WAL.")
         new_sizes = [step.size_bytes - step.reusable_bytes for step in steps]
         if apply and steps:
             new_sizes = []

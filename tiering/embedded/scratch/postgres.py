@@ -31,7 +31,7 @@ from tiering.embedded.processes import (
     stop_process,
     wait_for_exit,
 )
-from tiering.embedded.progress import WaitProgress
+from tiering.embedded.progress import WORK_SECONDS_MAX, WaitProgress, list_replayed_segments
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
@@ -39,7 +39,6 @@ from tiering.stores.postgres.restore_settings import ISOLATION
 from tiering.stores.servers.scratch import SESSION_OPTIONS, ScratchPostgres, ScratchServer
 
 STOP_SECONDS_MAX = 60.0
-RECOVER_CPU_SECONDS_MAX = 3600.0
 PREPARED_MIN = 20
 """In case max_prepared_transactions was raised after the base backup."""
 
@@ -56,6 +55,7 @@ SETTINGS = ISOLATION | {
     "fsync": "off",  # a scratch server is thrown away
     "autovacuum": "off",
     "ssl": "off",
+    "update_process_title": "on",  # it shows the progress of the replay
     "log_min_messages": "log",
     "log_line_prefix": "%m [%p] ",
 }
@@ -68,13 +68,16 @@ class LocalScratchPostgres(ScratchPostgres):
     Args:
         parent: where the private directories are created; default: the system's temporary directory.
         find_programs: given a major version and the default `bin` directory, returns the one to use, or None.
+        segment_cpu_seconds_max: the CPU seconds after which a replay that stays in one WAL segment has stalled.
     """
 
     def __init__(
         self,
         parent: Path | None = None,
         find_programs: Callable[[int, Path], Path | None] = lambda _, ours: ours,
+        segment_cpu_seconds_max: float = WORK_SECONDS_MAX,
     ) -> None:
+        self._segment_cpu_seconds_max = segment_cpu_seconds_max
         self._parent = parent
         self.bin = find_postgres_bin()
         self._find_programs = find_programs
@@ -94,7 +97,7 @@ class LocalScratchPostgres(ScratchPostgres):
             process, log = self._spawn(directory, private_dir, server.port)
             try:
                 entries = [replace(server, database=name) for name in ("postgres", "template1", *databases)]
-                yield _await_recovery(entries, process, log, private_dir)
+                yield _await_recovery(entries, process, log, private_dir, self._segment_cpu_seconds_max)
             finally:
                 _shut_down(process)
 
@@ -152,10 +155,11 @@ def _read_prepared_max(programs: Path, directory: Path, log: Path) -> str:
 
 
 def _await_recovery(
-    entries: Sequence[ScratchServer], process: ProcessIdentity, log: Path, private_dir: Path
+    entries: Sequence[ScratchServer], process: ProcessIdentity, log: Path, private_dir: Path, cpu_seconds_max: float
 ) -> ScratchServer:
     """Wait until the server is promoted; return the first of `entries` whose database accepts connections."""
-    progress = WaitProgress(lambda: [process.pid], work_seconds_max=RECOVER_CPU_SECONDS_MAX)
+    pids = [process.pid]
+    progress = WaitProgress(lambda: pids, lambda: list_replayed_segments(pids), work_seconds_max=cpu_seconds_max)
     while (server := _find_promoted(entries, private_dir)) is None:
         if not is_running(process):
             errors = _summarize_log(log)

@@ -108,13 +108,15 @@ def _install_snapshot(snapshot: Path, node_dir: Path) -> str:
 
 
 def _wait_loaded(client: Redis, process: ProcessIdentity, log: Path) -> None:
-    def is_loaded() -> bool:
+    def read_status(name: str) -> object:
         try:
-            return int(client.info("persistence")["loading"]) == 0
+            return client.info("persistence").get(name)
         except RedisError:
-            return False
+            return None
 
-    wait_ready("scratch Redis", process, log, is_loaded)
+    wait_ready(
+        "scratch Redis", process, log, lambda: read_status("loading") == 0, lambda: read_status("loading_loaded_bytes")
+    )
 
 
 def _form_cluster(

@@ -201,7 +201,9 @@ class _TableSpace(DatasetSpace):
         method, lock = "pg_repack", "blocks reads and writes briefly at its start and end, and DDL throughout"
         if obstacle:
             method, lock = "VACUUM FULL", f"blocks all reads and writes until it ends (ACCESS EXCLUSIVE); {obstacle}"
-        return ShrinkStep("hot", table, method, lock, size_bytes, reusable_bytes, size_bytes - reusable_bytes)
+        # Beside the copy, pg_repack keeps a log of the writes meanwhile. Its manual asks for twice the size.
+        needed_bytes = (size_bytes - reusable_bytes) * (1 if obstacle else 2)
+        return ShrinkStep("hot", table, method, lock, size_bytes, reusable_bytes, needed_bytes)
 
     def shrink(self, step: ShrinkStep) -> int:
         try:

@@ -6,7 +6,6 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-import pymongo
 from pymongo.errors import DuplicateKeyError, OperationFailure
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
@@ -16,7 +15,6 @@ from tiering.stores.mongo.errors import map_errors
 
 log = logging.getLogger(__name__)
 
-COMPACT_SECONDS_MAX = 24 * 3600
 EXTRA_COMPACTIONS_MAX = 3
 FREE_SHARE_MAX, FREE_BYTES_MAX = 0.2, 1 << 20
 """A collection whose free space exceeds both after `compact` is compacted again."""
@@ -39,7 +37,7 @@ def compact_collection(server: MongoDatabase, collection: str) -> None:
     `compact` moves documents away from the end of a file, but not the blocks of the last checkpoint. If only those are
     there, it frees nothing. It takes two more checkpoints to release them, and a checkpoint skips an unchanged file.
     """
-    with map_errors("shrink", collection), pymongo.timeout(COMPACT_SECONDS_MAX):
+    with map_errors("shrink", collection):
         command: dict[str, Any] = {"compact": collection, "force": True}
         if server.database.client.server_info()["versionArray"] >= [8]:
             command["freeSpaceTargetMB"] = 1  # by default it skips a file with less than 20 MB to free

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import secrets
 import shutil
 import signal
 import subprocess
-from contextlib import closing
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.stores import stalls
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
+    SESSION_SETTINGS,
     Postgres,
     execute,
     execute_format,
@@ -21,11 +28,20 @@ from tiering.stores.postgres.connection import (
     map_errors,
 )
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.urls import parse_url
+from tiering.stores.postgres.sessions import inspect_program
+from tiering.stores.postgres.startup import settings_after_login
+from tiering.stores.postgres.urls import format_options, parse_url
+
+log = logging.getLogger(__name__)
 
 REPACK_DIRECTORIES = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin")
 """Where Debian and Red Hat install it, outside PATH."""
 REPACK_WAIT_SECONDS = 60
+REPACK_POLL_SECONDS = 3
+"""Longer than the second after which pg_repack repeats that it waits for older transactions."""
+_REPACK_SETTINGS = ("row_security", "statement_timeout", "idle_in_transaction_session_timeout", "idle_session_timeout")
+"""Hidden rows would be lost, and one of its two sessions idles in a transaction during the whole copy."""
+_WAITING_NOTICE = "transactions to finish"
 _IRREGULAR_VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TIMEOUT", "application_name": "PGAPPNAME"}
 
 
@@ -75,7 +91,7 @@ def rewrite_table(database: Postgres, table: str, *, is_online: bool) -> None:
         connection.autocommit = True
         file_query = "SELECT pg_relation_filenode(%s::regclass)", (regclass(table),)
         old_file = fetch_value(connection, *file_query)
-        execute(connection, "SET statement_timeout = 0; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
+        execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
         if is_online:
             messages = _run_repack(database, connection, table)
         else:
@@ -89,17 +105,52 @@ def rewrite_table(database: Postgres, table: str, *, is_online: bool) -> None:
 def _run_repack(database: Postgres, connection: Connection, table: str) -> str:
     """Run pg_repack and return its messages. It connects by libpq's variables, which no process list shows."""
     parameters = parse_url(database.url, database.name) | {"dbname": connection.info.dbname}
-    parameters["options"] = f"{parameters.get('options', '')} -c row_security=off"  # hidden rows would be lost
+    settings = {name: SESSION_SETTINGS[name] for name in _REPACK_SETTINGS}
+    settings |= settings_after_login(connection.server_version // 10_000)
+    parameters["options"] = f"{parameters.get('options', '')} {format_options(settings)}"
+    parameters["application_name"] = f"tiering pg_repack {secrets.token_hex(4)}"
     environment = {name: value for name, value in os.environ.items() if name.startswith(("PG", "KRB5", "HOME"))}
     for name, value in parameters.items():
         environment[_IRREGULAR_VARIABLES.get(name, f"PG{name.replace('_', '').upper()}")] = str(value)
     options = ("--no-password", "--no-superuser-check", "--no-kill-backend", f"--wait-timeout={REPACK_WAIT_SECONDS}")
     command = [str(_find_repack(connection)), *options, f"--table={regclass(table)}"]
     with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment
+        command, bufsize=0, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment
     ) as process:
         try:
-            return process.communicate()[0].decode(errors="replace")
+            inspect = partial(inspect_program, connection, database.url, parameters["application_name"])
+            return _follow_repack(process, inspect, table)
         finally:
-            process.send_signal(signal.SIGINT)  # after Ctrl-C: a killed pg_repack would leave its trigger behind
-            process.wait(REPACK_WAIT_SECONDS)
+            process.send_signal(signal.SIGINT)  # a killed pg_repack would leave its trigger behind
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(2 * REPACK_WAIT_SECONDS)
+            process.kill()
+
+
+def _follow_repack(process: subprocess.Popen[bytes], inspect: Callable[[], stalls.RequestStatus], table: str) -> str:
+    """Log pg_repack's messages until it exits, and return the last ones.
+
+    Raises:
+        NoProgress: it has stalled. By itself, it would wait for an older transaction without limit.
+    """
+    assert process.stdout is not None
+    os.set_blocking(process.stdout.fileno(), False)
+    limit_seconds = stalls.read_limit_seconds()
+    clock = stalls.StallClock()
+    messages: deque[str] = deque(maxlen=20)
+    while True:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(REPACK_POLL_SECONDS)
+        lines = (process.stdout.read() or b"").decode(errors="replace").splitlines()
+        for line in lines:
+            if line not in messages:
+                messages.append(line)
+                log.log(logging.INFO if line.startswith("INFO") else logging.WARNING, "pg_repack: %s", line)
+        if process.returncode is not None:
+            return " ".join(messages)
+        if lines and _WAITING_NOTICE in lines[-1]:  # its polling would look like progress on the server
+            status = stalls.RequestStatus(stalls.RequestState.BLOCKED, lines[-1], f"pg_repack: {lines[-1]}")
+        else:
+            status = inspect()
+        if cause := clock.advance(status, REPACK_POLL_SECONDS, limit_seconds):
+            raise errors.NoProgress("shrink", table, cause, stalls.HINT)

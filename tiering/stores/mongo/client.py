@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from contextlib import suppress
 from typing import Any
 
@@ -14,6 +15,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.model.secret import LiveSecret
 from tiering.stores.login import log_in
+from tiering.stores.mongo.commands import CommandWatcher
 from tiering.stores.mongo.errors import bad_url_error, is_login_refused, missing_url_error
 
 LOGIN_SECONDS = 1.0
@@ -30,9 +32,13 @@ def mean_document_bytes(collection: Collection[Any]) -> int:
 
 
 class LazyClient:
-    """The client for one URL. Thread-safe. `name` identifies the server in errors; `options` go to the driver."""
+    """The client for one URL. Thread-safe. `name` identifies the server in errors; `options` go to the driver.
 
-    def __init__(self, url: SecretStr, name: str, **options: Any) -> None:
+    With `is_watched`, a command that makes no progress is ended.
+    """
+
+    def __init__(self, url: SecretStr, name: str, *, is_watched: bool = False, **options: Any) -> None:
+        self._is_watched = is_watched
         self._url, self._name, self._options = url, name, options
         self._lock = threading.Lock()
         self._opened: tuple[str, MongoClient[dict[str, Any]]] | None = None
@@ -78,7 +84,11 @@ class LazyClient:
 
     def _create_client(self) -> tuple[str, MongoClient[dict[str, Any]]]:
         url = self._url.get_secret_value()
+        watchers = [CommandWatcher()] if self._is_watched else []
         try:
-            return url, MongoClient(url, connect=False, **self._options)
+            client = MongoClient[dict[str, Any]](url, connect=False, event_listeners=watchers, **self._options)
         except (PyMongoError, ValueError):
             raise bad_url_error(self._name) from None
+        for watcher in watchers:
+            watcher.client = weakref.ref(client)
+        return url, client

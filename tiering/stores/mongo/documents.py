@@ -72,7 +72,8 @@ class MongoDatabase:
             readPreference="primary",  # overrides the URL, because transactions inherit it
             serverSelectionTimeoutMS=5000,
             connectTimeoutMS=5000,
-            socketTimeoutMS=600_000,  # do not wait forever for a hung server
+            socketTimeoutMS=None,  # overrides the URL
+            is_watched=True,
         )
 
     @property

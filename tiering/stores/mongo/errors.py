@@ -22,6 +22,8 @@ from pymongo.errors import (
 
 from tiering import errors
 from tiering.stores.activity import record_store_call
+from tiering.stores.mongo.commands import finish_command, take_stall_cause
+from tiering.stores.stalls import HINT as STALL_HINT
 
 _Family = type[errors.TieringError]
 
@@ -69,6 +71,11 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
         raise translate_error(exc, operation, subject) from exc
     except BSONError as exc:
         raise errors.CorruptCopy(operation, subject, str(exc)) from exc
+    except GeneratorExit:  # the garbage collector may close a generator in the middle of another command
+        raise
+    except BaseException:
+        finish_command()  # the driver does not report a command that Ctrl-C has interrupted
+        raise
 
 
 def translate_error(exc: PyMongoError, operation: str, subject: str) -> errors.TieringError:
@@ -76,6 +83,8 @@ def translate_error(exc: PyMongoError, operation: str, subject: str) -> errors.T
 
     No document or password can leak: only the server's message is quoted, without its details.
     """
+    if cause := take_stall_cause():
+        return errors.StoreUnavailable(operation, subject, cause, STALL_HINT)
     if isinstance(exc, BulkWriteError):
         return _translate_bulk(exc, operation, subject)
     if isinstance(exc, ServerSelectionTimeoutError):

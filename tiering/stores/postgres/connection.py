@@ -14,6 +14,7 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION
+from tiering.stores import stalls
 from tiering.stores.activity import current_activity, record_store_call
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
@@ -34,7 +35,7 @@ SESSION_SETTINGS = {
     "tcp_keepalives_idle": "30",
     "tcp_keepalives_interval": "10",
     "tcp_keepalives_count": "3",
-    "statement_timeout": f"{sessions.STATEMENT_HOURS_MAX}h",
+    "statement_timeout": "0",  # a statement runs for as long as it makes progress: see sessions.py
     # Many servers end idle sessions, but ours wait for the object store in the middle of a transaction.
     "idle_in_transaction_session_timeout": "0",
     "idle_session_timeout": "0",
@@ -105,6 +106,8 @@ def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
 
     The password cannot leak: libpq's messages contain only the host, port, user and database.
     """
+    if exc.cursor is not None and (cause := sessions.find_stall_cause(exc.cursor.connection)):
+        return errors.StoreUnavailable(operation, subject, cause, stalls.HINT)
     code = exc.pgcode or ""
     detail = " ".join(str(exc).split()) or type(exc).__name__
     if code:

@@ -14,6 +14,7 @@ from psycopg2.extras import register_default_json, register_default_jsonb
 
 from tiering import errors
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, translate_error
+from tiering.stores.postgres.sessions import track_session_like
 from tiering.stores.postgres.startup import SessionConnection, open_session
 
 _FETCH_BYTES = 16 << 20
@@ -53,7 +54,7 @@ def open_connector(like: Connection, operation: str) -> Iterator[Callable[[], Co
 
     def connect() -> Connection:
         with record_errors():
-            connections.append(open_session(parameters, settings))
+            connections.append(open_session(parameters, settings, lambda opened: track_session_like(opened, like)))
         connections[-1].cursor_factory = NotingCursor
         return connections[-1]
 

@@ -1,7 +1,8 @@
-"""The PostgreSQL sessions of a flow run: record them, ask their servers what they are doing, and end them.
+"""Our PostgreSQL sessions: record them, ask their servers what they are doing, and end them.
 
 libpq has no read timeout, and a silent connection may be waiting for a long statement or for a hung server. Only the
-server can tell which, on another connection.
+server can tell which, on another connection. The watchdog of a flow run asks about all sessions of its run, and
+`stores/stalls.py` about each long statement of any process.
 
 Source: https://www.postgresql.org/docs/18/monitoring-stats.html#MONITORING-PG-STAT-ACTIVITY-VIEW
 """
@@ -12,32 +13,42 @@ import os
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import psycopg2
+from psycopg2.extensions import TRANSACTION_STATUS_ACTIVE
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering.errors import SettingsError, StoreUnavailable
+from tiering.stores import stalls
 from tiering.stores.activity import RunActivity, current_activity
-from tiering.stores.postgres.startup import open_session
+from tiering.stores.postgres.startup import SessionConnection, open_session
 from tiering.stores.postgres.urls import parse_url
+from tiering.stores.stalls import ANSWER_SECONDS, RequestState, RequestStatus
 
-ANSWER_SECONDS = 10
-STATEMENT_HOURS_MAX = 2
-"""The `statement_timeout` of our sessions. A backend that seems to work on one statement for longer is frozen."""
+_PROGRESS_VIEWS = ("copy", "basebackup", "vacuum", "analyze", "cluster", "create_index")
+_COUNTERS = ", ".join(f"(SELECT p::text FROM pg_stat_progress_{view} p WHERE pid = a.pid)" for view in _PROGRESS_VIEWS)
+_IS_WORKING = """coalesce(a.wait_event_type, '') NOT IN ('Lock', 'BufferPin', 'Client', 'Activity')
+    AND a.wait_event IS DISTINCT FROM 'SyncRep'"""
+_STATUS = f"a.pid, concat_ws(' ', a.query_start, {_COUNTERS}), {_IS_WORKING}, a.wait_event, pg_blocking_pids(a.pid)"
+_INSPECT = f"SELECT {_STATUS} FROM pg_stat_activity a"
+_SAMPLE = f"""
+    SELECT {_STATUS}, CASE WHEN {_IS_WORKING} THEN (
+        SELECT md5(string_agg(concat(
+            (SELECT wait_event FROM pg_stat_get_activity(process.pid + 0 * n)), pg_sleep(0.001)), ','))
+        FROM pg_stat_activity process, generate_series(1, 50) n WHERE a.pid IN (process.pid, process.leader_pid)) END
+    FROM pg_stat_activity a"""
+"""Also samples the wait events of a backend and its parallel workers; `0 * n` has them read anew each time.
 
-_INSPECT = f"""
-    SELECT a.pid, concat_ws(' ', a.query_start, c.bytes_processed, b.backup_streamed),
-           coalesce(a.wait_event_type, '') NOT IN ('Lock', 'BufferPin', 'Client', 'Activity')
-               AND a.wait_event IS DISTINCT FROM 'SyncRep'
-               AND (a.query_start < now() - interval '{STATEMENT_HOURS_MAX} hours') IS NOT TRUE,
-           a.wait_event, pg_blocking_pids(a.pid)
-    FROM pg_stat_activity a
-    LEFT JOIN pg_stat_progress_copy c USING (pid) LEFT JOIN pg_stat_progress_basebackup b USING (pid)"""
+A query has no progress counter. But one that works through much data alternates between CPU and I/O, whereas a frozen
+backend always shows the same event.
+"""
 _TERMINATE = "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity a"
 _OWN_SESSIONS = """
     JOIN unnest(%s::int[], %s::float8[]) AS ours (pid, age) ON ours.pid = a.pid
@@ -45,7 +56,10 @@ _OWN_SESSIONS = """
 _NOT_REUSED = " AND a.backend_start < now() - (ours.age - 5) * interval '1 second'"
 """A backend that is younger than our connection has only inherited its pid."""
 
+_PROBE_SETTINGS = {"statement_timeout": f"{ANSWER_SECONDS}s", "jit": "off"}
+
 _lock = threading.Lock()
+_watched: weakref.WeakKeyDictionary[Connection, _WatchedSession] = weakref.WeakKeyDictionary()
 AnyConnection = TypeVar("AnyConnection", bound=Connection)
 
 
@@ -77,7 +91,7 @@ class BackendStatus:
     """What the server says about a session.
 
     Attributes:
-        position: changes when a statement starts, and as a COPY or a base backup advances.
+        position: changes when a statement starts, and as one with a progress view advances.
         is_working: it is running a statement, and waits neither for a lock, nor for a standby, nor for us.
         obstacle: what it waits for, if an operator can remove that.
     """
@@ -89,18 +103,122 @@ class BackendStatus:
     obstacle: str
 
 
+@dataclass(frozen=True, slots=True)
+class _ServerAnswer:
+    """The rows of a statement; None if the server was silent, or refused the connection or the statement."""
+
+    rows: list[Any] | None = None
+    is_refused: bool = False
+
+
+class _WatchedSession(stalls.WatchedRequest):
+    def __init__(self, connection: Connection, url: SecretStr) -> None:
+        self._setting_seconds = stalls.read_limit_seconds()
+        super().__init__(self._setting_seconds)
+        self._connection = weakref.ref(connection)
+        self._process_id = os.getpid()
+        self._is_server_silent = False
+        self.session = _describe_session(connection, url)
+
+    def set_limit(self, *, is_in_run: bool) -> None:
+        """Choose the limit for the connection's next use."""
+        self.limit_seconds = self._setting_seconds + (stalls.RUN_EXTRA_SECONDS if is_in_run else 0)
+        self.poll_seconds = stalls.poll_interval(self.limit_seconds)
+
+    @override
+    def is_waiting(self) -> bool:
+        if self._setting_seconds and (connection := self._connection()) is not None:
+            with suppress(psycopg2.InterfaceError):  # it is closed
+                return connection.get_transaction_status() == TRANSACTION_STATUS_ACTIVE
+        return False
+
+    @override
+    def inspect(self) -> RequestStatus:
+        server = self.session.server
+        answer = _query_servers([self.session], _SAMPLE + _OWN_SESSIONS)[server]
+        self._is_server_silent = answer.rows is None and not answer.is_refused
+        if answer.is_refused:
+            return RequestStatus(RequestState.UNOBSERVABLE, obstacle=f"{server} does not show its sessions")
+        if answer.rows is None:
+            return RequestStatus(RequestState.BLOCKED, obstacle=f"{server} does not answer")
+        return _summarize_samples(server, answer.rows)
+
+    @override
+    def end(self) -> None:
+        sessions = [self.session]
+        if self._is_server_silent:  # or the caller's cleanup would wait as long again for each pooled connection
+            with _lock:
+                sessions = [
+                    other.session
+                    for connection, other in _watched.items()
+                    if not connection.closed
+                    and other._process_id == self._process_id
+                    and other.session.server == self.session.server
+                ]
+        _end_sessions(sessions)
+
+
 def track_session(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
-    """Record a connection as a session of the current run, or else of `owner`, and return it."""
+    """Watch a connection's statements, record it as a session of the current run or else of `owner`, and return it."""
     activity = current_activity.get() or owner
+    if isinstance(connection, SessionConnection):  # not a WAL stream, which never ends
+        watch_statements(connection, url, activity)
     if activity is None:
         return connection
     session = activity.sessions.get(connection)
     if session is None or session.pid != connection.get_backend_pid():
-        server, descriptor = ReachedServer(url, connection.info.host, connection.info.port), connection.fileno()
-        pid, inode = connection.get_backend_pid(), os.fstat(descriptor).st_ino
         with _lock:
-            activity.sessions[connection] = OpenSession(server, pid, descriptor, inode, time.monotonic())
+            activity.sessions[connection] = _describe_session(connection, url)
     return connection
+
+
+def track_session_like(connection: Connection, like: Connection) -> None:
+    """Track a connection that was opened with the parameters of a tracked one."""
+    if watched := _watched.get(like):
+        track_session(connection, watched.session.server.url)
+
+
+def watch_statements(connection: Connection, url: SecretStr, owner: RunActivity | None = None) -> None:
+    """End the connection when one of its statements makes no progress."""
+    watched = _watched.get(connection)
+    if watched is None or watched.session.pid != connection.get_backend_pid():
+        watched = _WatchedSession(connection, url)
+        with _lock:
+            _watched[connection] = watched
+        stalls.request_watcher.add(watched)
+    watched.set_limit(is_in_run=bool(owner or current_activity.get()))
+
+
+def find_stall_cause(connection: Connection) -> str:
+    """Return why a connection was ended for lack of progress; empty if it was not."""
+    watched = _watched.get(connection)
+    return watched.stall_cause if watched else ""
+
+
+def inspect_program(connection: Connection, url: SecretStr, application_name: str) -> RequestStatus:
+    """Return the joint status of the sessions of a program that we have started. `connection` is in autocommit."""
+    with connection.cursor() as cursor:
+        cursor.execute(f"{_SAMPLE} WHERE a.application_name = %s AND a.leader_pid IS NULL", (application_name,))
+        return _summarize_samples(_describe_session(connection, url).server, cursor.fetchall())
+
+
+def _describe_session(connection: Connection, url: SecretStr) -> OpenSession:
+    server = ReachedServer(url, connection.info.host, connection.info.port)
+    descriptor = connection.fileno()
+    return OpenSession(server, connection.get_backend_pid(), descriptor, os.fstat(descriptor).st_ino, time.monotonic())
+
+
+def _summarize_samples(server: ReachedServer, rows: Sequence[Any]) -> RequestStatus:
+    """Combine the rows of `_SAMPLE` for the backends that work on one request."""
+    state = RequestState.BLOCKED
+    markers = []
+    obstacle = f"{server} shows no activity"
+    for pid, position, is_working, event, blockers, samples in sorted(rows):
+        markers.append(f"{position} {samples}")
+        obstacle = _describe_wait(server, pid, event, blockers) or obstacle
+        if is_working:
+            state = RequestState.RUNNING
+    return RequestStatus(state, " ".join(markers), obstacle)
 
 
 def refuse_if_stopped(name: str) -> None:
@@ -114,15 +232,18 @@ def inspect_sessions(activity: RunActivity) -> tuple[list[BackendStatus], list[R
     results = _query_servers(_open_sessions(activity), _INSPECT + _OWN_SESSIONS)
     backends = [
         BackendStatus(server, pid, position, is_working, _describe_wait(server, pid, event, blockers))
-        for server, rows in results.items()
-        for pid, position, is_working, event, blockers in rows or ()
+        for server, answer in results.items()
+        for pid, position, is_working, event, blockers in answer.rows or ()
     ]
-    return backends, [server for server, rows in results.items() if rows is None]
+    return backends, [server for server, answer in results.items() if answer.rows is None]
 
 
 def end_sessions(activity: RunActivity) -> None:
     """End a run's sessions. A thread that waits for one of them gets the error of a lost connection."""
-    sessions = _open_sessions(activity)
+    _end_sessions(_open_sessions(activity))
+
+
+def _end_sessions(sessions: Sequence[OpenSession]) -> None:
     # A backend that waits for a lock does not notice that its client is gone, and would keep its own locks.
     _query_servers(sessions, _TERMINATE + _OWN_SESSIONS + _NOT_REUSED)
     for session in sessions:
@@ -136,21 +257,24 @@ def _open_sessions(activity: RunActivity) -> list[OpenSession]:
         return [session for connection, session in activity.sessions.items() if not connection.closed]
 
 
-def _query_servers(sessions: Sequence[OpenSession], statement: str) -> dict[ReachedServer, list[Any] | None]:
+def _query_servers(sessions: Sequence[OpenSession], statement: str) -> dict[ReachedServer, _ServerAnswer]:
     """Run a statement about the sessions on each of their servers. Threads do it, because any of them may hang."""
-    results: dict[ReachedServer, list[Any] | None] = {session.server: None for session in sessions}
+    results = {session.server: _ServerAnswer() for session in sessions}
 
     def query_server(server: ReachedServer) -> None:
         own_sessions = [session for session in sessions if session.server == server]
         options = {"host": server.host, "port": server.port, "connect_timeout": ANSWER_SECONDS}
-        with suppress(psycopg2.Error, SettingsError):
+        try:
             dsn = parse_url(server.url, str(server)) | options | {"application_name": "tiering watchdog"}
             if "," in dsn.get("hostaddr", ""):  # one address for each of the URL's hosts
                 del dsn["hostaddr"]
-            with closing(open_session(dsn, {})) as connection, connection.cursor() as cursor:
+            with closing(open_session(dsn, _PROBE_SETTINGS)) as connection, connection.cursor() as cursor:
                 ages = [time.monotonic() - session.known_since for session in own_sessions]
                 cursor.execute(statement, ([session.pid for session in own_sessions], ages))
-                results[server] = cursor.fetchall()
+                results[server] = _ServerAnswer(cursor.fetchall())
+        except (psycopg2.Error, SettingsError) as exc:
+            # A refused login, such as one too many for the role, has no SQLSTATE.
+            results[server] = _ServerAnswer(is_refused=bool(getattr(exc, "pgcode", None)) or "FATAL" in str(exc))
 
     threads = [
         threading.Thread(target=query_server, args=(server,), name="watchdog probe", daemon=True) for server in results

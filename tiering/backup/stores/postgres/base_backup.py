@@ -39,6 +39,7 @@ from tiering.stores.native.compiled import compiled
 from tiering.stores.native.memory import copy_memory, load_u8
 from tiering.stores.postgres.copy.libpq import CopyStream
 from tiering.stores.postgres.copy.receive import MESSAGE, free_message, next_message
+from tiering.stores.postgres.sessions import watch_statements
 
 _BUFFER, _AT, _LENGTH, _KIND = range(4)
 _ENDED, _FAILED = -1, -2
@@ -132,6 +133,7 @@ def open_base_backup(url: SecretStr, label: str, parent_manifest: bytes | None =
         AccessDenied, StoreUnavailable, PermanentError: the server reported an error.
     """
     connection = connect_replication(url, "tiering backup")
+    watch_statements(connection, url)
     # WAIT is off: the caller checks that the WAL is archived, and a failing archive_command would block forever.
     options = (
         f"LABEL {QuotedString(label)}, CHECKPOINT 'fast', WAIT 'false', MANIFEST 'yes', MANIFEST_CHECKSUMS 'CRC32C'"

@@ -58,26 +58,32 @@ class AofSet:
 
 @contextmanager
 def open_aof_files(url: SecretStr, subject: str, timeout: float = QUIET_SECONDS_MAX) -> Iterator[AofSet]:
-    """Open a consistent set of a server's append-only files, waiting up to `timeout` seconds for a rewrite to end.
+    """Open a consistent set of a server's append-only files, waiting for a rewrite to end.
 
     The user must be allowed to read the server's configuration.
 
     Raises:
         PermanentError: AOF is disabled, or the files are not on this machine.
-        CommitConflict: a rewrite did not finish in time.
+        CommitConflict: a rewrite saved no key for `timeout` seconds.
         StoreUnavailable: the server is unreachable, or failed to write the files.
     """
     with map_redis_errors("copy", subject), closing(connect_node(url)) as client:
         manifest, uncounted = _manifest_path(client, subject), _UncountedBytes()
         deadline = time.monotonic() + timeout
+        saved_keys_max = 0
         while True:
             with ExitStack() as files:
                 aof_set = _try_open_files(client, manifest, files, uncounted, subject)
                 if aof_set is not None:
                     held_open = files.pop_all()
                     break
+            # Only a new maximum counts, so that rewrites that keep failing do not prolong the wait.
+            saved_keys = int(client.info("persistence").get("current_save_keys_processed", 0))
+            if saved_keys > saved_keys_max:
+                saved_keys_max = saved_keys
+                deadline = time.monotonic() + timeout
             if time.monotonic() > deadline:
-                cause = f"its files were being rewritten for {timeout:.0f} s"
+                cause = f"its files were being rewritten for {timeout:.0f} s without progress"
                 raise errors.CommitConflict("copy", subject, cause, "Retry later.")
             time.sleep(POLL_SECONDS)
     with held_open:

@@ -93,10 +93,13 @@ class OplogHistoryId:
 
 
 class MongoServer:
-    """One server or replica set with all its databases. Connects on first use; thread-safe."""
+    """One server or replica set with all its databases. Connects on first use; thread-safe.
+
+    `timeout_seconds` is for callers whose commands are all short. Without it, a command runs while it makes progress.
+    """
 
     def __init__(
-        self, url: SecretStr, name: str = "mongodb", connect_seconds: float = 5.0, timeout_seconds: int = 600
+        self, url: SecretStr, name: str = "mongodb", connect_seconds: float = 5.0, timeout_seconds: int = 0
     ) -> None:
         self.name = name
         connect_ms = int(connect_seconds * 1000)
@@ -107,6 +110,7 @@ class MongoServer:
             serverSelectionTimeoutMS=connect_ms,
             connectTimeoutMS=connect_ms,
             socketTimeoutMS=timeout_seconds * 1000,
+            is_watched=not timeout_seconds,
         )
 
     def __repr__(self) -> str:

@@ -1,0 +1,178 @@
+"""End the database requests that make no progress, in place of a statement or socket timeout.
+
+A silent connection may be waiting for hours of healthy work, for a lock, or for a hung server. One thread per process
+asks the server about each request that has been waiting for a while. `postgres/sessions.py` and `mongo/commands.py`
+know how to ask, and how to end a request. docs/reference/timeouts.md has the rules.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from enum import IntEnum
+from weakref import WeakSet
+
+from tiering.errors import SettingsError
+from tiering.settings import WatchdogSettings, load_watchdog_settings
+
+log = logging.getLogger(__name__)
+
+TICK_SECONDS = 1.0
+POLLS_PER_LIMIT = 10
+POLL_SECONDS_MAX = 30.0
+ANSWER_SECONDS = 10
+RUN_EXTRA_SECONDS = 300
+"""Added to the limit in a flow run, so that its watchdog acts first: a request that is ended here would be retried."""
+
+HINT = "Repair the server or end the blocking session, and run again. See docs/reference/timeouts.md."
+
+
+class RequestState(IntEnum):
+    """What a request is doing. The value is the multiple of the limit for which it may show no progress."""
+
+    BLOCKED = 1
+    RUNNING = 4  # some phases of healthy work, such as a sort, change no counter
+    UNOBSERVABLE = 48  # the server answers, but has no counter for the request or does not show it
+
+
+@dataclass(frozen=True, slots=True)
+class RequestStatus:
+    """What a server says about a request.
+
+    Attributes:
+        marker: changes as the request advances; None if it is unknown.
+        obstacle: what it waits for, if that is known.
+    """
+
+    state: RequestState
+    marker: str | None = None
+    obstacle: str = ""
+
+
+class StallClock:
+    """Adds up the time for which one request has shown no progress."""
+
+    def __init__(self) -> None:
+        self._marker: str | None = None
+        self._idle_seconds = 0.0
+        self._counted_seconds = 0.0
+
+    def advance(self, status: RequestStatus, elapsed_seconds: float, limit_seconds: float) -> str:
+        """Record a poll. Return why the request has stalled, or an empty string. A limit of 0 is none."""
+        if status.marker not in (None, self._marker):
+            self._marker = status.marker
+            self._idle_seconds = 0.0
+            self._counted_seconds = 0.0
+            return ""
+        # Capped, so that the time for which this process was suspended does not count.
+        elapsed_seconds = min(elapsed_seconds, 2 * poll_interval(limit_seconds) + ANSWER_SECONDS)
+        self._idle_seconds += elapsed_seconds
+        self._counted_seconds += elapsed_seconds / status.state
+        if not limit_seconds or self._counted_seconds < limit_seconds:
+            return ""
+        cause = f"no progress for {self._idle_seconds:.0f} s"
+        return f"{cause}; {status.obstacle}" if status.obstacle else cause
+
+
+class WatchedRequest(ABC):
+    """A request, or a connection that sends one at a time.
+
+    Attributes:
+        stall_cause: why it was ended; empty if it was not.
+    """
+
+    def __init__(self, limit_seconds: float) -> None:
+        self.limit_seconds = limit_seconds
+        self.poll_seconds = poll_interval(limit_seconds)
+        self.stall_cause = ""
+        self._clock: StallClock | None = None
+        self._polled_at = 0.0
+
+    @abstractmethod
+    def is_waiting(self) -> bool:
+        """Return whether a reply is outstanding, without asking the server."""
+
+    @abstractmethod
+    def inspect(self) -> RequestStatus:
+        """Ask the server, for at most `ANSWER_SECONDS`."""
+
+    @abstractmethod
+    def end(self) -> None:
+        """Make the waiting thread fail. It is called again after each poll, for as long as that thread waits."""
+
+    def poll(self) -> None:
+        """Inspect the request if that is due, and end it if it has stalled."""
+        now = time.monotonic()
+        if not self.is_waiting():
+            self._clock = None
+        elif self._clock is None:
+            self._clock = StallClock()
+            self._polled_at = now
+        elif now - self._polled_at >= self.poll_seconds:
+            status = self.inspect()
+            cause = self._clock.advance(status, now - self._polled_at, self.limit_seconds)
+            self._polled_at = now
+            if cause and self.is_waiting():
+                log.warning("ending a request: %s", cause)
+                self.stall_cause = cause
+                self.end()
+
+
+def poll_interval(limit_seconds: float) -> float:
+    """Return the seconds between two checks for progress."""
+    return min(limit_seconds / POLLS_PER_LIMIT, POLL_SECONDS_MAX)
+
+
+def read_limit_seconds() -> int:
+    """Return `TIERING_NO_PROGRESS_SECONDS`; 0 means no limit."""
+    try:
+        return load_watchdog_settings().no_progress_seconds
+    except (SettingsError, OSError):  # a program that builds its own settings may run beside another's `.env`
+        return int(WatchdogSettings.model_fields["no_progress_seconds"].default)
+
+
+class _RequestWatcher:
+    """The watched requests of this process, and the thread that polls them while there are any."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all requests. A forked child must not end those of its parent."""
+        self._lock = threading.Lock()
+        self._requests: WeakSet[WatchedRequest] = WeakSet()
+        self._thread: threading.Thread | None = None
+
+    def add(self, request: WatchedRequest) -> None:
+        """Watch a request for as long as the caller keeps a reference to it."""
+        with self._lock:
+            self._requests.add(request)
+            if self._thread is None or not self._thread.is_alive():
+                self._thread = threading.Thread(target=self._run, name="request watcher", daemon=True)
+                try:
+                    self._thread.start()
+                except RuntimeError:  # the interpreter is exiting, and its handlers may still connect
+                    self._thread = None
+
+    def _run(self) -> None:
+        time.sleep(TICK_SECONDS)
+        while self._poll_all():
+            time.sleep(TICK_SECONDS)
+
+    def _poll_all(self) -> bool:
+        with self._lock:
+            requests = list(self._requests)
+            if not requests:
+                self._thread = None
+        for request in requests:
+            request.poll()
+        return bool(requests)
+
+
+request_watcher = _RequestWatcher()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=request_watcher.reset)
