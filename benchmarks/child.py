@@ -37,13 +37,14 @@ def export(values: dict[str, str], table: str, out: str) -> Found:
     from tiering.stores.parquet import file as parquet
     from tiering.stores.postgres import copy as pgcopy
     from tiering.stores.postgres import partitions
+    from tiering.stores.postgres.connection import identifier
 
     _warm_up()
     with opened(settings_of(values), YEAR) as (stores, dataset), Path(out).open("w+b") as file:
         with stores.warm.transaction("describe", table) as connection:
             columns = plan_columns(partitions.described_columns(connection, table))
         began = time.perf_counter()
-        batches = pgcopy.read_parallel(lambda: stores.warm.connect("bench"), tuple(table.split(".")), columns)
+        batches = pgcopy.read_parallel(stores.warm, identifier(table), columns, table)
         written = parquet.write_parquet(batches, columns, dataset.sort, file, scratch=stores.scratch_dir)
         return {
             "seconds": time.perf_counter() - began,

@@ -161,7 +161,7 @@ EXCEPTIONS = {
     (
         "swallows",
         "tiering/stores/postgres/copy/parallel.py",
-        "read_range",
+        "_read_pieces",
     ): "handed to the reading thread, which raises it",
     ("swallows", "tests/faults/mover.py", "_be_child"): "told to the parent process, which judges it",
     ("swallows", "tests/soak/campaign.py", "check"): "the check fails with the traceback, and the others still run",

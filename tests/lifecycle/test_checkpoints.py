@@ -16,6 +16,7 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tests.support.builders import BAR_COLUMNS, bars, dataset, unit
+from tests.support.pieces import split_in_session
 from tiering.errors import FingerprintMismatch, NotFound
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.move_context import verify_copy
@@ -62,10 +63,9 @@ def change(connection: Connection, statement: str) -> None:
         cursor.execute(statement)
 
 
-def validate(connection: Connection, **changed: Any) -> CheckpointReport:
+def validate(connection: Connection, relation: sql.Composable = RELATION, **changed: Any) -> CheckpointReport:
     given: dict[str, Any] = {
-        "connection": connection,
-        "relation": RELATION,
+        "split": split_in_session(connection, relation, str(FRIDAY)),
         "dataset": BARS,
         "unit": FRIDAY,
         "columns": COLUMNS,

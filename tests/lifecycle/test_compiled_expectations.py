@@ -15,6 +15,7 @@ from psycopg2.extras import execute_values
 
 from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
 from tests.support.builders import dataset, unit
+from tests.support.pieces import shorten_pieces, split_in_session
 from tests.support.seeds import choose_seed
 from tiering.lifecycle.checkpoints import gx, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
@@ -23,6 +24,9 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.hash_buckets import PIECES_PER_BUCKET
+from tiering.stores.postgres.pieces import split_relation
 from tiering.suite_files import load_suite
 
 FRIDAY = unit("2024-01-05")
@@ -131,7 +135,7 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
             execute_values(cursor, "INSERT INTO public.drawn VALUES %s", draw_rows(dice))
         checks = plan_checks(of, load_suite(of), FRIDAY, columns, None)
         assert [one.to_json() for one in checks.in_gx] == [], "it would be compared with itself"
-        report = run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, False, "sealed")
+        report = run_checkpoint(split_in_session(connection, TABLE), of, FRIDAY, columns, None, False, "sealed")
         loaded = ExpectationSuiteValidationResultSchema().load(
             json.loads(json.dumps(report.validation, allow_nan=False))
         )
@@ -161,5 +165,39 @@ def test_a_real_is_compared_with_a_set_as_great_expectations_does(connection, or
     with connection, connection.cursor() as cursor:
         cursor.execute("INSERT INTO public.drawn (id, ts, single) VALUES (1, %s, -0.01)", (FRIDAY.begin,))
     columns = plan_columns(partitions.described_columns(connection, "public.drawn"))
-    results = run_checkpoint(connection, TABLE, drawn, FRIDAY, columns, None, False, "sealed").validation["results"]
+    results = run_checkpoint(
+        split_in_session(connection, TABLE), drawn, FRIDAY, columns, None, False, "sealed"
+    ).validation["results"]
     assert [result["success"] for result in results[-len(suite) :]] == [result.success for result in oracle(suite)]
+
+
+def test_a_unit_in_pieces_gets_the_results_of_one_scan(fresh_settings, connection, tmp_path, caplog):
+    dice = random.Random(choose_seed())
+    file = tmp_path / "suite.json"
+    drawn = dataset(name="drawn", key=("id", "ts"), suite=file.name, suite_file=str(file))
+    columns = plan_columns(partitions.described_columns(connection, "public.drawn"))
+    with closing(Postgres(fresh_settings.hot_pg_url, "test")) as database:
+        shorten_pieces(database)
+        for _ in range(4):
+            file.write_text(json.dumps({"name": "drawn", "expectations": draw_suite(dice)}))
+            rows = []
+            while len(rows) < 120:
+                rows += draw_rows(dice)
+            with connection, connection.cursor() as cursor:
+                cursor.execute("TRUNCATE drawn; ALTER TABLE drawn SET (fillfactor = 10, autovacuum_enabled = off)")
+                execute_values(cursor, "INSERT INTO drawn VALUES %s", rows + rows[:60])
+            split = split_relation(database, TABLE, "drawn")
+            assert len(split.pieces) > PIECES_PER_BUCKET
+            actual = run_checkpoint(split, drawn, FRIDAY, columns, None, False, "sealed")
+            expected = run_checkpoint(split.whole(), drawn, FRIDAY, columns, None, False, "sealed")
+            assert [len(failure.samples) for failure in actual.failures] == [
+                len(failure.samples) for failure in expected.failures
+            ]
+            for result, wanted in zip(actual.validation["results"], expected.validation["results"], strict=True):
+                for name in COUNTS:
+                    assert result["result"].get(name) == wanted["result"].get(name), wanted
+                observed = wanted["result"].get("observed_value")
+                if isinstance(observed, float):  # a sum of `real` values is rounded differently in another order
+                    observed = pytest.approx(observed, rel=1e-3, abs=1e-3)
+                assert result["result"].get("observed_value") == observed, wanted
+    assert "one long statement" not in caplog.text

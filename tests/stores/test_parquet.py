@@ -274,11 +274,14 @@ from pathlib import Path
 import psycopg2, pyiceberg.catalog.sql
 from tests.support.pg_tables import BARS_KEY, describe
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
+from pydantic import SecretStr
+from tiering.stores.postgres.connection import Postgres, identifier
 from tiering.stores.postgres.copy import read_parallel
 from tiering.stores.postgres.fingerprint import fingerprint_batches
 url, file = sys.stdin.readline().strip(), Path(sys.argv[1])
 columns = describe(url, "bars")
-made = write_parquet(read_parallel(lambda: psycopg2.connect(url), "bars", columns), columns, BARS_KEY, file)
+batches = read_parallel(Postgres(SecretStr(url), "test"), identifier("bars"), columns, "bars")
+made = write_parquet(batches, columns, BARS_KEY, file)
 fingerprint_batches(read_parquet_batches(file, columns), columns, BARS_KEY)
 # VmHWM, not ru_maxrss: that one begins with what the parent had when it started us
 status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())

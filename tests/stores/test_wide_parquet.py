@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import io
+import os
 import random
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from tests.support.seeds import choose_seed
-from tiering.errors import CorruptCopy
+from tiering.errors import CorruptCopy, StoreFull
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.stores.arrow.sizes import BATCH_BYTES, row_sizes
 from tiering.stores.arrow.types import batch_schema
-from tiering.stores.parquet.file import read_parquet_batches, write_parquet
+from tiering.stores.parquet.file import forecast_scratch_bytes, read_parquet_batches, write_parquet
 from tiering.stores.parquet.long_values import iter_values
 from tiering.stores.parquet.row_groups import has_oversized_groups, read_row_group
 from tiering.stores.parquet.sort import SortedRows
@@ -130,3 +132,26 @@ def test_streamed_values_equal_those_written_and_damage_is_an_ordinary_error(rng
             damaged[chunk.data_page_offset + rng.randrange(60)] = rng.randrange(256)
             with suppress(CorruptCopy, OSError):
                 assert len(list(iter_values(io.BytesIO(damaged), chunk, "test"))) == count
+
+
+def test_rows_that_are_sorted_but_for_the_last_ones_need_two_spill_files(tmp_path):
+    ids = [*range(0, 400, 2), 301, 7]
+    sorter = SortedRows(SCHEMA, ["id"], tmp_path, run_bytes=1 << 12)
+    for number in ids:
+        sorter.add(make_batch([number], ["x" * 1000]))
+    targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+    assert sum(target.startswith(str(tmp_path)) for target in targets) in (1, 2)
+    assert pa.concat_tables(sorter.slices(1000))["id"].to_pylist() == sorted(ids)
+
+
+def test_a_unit_that_cannot_fit_the_scratch_directory_is_refused_before_its_first_row(tmp_path):
+    batches = iter([make_batch([1], ["x"])])
+    with pytest.raises(StoreFull, match="TIERING_SCRATCH_DIR"):
+        write_parquet(batches, COLUMNS, ["id"], tmp_path / "file", scratch=tmp_path, expected_rows=10**15)
+    assert len(list(batches)) == 1
+
+
+def test_scratch_space_is_forecast_from_the_spills_so_far():
+    assert forecast_scratch_bytes(1000, 25, expected_rows=100) == 3000 + 1000
+    assert forecast_scratch_bytes(1000, 25, expected_rows=0) == 250
+    assert forecast_scratch_bytes(1000, 1, expected_rows=10**9) == 9000 + 2500

@@ -60,10 +60,10 @@ class Progress:
                 self._logged_at = now
                 self._context.run(log.info, "%s: %s", self._title, self._describe(now - self._began_at))
 
-    def track(self, batches: Iterable[Batch]) -> Iterator[Batch]:
-        """Yield the batches unchanged, and count their rows."""
+    def track(self, batches: Iterable[Batch], work: float | None = None) -> Iterator[Batch]:
+        """Yield the batches unchanged, and count their rows. `work` is that of each batch, as in `advance`."""
         for batch in batches:
-            self.advance(len(batch))
+            self.advance(len(batch), work)
             yield batch
 
     def _describe(self, seconds: float) -> str:

@@ -10,6 +10,7 @@ import pytest
 from psycopg2 import sql
 
 from tests.support.builders import dataset, unit
+from tests.support.pieces import split_in_session
 from tests.support.setups.document_dataset import open_documents
 from tests.support.setups.table_dataset import days_ago
 from tiering.lifecycle import api as lifecycle
@@ -42,7 +43,9 @@ def test_sql_and_arrow_evaluate_shipped_numeric_rules_alike(settings: Settings, 
         found = []
         for value in VALUES:
             rows = sql.SQL("(SELECT {}::float8 AS {}) one").format(sql.Literal(value), sql.Identifier(name))
-            report = run_checkpoint(connection, rows, of, unit("2024-01-05"), [column], None, True, "sealed")
+            report = run_checkpoint(
+                split_in_session(connection, rows), of, unit("2024-01-05"), [column], None, True, "sealed"
+            )
             assert report.validation
             results = report.validation["results"]
             (result,) = [one for one in results if one["expectation_config"]["kwargs"].get("column") == name]

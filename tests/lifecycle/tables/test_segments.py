@@ -7,18 +7,21 @@ from dataclasses import replace
 
 import pyarrow as pa
 import pytest
+from pydantic import SecretStr
 
 from tests.support.pg_tables import connect, describe, make_torture, run
+from tests.support.pieces import shorten_pieces
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.table_dataset import days_ago, open_world, own_policies
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
+from tiering.lifecycle.move_context import fingerprint_relation
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition, Unit
 from tiering.query.api import query
 from tiering.stores.arrow.types import arrow_schema
-from tiering.stores.postgres.connection import execute, fetch
+from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.postgres.copy import prepare_session, read_batches, read_parallel
 from tiering.stores.postgres.fingerprint import fingerprint, fingerprint_batches
 from tiering.stores.warm import segments
@@ -88,11 +91,14 @@ def test_every_way_to_build_segments_keeps_the_rows_and_fills_them_in_order(fres
         numbered = """SELECT symbol, source, row_number() OVER (PARTITION BY symbol, source ORDER BY ts), ts, price
                       FROM plain ORDER BY 1, 2, 3"""
         assert fetch(connection, stored) == fetch(connection, numbered)
-        through = segments.Segments("packed", dataset, columns).stored_relation(columns)
-        batches = read_parallel(lambda: connect(url), "packed", columns, through=through, arrays={"ts", "price"})
-        assert fingerprint_batches(batches, columns, dataset.key) == fingerprint(
-            connection, "plain", columns, dataset.key
-        )
+        expected = fingerprint(connection, "plain", columns, dataset.key)
+    packed = segments.Segments("packed", dataset, columns)
+    with closing(Postgres(SecretStr(url), "test")) as database:
+        shorten_pieces(database)
+        for options in ({"through": packed.stored_relation(columns), "arrays": {"ts", "price"}}, {}):
+            batches = read_parallel(database, packed, columns, "packed", **options)
+            assert fingerprint_batches(batches, columns, dataset.key) == expected
+        assert fingerprint_relation(database, packed, dataset, columns, "packed") == expected
 
 
 def bits(rows):

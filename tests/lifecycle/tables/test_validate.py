@@ -11,6 +11,7 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tests.support.builders import bars, dataset, unit
+from tests.support.pieces import split_in_session
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
@@ -49,7 +50,9 @@ def validate(connection: Connection, of: Dataset) -> tuple[CheckpointReport | No
     precheck = ExportValidator(of, FRIDAY, columns)
     for _ in precheck.validate_batches(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass
-    return precheck.report(), run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
+    return precheck.report(), run_checkpoint(
+        split_in_session(connection, TABLE), of, FRIDAY, columns, None, True, "sealed"
+    ).passed
 
 
 def fill(connection: Connection) -> None:

@@ -7,10 +7,11 @@ from contextlib import closing
 import pytest
 
 from tests.support.pg_tables import connect, run
+from tests.support.pieces import shorten_pieces
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
 from tiering.lifecycle.tables.large_values import VALUE_BYTES_MAX
-from tiering.stores.postgres.connection import identifier
+from tiering.stores.postgres.connection import Postgres, identifier
 from tiering.stores.postgres.read_only_engine import read_rows
 from tiering.stores.warm.segments import SEGMENT_BYTES
 
@@ -56,6 +57,27 @@ def test_a_value_above_the_limit_is_named_and_moves_only_if_forced(fresh_setting
     site.ok("release", problem.split("`tiering release ")[1].split("`")[0], "--force", "--reason", "enough memory")
     site.move("mails", "hot-to-warm")
     assert site.sql("SELECT id FROM warm.mails") == [(1,)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("table", [TABLE, TABLE + PARTITIONS], ids=["by time", "by blocks"])
+def test_a_unit_of_many_pieces_is_measured_and_moved_whole(fresh_settings, tmp_path, table):
+    with closing(Postgres(fresh_settings.hot_pg_url, "test")) as database:
+        shorten_pieces(database, piece_bytes=32 << 10)
+    site = install_mails(fresh_settings, tmp_path, table)
+    site.sql("INSERT INTO mails SELECT -n, %s FROM generate_series(1, 20000) n", (NOW,))
+    site.sql("""INSERT INTO mails SELECT n, timestamptz '2024-01-01Z' + n * interval '1 hour', '', md5(n::text)
+                FROM generate_series(2, 743) n""")
+    site.sql("UPDATE mails SET body = repeat(repeat('x', 1024), 66000) WHERE id = 743; ANALYZE mails")
+    problem = quarantine_problem(site)
+    assert "id = 743" in problem
+    site.sql("UPDATE mails SET body = left(body, 1000000) WHERE id = 743")
+    expected = site.sql(CONTENTS.format("mails"))
+    site.ok("release", problem.split("`tiering release ")[1].split("`")[0])
+    site.move("mails", "hot-to-warm", "warm-to-cold")
+    assert site.lake_keys()
+    site.ok("untier", "mails")
+    assert site.sql(CONTENTS.format("mails")) == expected
 
 
 @pytest.mark.slow

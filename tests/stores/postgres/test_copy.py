@@ -15,7 +15,6 @@ import pytest
 from psycopg2 import sql
 
 from tests.support.pg_tables import (
-    BARS_KEY,
     connect,
     describe,
     differences,
@@ -26,7 +25,7 @@ from tests.support.pg_tables import (
 from tiering.errors import NotFound, PermanentError, SchemaMismatch, TransientError
 from tiering.settings import Settings
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
-from tiering.stores.postgres.copy import prepare_session, read_batches, read_parallel, stream_table, write_rows
+from tiering.stores.postgres.copy import prepare_session, read_batches, stream_table, write_rows
 from tiering.stores.postgres.fingerprint import fingerprint_batches, fingerprint_query, parse_fingerprint
 
 
@@ -61,20 +60,6 @@ def test_fingerprint_of_every_type_matches_on_both_sides(pg_url: str, tmp_path: 
         cursor.execute(fingerprint_query("torture", columns, ("id",)))
         source = parse_fingerprint(cursor.fetchone() or (), columns, ("id",))
     assert source.differences(fingerprint_batches(read_parquet_batches(file, columns), columns, ("id",))) == []
-
-
-@pytest.mark.slow
-def test_parallel_readers_read_one_snapshot_exactly_once(pg_url: str) -> None:
-    columns = make_bars(pg_url, "bars", symbols=50, minutes=400)
-    batches = read_parallel(lambda: connect(pg_url), "bars", columns, readers=3, rows_per_batch=1000)
-    first = next(batches)
-    run(
-        pg_url,
-        "INSERT INTO bars (symbol, market, timeframe, ts, source) "
-        "SELECT symbol, market, timeframe, ts + interval '1 day', source FROM bars",
-    )
-    keys = [tuple(row.values()) for b in [first, *batches] for row in b.select(BARS_KEY).to_pylist()]
-    assert len(keys) == len(set(keys)) == 20_000
 
 
 @pytest.mark.slow

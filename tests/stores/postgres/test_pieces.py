@@ -9,10 +9,15 @@ from typing import Any
 import pytest
 from psycopg2 import sql
 
+from tests.support.pg_tables import describe, make_torture
 from tests.support.pieces import shorten_pieces
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.settings import Settings
-from tiering.stores.postgres.connection import Postgres, execute, fetch_one, identifier
+from tiering.stores.postgres.connection import Postgres, execute, fetch_one, fetch_value, identifier
+from tiering.stores.postgres.copy import read_parallel
+from tiering.stores.postgres.fingerprint import fingerprint, fingerprint_batches
+from tiering.stores.postgres.hash_buckets import map_buckets
 from tiering.stores.postgres.pieces import SplitRelation, split_relation
 
 TABLE = identifier("public.events")
@@ -36,7 +41,8 @@ def create_events(database: Postgres, row_count: int, body: str = "md5(id::text)
     run(
         database,
         f"""DROP TABLE IF EXISTS events;
-            CREATE TABLE events AS SELECT id, {body} AS body FROM generate_series(1, {row_count}) id;
+            CREATE TABLE events WITH (autovacuum_enabled = off)
+            AS SELECT id, {body} AS body FROM generate_series(1, {row_count}) id;
             CREATE TRIGGER sealed_rows BEFORE UPDATE ON events
             FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()""",
     )
@@ -91,3 +97,57 @@ def test_vacuum_and_a_new_column_do_not_restart_a_read(database: Postgres) -> No
     run(database, "VACUUM (FREEZE, ANALYZE) events")
     run(database, "ALTER TABLE events ADD note text")
     assert sum(row_count for (row_count,) in select_by_piece(split, "count(*)")) == 3_000
+
+
+def read_events(database: Postgres, **options: Any) -> Any:
+    columns = describe(database.url.get_secret_value(), "events")
+    return closing(read_parallel(database, TABLE, columns, "events", rows_per_batch=50, **options))
+
+
+def count_open_transactions(database: Postgres) -> int:
+    statement = """SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND xact_start IS NOT NULL
+                   AND backend_type = 'client backend' AND pid <> pg_backend_pid()"""
+    with database.transaction("count", "transactions") as connection:
+        return int(fetch_value(connection, statement))
+
+
+def test_readers_end_their_transactions_while_the_consumer_stalls(database: Postgres) -> None:
+    create_events(database, 10_000, "id::text")
+    with read_events(database, wait_seconds=0.2) as batches:
+        rows = next(batches).to_pylist()
+        wait_until(lambda: count_open_transactions(database) == 0, "the readers have ended their transactions")
+        for batch in batches:
+            rows += batch.to_pylist()
+    assert sorted((row["id"], row["body"]) for row in rows) == [(number, str(number)) for number in range(1, 10_001)]
+
+
+def test_every_type_survives_the_wait_in_a_file(database: Postgres) -> None:
+    columns = make_torture(database.url.get_secret_value())
+    batches = read_parallel(database, identifier("torture"), columns, "torture", wait_seconds=0)
+    with database.transaction("hash", "torture") as connection:
+        assert fingerprint_batches(batches, columns, ["id"]) == fingerprint(connection, "torture", columns, ["id"])
+
+
+@pytest.mark.parametrize("change", ["VACUUM FULL events", "ALTER TABLE events ALTER id TYPE numeric"])
+def test_a_rewrite_during_an_export_does_not_shorten_it(database: Postgres, change: str) -> None:
+    create_events(database, 10_000)
+    run(database, "DELETE FROM events WHERE id % 2 = 0")
+    with read_events(database, wait_seconds=0) as batches:
+        next(batches)
+        run(database, change)
+        with pytest.raises(errors.CommitConflict):
+            list(batches)
+
+
+@pytest.mark.parametrize(("kind", "rows_max"), [("numeric", 15_000), ("money", 40_000)])
+def test_equal_values_share_a_bucket_also_if_their_type_has_no_hash(
+    database: Postgres, kind: str, rows_max: int
+) -> None:
+    create_events(database, 40_000, f"round(id % 1000, id / 10000)::{kind}")
+    statement = sql.SQL("SELECT count(*), count(DISTINCT body) FROM {}")
+    split = split_relation(database, TABLE, "test")
+    buckets: Any = map_buckets(
+        split, ["body"], [], lambda connection, rows, _: fetch_one(connection, statement.format(rows))
+    )
+    assert [sum(counts) for counts in zip(*buckets, strict=True)] == [40_000, 1_000]
+    assert max(row_count for row_count, _ in buckets) <= rows_max

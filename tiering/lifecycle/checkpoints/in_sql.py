@@ -9,9 +9,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
-from decimal import Decimal
+from decimal import Context, Decimal, localcontext
+from functools import partial
+from itertools import chain, islice
 from typing import Any
 
 from psycopg2 import sql
@@ -41,8 +44,12 @@ from tiering.lifecycle.checkpoints.report import (
 )
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.policy.suites import KEY_UNIQUE
-from tiering.stores.postgres.connection import column_list, execute, fetch, map_errors
+from tiering.stores.postgres.connection import column_list, fetch
+from tiering.stores.postgres.hash_buckets import map_buckets
+from tiering.stores.postgres.pieces import SplitRelation
 from tiering.suite_files import load_suite
+
+Samples = list[dict[str, str | None]]
 
 SELECTED_MAX = 1500
 """PostgreSQL allows 1,664 entries in a target list. A suite that needs more takes another scan."""
@@ -58,8 +65,7 @@ _COUNT = sql.SQL("count(*)")
 
 
 def run_checkpoint(
-    connection: Connection,
-    relation: sql.Composable,
+    split: SplitRelation,
     dataset: Dataset,
     unit: Unit,
     columns: Sequence[Column],
@@ -69,52 +75,48 @@ def run_checkpoint(
     *,
     is_late: bool = False,
 ) -> CheckpointReport:
-    """Validate a unit's rows in PostgreSQL. Read-only, in the caller's transaction.
+    """Validate a unit's rows in PostgreSQL. Only what Great Expectations evaluates needs all pieces at once.
 
     An expectation on a column that the relation lacks fails. `has_unique_key` means that a valid unique index on this
     relation guarantees the key; otherwise duplicates are found with GROUP BY. `is_late` is as in `plan_checks`.
 
     Raises:
         PolicyError: the dataset's suite cannot be read.
+        CommitConflict: the table changed meanwhile.
         TieringError: the driver's error.
     """
     started_at = time.perf_counter()
     checks = plan_checks(dataset, load_suite(dataset), unit, columns, row_count_before, is_late=is_late)
-    with map_errors("checkpoint", str(unit)):
-        checks, measurements = _scan_or_delegate(connection, relation, checks)
-        for check in checks.compiled:
-            counts = measurements.counts[check]
-            is_guaranteed = has_unique_key and set(check.expectation.columns) >= set(dataset.key)
-            if check.operation is CheckOperation.UNIQUE and not is_guaranteed:
-                counts.unexpected, values = _count_duplicates(connection, relation, check)
-                if check.expectation.rule == KEY_UNIQUE:  # messages count the rows that must be removed
-                    measurements.violations[KEY_UNIQUE] = counts.unexpected - values
-            if counts.unexpected and not compute_result(check, measurements.row_count, counts)[0]:
-                counts.samples = _fetch_samples(connection, relation, check, checks.sample_columns(check))
-        if checks.in_gx:
-            gx_expectations = [expectation.to_json() for expectation in checks.in_gx]
-            measurements.from_gx = in_gx.validate_relation(connection, relation, gx_expectations, dataset.key)
+    checks, measurements = _scan_or_delegate(split, checks)
+    for check in checks.compiled:
+        counts = measurements.counts[check]
+        is_guaranteed = has_unique_key and set(check.expectation.columns) >= set(dataset.key)
+        samples: Samples = []
+        if check.operation is CheckOperation.UNIQUE and not is_guaranteed:
+            counts.unexpected, values, samples = _find_duplicates(split, checks, check)
+            if check.expectation.rule == KEY_UNIQUE:  # messages count the rows that must be removed
+                measurements.violations[KEY_UNIQUE] = counts.unexpected - values
+        if counts.unexpected and not compute_result(check, measurements.row_count, counts)[0]:
+            counts.samples = samples or _collect_samples(split, check, checks.sample_columns(check))
+    if checks.in_gx:
+        gx_expectations = [expectation.to_json() for expectation in checks.in_gx]
+        with split.whole().transaction("checkpoint") as connection:
+            measurements.from_gx = in_gx.validate_relation(connection, split.relation, gx_expectations, dataset.key)
     return build_report(checks, measurements, stage, started_at)
 
 
-def _scan_or_delegate(
-    connection: Connection, relation: sql.Composable, checks: UnitChecks
-) -> tuple[UnitChecks, UnitMeasurements]:
+def _scan_or_delegate(split: SplitRelation, checks: UnitChecks) -> tuple[UnitChecks, UnitMeasurements]:
     """Scan the unit. If a sum overflows, leave the sums to Great Expectations, which fails only the one concerned."""
     sums = [check for check in checks.compiled if check.operation in (CheckOperation.MEAN, CheckOperation.SUM)]
     if sums:
-        execute(connection, "SAVEPOINT checkpoint_scan")
-        try:
-            with map_errors("checkpoint", str(checks.unit)):
-                return checks, _scan_unit(connection, relation, checks)
-        except errors.PermanentError:
-            execute(connection, "ROLLBACK TO SAVEPOINT checkpoint_scan")
+        with suppress(errors.PermanentError):
+            return checks, _scan_unit(split, checks)
         compiled = tuple(check for check in checks.compiled if check not in sums)
         checks = replace(checks, compiled=compiled, in_gx=(*checks.in_gx, *(check.expectation for check in sums)))
-    return checks, _scan_unit(connection, relation, checks)
+    return checks, _scan_unit(split, checks)
 
 
-def _scan_unit(connection: Connection, relation: sql.Composable, checks: UnitChecks) -> UnitMeasurements:
+def _scan_unit(split: SplitRelation, checks: UnitChecks) -> UnitMeasurements:
     conditions = {
         check: test for check in checks.compiled if check.is_per_row and (test := _unexpected_condition(check))
     }
@@ -132,26 +134,55 @@ def _scan_unit(connection: Connection, relation: sql.Composable, checks: UnitChe
         if check in conditions:
             (second_pass if check in strict_checks else first_pass)["unexpected", check] = count_any([check])
         if check.operation in AGGREGATES:
-            first_pass["observed", check] = sql.SQL(_STATISTICS[check.operation]).format(
-                _quote_column(check.columns[0])
-            )
+            column = _quote_column(check.columns[0])
+            first_pass["observed", check] = sql.SQL(_STATISTICS[check.operation]).format(column)
+            first_pass["present", check] = sql.SQL("count({})").format(column)
         elif check.operation is not CheckOperation.EXISTS and (missing := _missing_condition(check)):
             first_pass["missing", check] = _count_where(missing)
     for rule, members in joint_rules.items():
         (second_pass if all(check in strict_checks for check in members) else first_pass)["rule", rule] = count_any(
             members
         )
-    values = _select_aggregates(connection, relation, first_pass)
-    values |= _select_aggregates(connection, relation, second_pass) if values["strict"] else {}
+
+    def scan_piece(connection: Connection, relation: sql.Composable) -> dict[object, Any]:
+        values = _select_aggregates(connection, relation, first_pass)
+        if values["strict"]:
+            values |= _select_aggregates(connection, relation, second_pass)
+        return values
+
+    return _combine_pieces(checks, list(split.map("checkpoint", scan_piece, lambda values: values["rows"])))
+
+
+def _combine_pieces(checks: UnitChecks, pieces: Sequence[Mapping[object, Any]]) -> UnitMeasurements:
+    def total(name: object) -> int:
+        return sum(values.get(name, 0) for values in pieces)
+
     counts = {
         check: CheckCounts(
-            unexpected=values.get(("unexpected", check), 0),
-            missing=values.get(("missing", check), 0),
-            observed=_decimal_to_float(values.get(("observed", check))),
+            unexpected=total(("unexpected", check)),
+            missing=total(("missing", check)),
+            observed=_decimal_to_float(_combine_statistic(check, pieces)),
         )
         for check in checks.compiled
     }
-    return UnitMeasurements(values["rows"], counts, {rule: values.get(("rule", rule), 0) for rule in joint_rules})
+    return UnitMeasurements(total("rows"), counts, {rule: total(("rule", rule)) for rule in checks.joint_rules()})
+
+
+def _combine_statistic(check: CompiledCheck, pieces: Sequence[Mapping[object, Any]]) -> Any:
+    """Compute a column's minimum, maximum, mean or sum from those of the pieces; None if it has no value."""
+    pieces = [values for values in pieces if values.get(("present", check))]
+    statistics = [values["observed", check] for values in pieces]
+    if len(statistics) < 2:
+        return next(iter(statistics), None)
+    with localcontext(Context(prec=100, traps=[])):  # opposite infinities add up to NaN, as in PostgreSQL
+        if check.operation is CheckOperation.SUM:
+            return sum(statistics)
+        if check.operation is CheckOperation.MEAN:
+            weights = [values["present", check] for values in pieces]
+            total = sum(Decimal(mean) * weight for mean, weight in zip(statistics, weights, strict=True))
+            return total / sum(weights)
+        extreme = min if check.operation is CheckOperation.MIN else max
+        return extreme(statistics, key=lambda value: (math.isnan(value), value))  # NaN is above every number
 
 
 def _any_unexpected(checks: Sequence[CompiledCheck]) -> sql.Composable:
@@ -253,6 +284,24 @@ def _bound_literal(bound: Any, column: Column) -> sql.Composable:
     return sql.Literal(decimal_of(bound))
 
 
+def _find_duplicates(split: SplitRelation, checks: UnitChecks, check: CompiledCheck) -> tuple[int, int, Samples]:
+    """Return the numbers of `_count_duplicates` for the whole unit, and a few of those rows."""
+    sample_columns = checks.sample_columns(check)
+    samples: Samples = []
+
+    def search_bucket(connection: Connection, relation: sql.Composable, names: Sequence[str]) -> tuple[int, int]:
+        rows, values = _count_duplicates(connection, relation, check)
+        if rows and len(samples) < SAMPLES_MAX:
+            columns = [column for column in sample_columns if not names or column.name in names]
+            samples.extend(_fetch_samples(connection, relation, check, columns))
+        return rows, values
+
+    identifying_names = {*checks.dataset.key, checks.dataset.subject}  # an erasure finds a sample by its subject
+    kept_names = [column.name for column in sample_columns if column.name in identifying_names]
+    buckets = map_buckets(split, check.expectation.columns, kept_names, search_bucket)
+    return sum(rows for rows, _ in buckets), sum(values for _, values in buckets), samples[:SAMPLES_MAX]
+
+
 def _count_duplicates(connection: Connection, relation: sql.Composable, check: CompiledCheck) -> tuple[int, int]:
     """Return the number of rows whose values occur more than once, and the number of those values."""
     statement = sql.SQL(
@@ -270,9 +319,14 @@ def _no_nulls_condition(check: CompiledCheck) -> sql.Composable:
     return sql.SQL(" AND ").join(sql.SQL("{} IS NOT NULL").format(_quote_column(column)) for column in check.columns)
 
 
+def _collect_samples(split: SplitRelation, check: CompiledCheck, columns: Sequence[Column]) -> Samples:
+    pieces = split.map("checkpoint", partial(_fetch_samples, check=check, columns=columns))
+    return list(islice(chain.from_iterable(pieces), SAMPLES_MAX))
+
+
 def _fetch_samples(
     connection: Connection, relation: sql.Composable, check: CompiledCheck, columns: Sequence[Column]
-) -> list[dict[str, str | None]]:
+) -> Samples:
     """Fetch a few unexpected rows. Values are cast to text, because not all of them convert to Python."""
     column_names = [column.name for column in columns]
     if check.operation is CheckOperation.UNIQUE:

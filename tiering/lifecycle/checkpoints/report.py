@@ -193,6 +193,7 @@ def _row_text(row: Mapping[str, object]) -> str:
 def _sample_lists(check: CompiledCheck, samples: Sequence[Mapping[str, str | None]], checks: UnitChecks) -> Json:
     """Arrange sample rows as Great Expectations does: the values, the values with their keys, and the rows."""
     columns = checks.sample_columns(check)
+    columns = [column for column in columns if column.name in samples[0]]  # a large unit's duplicates have fewer
     rows = [{column.name: _parse_sample_value(sample[column.name], column) for column in columns} for sample in samples]
     tested_columns, key = (
         [column.name for column in check.columns],

@@ -29,6 +29,7 @@ from tiering.lifecycle.move_context import (
     copy_step_details,
     fingerprint_relation,
     run_concurrently,
+    sum_piece_fingerprints,
     verify_copy,
 )
 from tiering.lifecycle.plan.storage_class import first_class, nearest_class
@@ -46,7 +47,8 @@ from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import LakeFileDescription
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres.connection import identifier
+from tiering.stores.postgres.pieces import split_relation
+from tiering.stores.progress import Progress
 from tiering.stores.scratch_space import require_scratch_space
 from tiering.stores.warm.segments import Segments, array_columns
 from tiering.suite_files import load_suite
@@ -93,11 +95,21 @@ def write_lake_file(
     batches: Iterable[pa.RecordBatch],
     columns: Sequence[Column],
     footer: Mapping[str, str] | None = None,
+    expected_rows: int = 0,
 ) -> Iterator[LocalLakeFile]:
-    """Write batches in the dataset's order to an unlinked file, which the kernel frees even after a kill."""
+    """Write batches in the dataset's order to an unlinked file, which the kernel frees even after a kill.
+
+    With `expected_rows`, a lack of scratch space is noticed early, and raises StoreFull.
+    """
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         order = dataset.sort or dataset.key
-        write = partial(parquet.write_parquet, scratch=stores.scratch_dir, footer=footer)
+        write = partial(
+            parquet.write_parquet,
+            scratch=stores.scratch_dir,
+            footer=footer,
+            subject=dataset.name,
+            expected_rows=expected_rows,
+        )
         if is_originals(dataset.name, dataset.key):
             write = partial(write, unique_texts=("id", "version"), blob_column="document")
         receipt = write(batches, columns, order, file)
@@ -132,20 +144,22 @@ def write_batches(
     columns: tuple[Column, ...],
     details: Callable[[], MoveDetails] = MoveDetails,
     state: State = State.COPIED,
+    expected_rows: int = 0,
 ) -> MoveRecord:
     """Write batches as a Parquet file, upload it under a content-hashed key and advance the move to `state`.
 
     `state` is SEALED when the check step makes the copy. `details` is called after the last batch and returns more
-    details to record.
+    details to record. `expected_rows` defaults to the rows of the move's source.
     """
     stores, dataset, unit = context.stores, context.dataset, context.unit
     column_types = tuple((column.field_id, column.name, column.pg_type) for column in columns)
     description = LakeFileDescription(
         unit, context.record.move_id, column_types, context.stores.ownership.installation_id()
     )
+    expected_rows = expected_rows or context.record.row_count
     with ThreadPoolExecutor(1) as pool:
         table = pool.submit(ensure_table, stores, dataset, columns, [unit])
-        with write_lake_file(stores, dataset, batches, columns, description.footer) as file:
+        with write_lake_file(stores, dataset, batches, columns, description.footer, expected_rows) as file:
             table.result()
             key = lake_key(unit, dataset.unit, file.receipt.sha256)
             context = context.with_record(context.advance_and_commit(State.SEALED, target=stores.location(key)))
@@ -192,19 +206,15 @@ def _object_lock_end(context: MoveContext) -> datetime | None:
 def read_rows(
     context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
 ) -> Generator[pa.RecordBatch, None, None]:
-    """Read a relation's rows. A table is read over several connections, and segments as arrays."""
-
-    def connect() -> Connection:
-        return context.stores.warm.connect(f"export {context.unit}")
-
-    if isinstance(relation, sql.Identifier):
-        yield from pgcopy.read_parallel(connect, relation.strings, columns)
-    elif isinstance(relation, Segments) and (arrays := array_columns(context.dataset, columns)) is not None:
-        table, stored = identifier(relation.table).strings, relation.stored_relation(columns)
-        yield from pgcopy.read_parallel(connect, table, columns, through=stored, arrays=arrays, readers=2)
-    else:
-        with closing(connect()) as connection:
-            yield from pgcopy.read_batches(connection, relation, columns)
+    """Read a relation's rows in pieces. A table is read over several connections, and segments as arrays."""
+    stores = context.stores
+    read = partial(pgcopy.read_parallel, stores.warm, relation, columns, str(context.unit), scratch=stores.scratch_dir)
+    if not isinstance(relation, Segments):
+        return read()
+    arrays = array_columns(context.dataset, columns)
+    if arrays is None:  # they may have long values
+        return read(readers=1)
+    return read(through=relation.stored_relation(columns), arrays=arrays, readers=2)
 
 
 def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
@@ -217,21 +227,18 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
     def read_back() -> Fingerprint:
         with open_lake_file(context.stores, written_record(context)) as file:
             batches = parquet.read_parquet_batches(file, hashed_columns, keeps_plain_text=True)
-            return pghash.fingerprint_batches(batches, hashed_columns, context.dataset.key)
+            progress = Progress("read back", subject, context.record.row_count)
+            return pghash.fingerprint_batches(progress.track(batches), hashed_columns, context.dataset.key)
 
     def hash_source() -> Fingerprint:
-        with context.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
-            if isinstance(relation, Segments) and (
-                fingerprint := _known_fingerprint(context, relation.change_stamp(connection))
-            ):
+        if isinstance(relation, Segments):
+            with context.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
+                stamp = relation.change_stamp(connection)
+            if fingerprint := _known_fingerprint(context, stamp):
                 return pghash.without_counts(fingerprint)
-            return pghash.hash_sums(
-                connection,
-                relation,
-                hashed_columns,
-                context.dataset.key,
-                _find_unsigned_columns(context, hashed_columns),
-            )
+        unsigned = _find_unsigned_columns(context, hashed_columns)
+        hash_piece = partial(pghash.hash_sums, columns=hashed_columns, key=context.dataset.key, unsigned=unsigned)
+        return sum_piece_fingerprints(split_relation(context.stores.warm, relation, subject), hash_piece)
 
     source, full_fingerprint = run_concurrently(hash_source, read_back)
     copy = pghash.without_counts(full_fingerprint)

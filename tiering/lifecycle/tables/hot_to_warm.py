@@ -46,18 +46,11 @@ class TableHotToWarm(CheckedTransitionEffects):
         )
         with context.stores.hot.transaction("check", str(context.unit), read_only=True) as connection:
             is_unique = partitions.unique_key_covers(connection, source, dataset.key)
-            relation, is_late = identifier(source), context.record.transition is Transition.MERGE
-            return run_checkpoint(
-                connection,
-                relation,
-                dataset,
-                context.unit,
-                columns,
-                previous_count,
-                is_unique,
-                "sealed",
-                is_late=is_late,
-            )
+        split = split_relation(context.stores.hot, identifier(source), str(context.unit))
+        is_late = context.record.transition is Transition.MERGE
+        return run_checkpoint(
+            split, dataset, context.unit, columns, previous_count, is_unique, "sealed", is_late=is_late
+        )
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
+from itertools import pairwise
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -12,44 +14,87 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.postgres import partitions, times
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_one, identifier
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch_one, fetch_value, identifier
+from tiering.stores.postgres.pieces import count_pieces, split_relation
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import join_ancestors
 from tiering.stores.postgres.rows.transfer import datasets_in_batch
 from tiering.stores.postgres.value_sizes import VARIABLE_KINDS, has_toast_data, value_size
+from tiering.stores.progress import Progress
 
 VALUE_BYTES_MAX, ROW_BYTES_MAX = 64 << 20, 256 << 20
 _STORED_BYTES_MIN = VALUE_BYTES_MAX // 2048
 """TOAST shrinks a value at most 255 times, and escapes make its text at most six times as long."""
+_PIECE_BYTES = 256 << 20
+"""Larger than for a copy, because most values are not read."""
 
 
 def require_supported_sizes(context: MoveContext) -> None:
     """Raise ValueTooLarge for a hot row of the unit, or a child row that would leave with it, unless it is forced."""
     if context.record.forced_because:
         return
-    dataset, unit = context.dataset, context.unit
-    with context.stores.hot.transaction("measure", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+    dataset = context.dataset
+    unit = context.unit
+    transaction = partial(context.stores.hot.transaction, "measure", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS)
+    with transaction() as connection:
         source = _source_table(connection, dataset, unit)
+        members = []
         for member in datasets_in_batch(dataset):
             table = source if member is dataset else member.table
-            if not has_toast_data(connection, table):
-                continue
-            rows = sql.SQL("(SELECT * FROM {} WHERE {})").format(
-                identifier(source), times.unit_condition(unit, dataset)
-            )
-            if member is not dataset:
-                relations = {
-                    other.name: rows if other is dataset else identifier(other.table) for other in dataset.family
-                }
-                joined = join_ancestors(connection, member, relations=relations)
-                rows = sql.SQL("(SELECT {}.* FROM {})").format(sql.Identifier(member.name), joined)
-            columns = plan_columns(partitions.described_columns(connection, table))
-            if cause := _describe_large_row(connection, member, rows, columns):
+            if has_toast_data(connection, table):
+                members.append((member, plan_columns(partitions.described_columns(connection, table))))
+    if not members:
+        return
+    conditions = _split_unit(context, source)
+    progress = Progress("measure", str(unit), len(conditions), "piece")
+    for condition in conditions:
+        rows = sql.SQL("(SELECT * FROM {} WHERE {} AND {})").format(
+            identifier(source), times.unit_condition(unit, dataset), condition
+        )
+        for member, columns in members:
+            with transaction() as connection:
+                cause = _describe_large_row(
+                    connection, member, _member_rows(connection, dataset, member, rows), columns
+                )
+            if cause:
                 hint = (
                     f"Shorten the value or store it elsewhere, then run `tiering release {unit.name}`. "
                     "With `--force` it moves as it is, in more memory: see docs/reference/limits.md."
                 )
                 raise errors.ValueTooLarge("seal", str(unit), cause, hint)
+        progress.advance(1)
+
+
+def _split_unit(context: MoveContext, source: str) -> list[sql.Composable]:
+    """Split a unit's hot rows: by time if an index finds them, and by blocks if the whole table is scanned anyway.
+
+    The table still takes writes, so a row can escape the check, as can one that is written after it.
+    """
+    unit = context.unit
+    explain = sql.SQL("EXPLAIN (FORMAT JSON) SELECT ctid FROM {} WHERE {}").format(
+        identifier(source), times.unit_condition(unit, context.dataset)
+    )
+    mean_row = "SELECT pg_table_size(oid) / reltuples FROM pg_class WHERE oid = %s::regclass AND reltuples > 0"
+    with context.stores.hot.transaction("measure", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        execute(connection, "SET LOCAL max_parallel_workers_per_gather = 0")  # the scan is then the plan's top node
+        plan = fetch_value(connection, explain)[0]["Plan"]
+        row_bytes = fetch_value(connection, mean_row, (partitions.regclass(source),)) or 0
+        count = count_pieces(connection, plan["Plan Rows"] * row_bytes, _PIECE_BYTES)
+    if plan["Node Type"] == "Seq Scan" or not row_bytes:
+        split = split_relation(context.stores.hot, identifier(source), str(unit), _PIECE_BYTES)
+        return [piece.condition for piece in split.pieces]
+    edges = [unit.begin + (unit.end - unit.begin) // count * number for number in range(count)]
+    parts = [Unit(unit.dataset, begin, end) for begin, end in pairwise([*edges, unit.end])]
+    return [times.unit_condition(part, context.dataset) for part in parts]
+
+
+def _member_rows(connection: Connection, dataset: Dataset, member: Dataset, rows: sql.Composable) -> sql.Composable:
+    """Return the rows of the dataset or of a descendant that leave with these rows of the dataset."""
+    if member is dataset:
+        return rows
+    relations = {other.name: rows if other is dataset else identifier(other.table) for other in dataset.family}
+    joined = join_ancestors(connection, member, relations=relations)
+    return sql.SQL("(SELECT {}.* FROM {})").format(sql.Identifier(member.name), joined)
 
 
 def _source_table(connection: Connection, dataset: Dataset, unit: Unit) -> str:

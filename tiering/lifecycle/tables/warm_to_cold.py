@@ -19,6 +19,7 @@ from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.pieces import split_relation
 from tiering.suite_files import load_suite
 
 
@@ -68,8 +69,8 @@ class TableWarmToCold(SinglePassTransitionEffects):
             is_unique = partitions.unique_key_covers(connection, keyed_table, dataset.key)
 
         def check_in_sql() -> CheckpointReport:
-            with warm.transaction("check", str(unit), read_only=True) as connection:
-                return run_checkpoint(connection, relation, dataset, unit, columns, None, is_unique, "sealed")
+            split = split_relation(warm, relation, str(unit))
+            return run_checkpoint(split, dataset, unit, columns, None, is_unique, "sealed")
 
         if context.record.forced_because or not is_unique:
             return check_in_sql()

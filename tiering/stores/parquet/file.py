@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -21,6 +22,7 @@ import pyarrow.parquet as pq
 
 from tiering.errors import CorruptCopy, SchemaMismatch, StoreFull, StoreUnavailable
 from tiering.model import EXACT_COLUMN, Column, Kind
+from tiering.stores import scratch_space
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.pages import CONTAINER_SIZE_MAX, PAGE_BYTES_MAX, check_pages, open_parquet
@@ -29,6 +31,7 @@ from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_type, batch_schema,
 from tiering.stores.parquet.row_groups import read_row_group
 from tiering.stores.parquet.sort import SortedRows
 from tiering.stores.pipe import read_ahead
+from tiering.stores.progress import Progress
 
 ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
@@ -48,6 +51,11 @@ _SINK_BYTES = 1 << 20
 """Write buffer size. Without it, each of a file's thousands of pages would be a call into Python."""
 _ENCODED_ROWS = 16_384
 """Rows encoded per call. With Arrow's default of 1,024, call overhead is 5% of the write time."""
+_SPILLED_ROW_BYTES_MIN = 16
+_FORECAST_FACTOR_MAX = 10
+"""The first rows may be the longest ones, so a forecast from few of them must not refuse a unit that fits."""
+_FILE_SHARE = 0.25
+"""The typical size of a file, relative to its spills."""
 
 # Sorted integers differ little between rows. Decimals of up to 18 digits are stored as integers too.
 _DELTA = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
@@ -81,6 +89,8 @@ def write_parquet(
     footer: Mapping[str, str] | None = None,
     unique_texts: Sequence[str] = (),
     blob_column: str = "",
+    subject: str = "file",
+    expected_rows: int = 0,
 ) -> ParquetReceipt:
     """Write the batches, globally sorted, as one Parquet file.
 
@@ -93,6 +103,8 @@ def write_parquet(
         footer: key-value metadata to store in the file.
         unique_texts: text columns whose values do not repeat, so that a dictionary would only add bytes.
         blob_column: a column that has most of the bytes, and is read by key. It is compressed harder, in small groups.
+        subject: for errors and progress.
+        expected_rows: about how many rows will come, to forecast the scratch space.
 
     Raises:
         SchemaMismatch: `sort` is empty or names an unknown column.
@@ -108,28 +120,47 @@ def write_parquet(
     options = _writer_options(columns, sort, unique_texts, blob_column)
     rows = SortedRows(batch_schema(columns), sort, scratch)
     try:
+        _sort_batches(batches, rows, scratch, subject, expected_rows)
         if path is not None:
             with path.open("w+b") as file:
-                return _write_sorted_file(batches, rows, file, options, footer, bool(blob_column))
-        return _write_sorted_file(batches, rows, sink, options, footer, bool(blob_column))  # type: ignore[arg-type]
+                return _write_sorted_file(subject, rows, file, options, footer, bool(blob_column))
+        return _write_sorted_file(subject, rows, sink, options, footer, bool(blob_column))  # type: ignore[arg-type]
     except BaseException as exc:
         if path is not None:
             path.unlink(missing_ok=True)
         if isinstance(exc, OSError):
-            raise StoreFull("write parquet", str(path or "file"), str(exc)) from exc
+            raise StoreFull("write parquet", str(path or subject), str(exc), scratch_space.HINT) from exc
         raise
 
 
+def _sort_batches(
+    batches: Iterable[pa.RecordBatch], rows: SortedRows, scratch: Path | None, subject: str, expected_rows: int
+) -> None:
+    """Add the batches to the sort. Check the scratch space before the first one, and again after each spill."""
+    require_space = partial(scratch_space.require_scratch_space, scratch, operation="write parquet", subject=subject)
+    require_space(expected_rows * _SPILLED_ROW_BYTES_MIN)
+    checked_bytes = 0
+    for batch in batches:
+        rows.add(batch)
+        if (spilled_bytes := rows.spilled_bytes) != checked_bytes:
+            require_space(forecast_scratch_bytes(spilled_bytes, rows.row_count, expected_rows))
+            checked_bytes = spilled_bytes
+
+
+def forecast_scratch_bytes(spilled_bytes: int, row_count: int, expected_rows: int) -> int:
+    """Estimate the space that the remaining spills and the file will take, after `row_count` rows."""
+    growth = min(max(expected_rows / row_count, 1), _FORECAST_FACTOR_MAX)
+    return int(spilled_bytes * growth * (1 + _FILE_SHARE)) - spilled_bytes
+
+
 def _write_sorted_file(
-    batches: Iterable[pa.RecordBatch],
+    subject: str,
     rows: SortedRows,
     file: BinaryIO,
     options: Mapping[str, Any],
     footer: Mapping[str, str] | None,
     is_wide: bool,
 ) -> ParquetReceipt:
-    for batch in batches:
-        rows.add(batch)
     per_group, group_bytes = _group_limits(max(rows.row_bytes, _WIDE_ROW_BYTES if is_wide else 1), rows.row_count)
     options = _adapt_to_long_values(options, rows)
     schema = pa.schema([field.with_type(rows.decoded_type(field)) for field in rows.schema])
@@ -142,7 +173,7 @@ def _write_sorted_file(
         pa.BufferedOutputStream(pa.PythonFile(output, "w"), _SINK_BYTES) as sink,
         pq.ParquetWriter(sink, schema, **options) as writer,
     ):
-        for group in read_ahead(groups):
+        for group in Progress("write parquet", subject, rows.row_count).track(read_ahead(groups)):
             writer.write_table(group, row_group_size=per_group)
             if per_group < ROW_GROUP_ROWS_MAX:  # narrow groups reuse the memory, and would fault it in again
                 rows.release_memory()

@@ -28,6 +28,8 @@ WORD_ROWS_MAX = 262_144
 _COLUMNS_MAX = 48
 """A run takes 1 MiB per column."""
 _INDEX_MAX = 3_000_000
+_READ_ROWS = 1_024
+_SLICE_BYTES_MAX = 16 << 20
 _ALL_PRESENT = np.empty(0, np.uint8)
 
 
@@ -58,7 +60,7 @@ class _SpilledRun:
 
     def row_range(self, first: int, end: int) -> tuple[int, int]:
         """Return the row range of the words with ranks in `[first, end)`."""
-        offset, until = np.searchsorted(self.places, (first, end))
+        offset, until = self.places.searchsorted(np.array((first, end), self.places.dtype))
         return int(self.ends[offset - 1]) if offset else 0, int(self.ends[until - 1]) if until else 0
 
 
@@ -81,6 +83,7 @@ class FixedRuns:
         self._index_size = 0
         self._runs: list[_SpilledRun] = []
         self._file: Any = None
+        self.spilled_bytes = 0
 
     def measure_text(self, name: str) -> tuple[int, int]:
         """Return the total length of a text column's values, and that of the longest."""
@@ -161,8 +164,8 @@ class FixedRuns:
     def _spill(self, values: Any, order: Any) -> int:
         target = self._spare.view(values.dtype)[: order.size]
         gather_values(values, order, target)
-        offset = int(self._file.tell())
-        self._file.write(target.data)
+        offset = self.spilled_bytes
+        self.spilled_bytes += self._file.write(target.data)
         return offset
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
@@ -175,6 +178,9 @@ class FixedRuns:
         for run in self._runs:
             run.places = ranks[name][run.places]
         counts = self.counts[name][np.argsort(ranks[name])]
+        # Each slice reads from every run, so with slices of one size the reads would grow with the square of the rows.
+        row_bytes = sum(kind.itemsize for kind in self._kinds)
+        rows = max(rows, min(len(self._runs) * _READ_ROWS, _SLICE_BYTES_MAX // row_bytes, WORD_ROWS_MAX))
         first = pending_rows = 0
         for place, count in enumerate(counts.tolist(), 1):
             pending_rows += count
@@ -203,6 +209,7 @@ class FixedRuns:
     def _read_sorted_range(self, first: int, end: int, count: int, ranks: dict[str, Any]) -> pa.Table:
         """Read and sort the rows of the words with ranks in `[first, end)`."""
         ranges = [(run, *run.row_range(first, end)) for run in self._runs]
+        ranges = [(run, begin, until) for run, begin, until in ranges if until > begin]
         key_columns: dict[int, tuple[Any, Any]] = {}
         keys: list[Any] = []
         for name in self.sort:
@@ -235,12 +242,11 @@ class FixedRuns:
         validity = np.ones(count, np.uint8) if has_nulls else None
         offset = 0
         for run, begin, end in ranges:
-            if end > begin:
-                self._read_into(values[offset : offset + end - begin], run.columns[i], begin)
-                validity_offset = run.present[i]
-                if validity is not None and validity_offset is not None:
-                    self._read_into(validity[offset : offset + end - begin], validity_offset, begin)
-                offset += end - begin
+            self._read_into(values[offset : offset + end - begin], run.columns[i], begin)
+            validity_offset = run.present[i]
+            if validity is not None and validity_offset is not None:
+                self._read_into(validity[offset : offset + end - begin], validity_offset, begin)
+            offset += end - begin
         return values, validity
 
     def _read_into(self, target: Any, offset: int, begin: int) -> None:

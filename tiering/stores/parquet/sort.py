@@ -77,6 +77,13 @@ class SortedRows:
         """The size of the longest value in each variable-length column."""
         return self._measure_text()[1]
 
+    @property
+    def spilled_bytes(self) -> int:
+        """The size of the spill files."""
+        if self._fast_path is not None:
+            return self._fast_path.spilled_bytes
+        return sum(run.stored_bytes for run in self._runs)
+
     def _measure_text(self) -> tuple[int, dict[str, int]]:
         if self._fast_path is None:
             return self._text_bytes, self._longest
@@ -146,16 +153,27 @@ class SortedRows:
         self._batch_bytes = 0
         return self._sort_parts(self._batches)
 
+    def _spill_buffer(self) -> None:
+        """Spill the buffer. It continues a run that ends before it, so nearly sorted rows are merged only once."""
+        table = self._sort_buffer()
+        first_key, last_key = self._row_keys(table, [0, len(table) - 1])
+        earlier_runs = [run for run in self._runs if run.level == 0 and run.last_key <= first_key]
+        run = max(earlier_runs, key=lambda run: run.last_key) if earlier_runs else self._begin_run(0)
+        self._extend_run(run, [table])
+        run.last_key = last_key
+
     def _close_run(self) -> None:
-        self._spill_run([self._sort_buffer()], 0)
+        self._spill_buffer()
         while len(self._runs) >= _RUNS_PER_MERGE and self._runs[-_RUNS_PER_MERGE].level == self._runs[-1].level:
             self._runs, newest = self._runs[:-_RUNS_PER_MERGE], self._runs[-_RUNS_PER_MERGE:]
-            self._spill_run(self._merge_runs(newest), newest[0].level + 1)
+            self._extend_run(self._begin_run(newest[0].level + 1), self._merge_runs(newest))
         self.release_memory()
 
-    def _spill_run(self, tables: Iterable[pa.Table], level: int) -> None:
-        run = SortedRun(self._scratch, level)
-        self._runs.append(run)
+    def _begin_run(self, level: int) -> SortedRun:
+        self._runs.append(SortedRun(self._scratch, level))
+        return self._runs[-1]
+
+    def _extend_run(self, run: SortedRun, tables: Iterable[pa.Table]) -> None:
         for table in tables:
             sizes = self.row_sizes(table)
             blocks = list(split_by_size(sizes, self._block_bytes))
@@ -167,7 +185,7 @@ class SortedRows:
         if self._fast_path is not None:
             yield from self._fast_path.slices(rows)
         elif self._runs:
-            self._spill_run([self._sort_buffer()], 0)
+            self._spill_buffer()
             yield from self._merge_runs(self._runs)
         elif self._batches:
             yield self._sort_buffer()

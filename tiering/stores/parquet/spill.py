@@ -44,6 +44,8 @@ class SortedRun:
         self.file = tempfile.TemporaryFile(dir=scratch, prefix="tiering-sort-")  # noqa: SIM115 - closed by `close`
         self.level = level
         self.blocks: list[SpilledBlock] = []
+        self.last_key: tuple[Any, ...] = ()
+        self.stored_bytes = 0
 
     def append(self, rows: pa.Table, first_key: tuple[Any, ...], size_bytes: int) -> None:
         """Write the next block."""
@@ -56,6 +58,7 @@ class SortedRun:
             SpilledBlock(self.file, first_key, size_bytes, schema, self.file.tell(), stored.size, message.size)
         )
         self.file.write(stored)
+        self.stored_bytes += stored.size
 
     def close(self) -> None:
         """Free the run's disk space."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
@@ -20,7 +20,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.stores.pipe import map_in_background
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, identifier
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, identifier
 from tiering.stores.progress import Progress
 
 Result = TypeVar("Result")
@@ -36,9 +36,10 @@ _INLINE_BYTES = 1_024
 _COMPRESSION_RATIO = 8
 """Assumed for a compressed value of a type whose length cannot be read without decompressing it."""
 
-_DESCRIBE = """
+_CONFIGURED_BYTES = "pg_size_bytes(nullif(current_setting('tiering.piece_bytes', true), ''))"
+_DESCRIBE = f"""
     SELECT pg_relation_size(c.oid), coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0),
-           current_setting('block_size')::int, pg_size_bytes(nullif(current_setting('tiering.piece_bytes', true), '')),
+           current_setting('block_size')::int, {_CONFIGURED_BYTES},
            ARRAY[concat_ws(' ', c.oid, pg_relation_filenode(c.oid), pg_relation_size(c.oid),
                            extract(epoch FROM pg_postmaster_start_time()),
                            (SELECT xmin FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'sealed_rows'))]
@@ -99,13 +100,24 @@ class SplitRelation:
         if len(self.pieces) > 1:
             execute(connection, "SET LOCAL enable_seqscan = off")
 
+    def whole(self) -> SplitRelation:
+        """Return the relation as one piece, for a statement that needs all rows at once."""
+        return replace(self, pieces=_build_pieces(self.relation, ()))
+
+    @contextmanager
+    def reading(self, connection: Connection) -> Iterator[None]:
+        """Surround the read of one piece in the caller's transaction; CommitConflict if the table has changed."""
+        if len(self.pieces) > 1:
+            self.require_unchanged(connection)  # with other column types, the read would fail permanently
+        self.prefer_range_scan(connection)
+        yield
+        self.require_unchanged(connection)
+
     @contextmanager
     def transaction(self, operation: str) -> Iterator[Connection]:
-        """Open a read-only transaction for one piece. At its end, raise CommitConflict if the table has changed."""
-        with self.database.transaction(operation, self.subject, read_only=True) as connection:
-            self.prefer_range_scan(connection)
+        """Open a read-only transaction for `reading` one piece."""
+        with self.database.transaction(operation, self.subject, read_only=True) as connection, self.reading(connection):
             yield connection
-            self.require_unchanged(connection)
 
     def map(
         self,
@@ -163,6 +175,12 @@ def split_relation(
         edges.update(_find_toast_edges(block_ranges, name, piece_bytes))
     pieces = _build_pieces(relation, sorted(edges))
     return SplitRelation(database, relation, subject, pieces, name, tuple(stamp), size_bytes, toast_bytes > 0)
+
+
+def count_pieces(connection: Connection, size_bytes: float, piece_bytes: int = PIECE_BYTES) -> int:
+    """Return the number of pieces for this much data, for a caller that splits it by something other than `ctid`."""
+    configured_bytes = fetch_value(connection, f"SELECT {_CONFIGURED_BYTES}")
+    return int(size_bytes // min(piece_bytes, configured_bytes or piece_bytes)) + 1
 
 
 def _build_pieces(relation: sql.Composable, edges: Sequence[tuple[int, int]]) -> tuple[Piece, ...]:

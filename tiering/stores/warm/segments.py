@@ -62,8 +62,8 @@ class Segments(sql.Composable):
 
     def restrict(self, condition: sql.Composable) -> sql.Composable:
         """Return the subquery for the segments whose `ctid` meets a condition."""
-        rows = decompress_query(self.table, self._dataset, self._columns)
-        return sql.SQL("({} WHERE {}) AS unpacked").format(rows, condition)
+        segments = sql.SQL("(SELECT * FROM {} WHERE {})").format(identifier(self.table), condition)
+        return sql.SQL("({}) AS unpacked").format(_unnest_query(segments, self._dataset, self._columns))
 
     def stored_relation(self, columns: Sequence[Column]) -> sql.Composable:
         """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
@@ -117,6 +117,10 @@ def _is_array(column: Column) -> bool:
 
 def decompress_query(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     """Build the SELECT that expands segments into the dataset's rows, with the columns in their original order."""
+    return _unnest_query(identifier(table), dataset, columns)
+
+
+def _unnest_query(segments: sql.Composable, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     arrays = [c for c in columns if c.name not in series_columns(dataset)]
     values = [
         sql.Identifier("p", c.name) if c.name in series_columns(dataset) else _element_expression(c) for c in columns
@@ -125,7 +129,7 @@ def decompress_query(table: str, dataset: Dataset, columns: Sequence[Column]) ->
     # In the select list, unnest walks the arrays in step. In FROM it would materialise each one, taking twice as long.
     unnests = [sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(c.name)) for c in arrays]
     return sql.SQL("SELECT {} FROM {} p CROSS JOIN LATERAL (SELECT {}) AS u").format(
-        sql.SQL(", ").join(select_list), identifier(table), sql.SQL(", ").join(unnests)
+        sql.SQL(", ").join(select_list), segments, sql.SQL(", ").join(unnests)
     )
 
 

@@ -1,159 +1,175 @@
-"""Read one table over several connections that share a snapshot."""
+"""Read the pieces of one relation over several connections, each piece in a short transaction."""
 
 from __future__ import annotations
 
+import math
 import queue
+import tempfile
 import threading
-from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.errors import StoreFull
 from tiering.model import Column
-from tiering.stores.postgres.connection import fetch_value, map_errors
-from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, quote_relation, read_batches
+from tiering.stores import scratch_space
+from tiering.stores.postgres.connection import Postgres, fetch_value
+from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, read_batches
+from tiering.stores.postgres.pieces import LANES, Piece, SplitRelation, split_relation
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, row_size
+from tiering.stores.progress import Progress
 
-_READER_BYTES_MIN = 1 << 19
+WAIT_SECONDS = 20.0
 _LONG_ROW_BYTES = 2 << 20
 """A table with a longer row gets one reader, because each holds several copies of a row."""
 
+Batches = Generator[pa.RecordBatch, None, None]
+
 
 def read_parallel(
-    connect: Callable[[], Connection],
-    table: str | tuple[str, ...],
+    database: Postgres,
+    relation: sql.Composable,
     columns: Sequence[Column],
+    subject: str,
     *,
     through: sql.Composable | None = None,
     arrays: Collection[str] | None = None,
-    readers: int = 3,
+    readers: int = LANES,
     rows_per_batch: int = ROWS_PER_BATCH,
-) -> Iterator[pa.RecordBatch]:
-    """Read one table over several connections, by block ranges in one snapshot. Batches come in any order.
+    scratch: Path | None = None,
+    wait_seconds: float = WAIT_SECONDS,
+) -> Batches:
+    """Read a relation that does not change. Batches come in any order, and count only if the iterator ends normally.
 
     Args:
-        connect: opens a connection that is not in a transaction; this function closes it.
-        table: a plain table or leaf partition. Views and partitioned parents have no blocks.
+        database: where the relation is.
+        relation: as in `split_relation`.
         columns: the columns to read, in order.
-        through: a subquery of the table that includes `ctid`, to read in its place.
+        subject: for errors and progress.
+        through: a subquery of the relation's table that includes `ctid`, to read in its place.
         arrays: as in `read_batches`.
         readers: the maximum connections; small tables use one. Two cores need three to stay busy.
         rows_per_batch: the maximum rows per batch.
+        scratch: the directory for the rest of a piece that the consumer is too slow for.
+        wait_seconds: the age from which a piece's transaction no longer waits for the consumer.
 
     Raises:
+        CommitConflict: the table changed meanwhile.
         TieringError: the first error of any reader, as for `read_batches`.
     """
-    subject = ".".join(table) if isinstance(table, tuple) else table
-    read = partial(read_batches, arrays=arrays, rows_per_batch=rows_per_batch, subject=subject)
-    with map_errors("read", subject):
-        leader = connect()
-        try:
-            blocks, size_bytes, snapshot = _export_snapshot(leader, table)
-            if through is None and _has_long_row(leader, table, columns):
-                readers = 1
-        except BaseException:
-            leader.close()
-            raise
-    ranges = _split_blocks(blocks, max(1, min(readers, blocks, size_bytes // _READER_BYTES_MIN)))
-    results: queue.Queue[pa.RecordBatch | BaseException | None] = queue.Queue(maxsize=len(ranges))
-    stop = threading.Event()
+    split = split_relation(database, relation, subject, readers=readers)
+    readers = min(readers, len(split.pieces))
+    if readers > 1 and through is None and _has_long_row(split, columns):
+        readers = 1
+    progress = Progress("read", subject, len(split.pieces))
 
-    def read_range(number: int, where: sql.Composable) -> None:
-        connection: Connection | None = None
+    def read_piece(piece: Piece) -> Batches:
+        source = through or piece.relation
+        where = piece.condition if through else None
+        with database.snapshot("read", subject) as connection, split.reading(connection):
+            batches = read_batches(
+                connection, source, columns, where=where, arrays=arrays, rows_per_batch=rows_per_batch, subject=subject
+            )
+            yield from progress.track(batches, work=0)
+        progress.advance(0, work=1)
+
+    # A relation that cannot be split would end up in the scratch directory whole.
+    patience_seconds = wait_seconds if split.table else math.inf
+    yield from _Readers(split.pieces, read_piece, readers, scratch, patience_seconds).batches()
+
+
+class _Readers:
+    """Threads that each take the next piece, and hand its batches to one consumer."""
+
+    def __init__(
+        self,
+        pieces: Iterable[Piece],
+        read_piece: Callable[[Piece], Batches],
+        count: int,
+        scratch: Path | None,
+        wait_seconds: float,
+    ) -> None:
+        self._pieces = deque([*pieces, *[None] * count])  # each thread ends at a None
+        self._read_piece = read_piece
+        self._scratch = scratch
+        self._wait_seconds = wait_seconds
+        self._results: queue.Queue[Any] = queue.Queue(maxsize=count)
+        self._stop = threading.Event()
+        self._threads = [threading.Thread(target=self._read_pieces, name="read", daemon=True) for _ in range(count)]
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield batches until each thread has sent None; raise the first error."""
+        for thread in self._threads:
+            thread.start()
         try:
-            if number == 0:
-                connection = leader
-            else:
-                with map_errors("read", "snapshot"):
-                    connection = connect()
-                    _import_snapshot(connection, snapshot)
-            for batch in read(connection, through or table, columns, where=where):
-                if not _put_unless_stopped(results, batch, stop):
-                    return
-            _put_unless_stopped(results, None, stop)
-        except BaseException as exc:
-            _put_unless_stopped(results, exc, stop)
+            for _ in self._threads:
+                while (result := self._results.get()) is not None:
+                    if isinstance(result, BaseException):
+                        raise result
+                    yield result
         finally:
-            # The leader is closed last, below: its snapshot must exist until the others have imported it.
-            if connection is not None and connection is not leader:
-                connection.close()
+            self._stop.set()
+            for thread in self._threads:
+                thread.join()
 
-    threads = [threading.Thread(target=read_range, args=args, name="read", daemon=True) for args in enumerate(ranges)]
-    for thread in threads:
-        thread.start()
-    try:
-        yield from _receive_batches(results, len(threads))
-    finally:
-        stop.set()
-        for thread in threads:
-            thread.join()
-        leader.close()
-
-
-def _receive_batches(results: queue.Queue[Any], readers: int) -> Iterator[pa.RecordBatch]:
-    """Yield batches until each reader has sent None; raise the first error."""
-    while readers:
-        item = results.get()
-        if item is None:
-            readers -= 1
-        elif isinstance(item, BaseException):
-            raise item
-        else:
-            yield item
-
-
-def _put_unless_stopped(target: queue.Queue[Any], item: object, stop: threading.Event) -> bool:
-    """Put an item on the queue, unless the consumer has stopped."""
-    while not stop.is_set():
+    def _read_pieces(self) -> None:
         try:
-            target.put(item, timeout=0.1)
-            return True
-        except queue.Full:
-            continue
-    return False
+            while not self._stop.is_set() and (piece := self._pieces.popleft()):
+                with closing(self._read_piece(piece)) as batches:
+                    self._send_piece(batches)
+            self._send(None)
+        except BaseException as exc:
+            self._send(exc)
 
+    def _send_piece(self, batches: Batches) -> None:
+        deadline = time.monotonic() + self._wait_seconds
+        for batch in batches:
+            if self._send(batch, deadline):
+                continue
+            if not self._stop.is_set():
+                self._send_through_file(chain([batch], batches))
+            return
 
-def _export_snapshot(connection: Connection, table: str | tuple[str, ...]) -> tuple[int, int, str]:
-    """Begin a snapshot. Return the table's blocks, its size including TOAST, and the snapshot's name."""
-    name = quote_relation(table).as_string(connection)
-    with connection.cursor() as cursor:
-        connection.autocommit = True
-        cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        cursor.execute(
-            """SELECT pg_relation_size(t) / current_setting('block_size')::int, pg_table_size(t), pg_export_snapshot()
-               FROM CAST(%s AS regclass) AS t""",
-            (name,),
-        )
-        blocks, size_bytes, snapshot = cursor.fetchone() or (0, 0, "")
-    return int(blocks), int(size_bytes), str(snapshot)
+    def _send_through_file(self, batches: Iterable[pa.RecordBatch]) -> None:
+        """Read a piece to its end, and with it its transaction, before waiting for the consumer again."""
+        try:
+            with tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-piece-") as file:
+                sizes = [file.write(_serialize(batch)) for batch in batches]
+                file.seek(0)
+                for size in sizes:
+                    self._send(pa.ipc.open_stream(file.read(size)).read_next_batch())
+        except OSError as exc:
+            raise StoreFull("buffer rows in", "the scratch directory", str(exc), scratch_space.HINT) from exc
 
-
-def _has_long_row(connection: Connection, table: str | tuple[str, ...], columns: Sequence[Column]) -> bool:
-    relation, size = quote_relation(table), row_size(columns, FORMATTED_BYTES_MIN)
-    toast_bytes = "SELECT pg_relation_size(reltoastrelid) FROM pg_class WHERE oid = %s::regclass"
-    if not fetch_value(connection, toast_bytes, (relation.as_string(connection),)):
+    def _send(self, result: object, deadline: float = math.inf) -> bool:
+        """Put a result on the queue; False if the consumer has stopped or the deadline has passed."""
+        while not self._stop.is_set() and time.monotonic() < deadline:
+            with suppress(queue.Full):
+                self._results.put(result, timeout=0.1)
+                return True
         return False
-    statement = sql.SQL("SELECT EXISTS (SELECT FROM {} WHERE {} > {})")
-    return bool(fetch_value(connection, statement.format(relation, size, sql.Literal(_LONG_ROW_BYTES))))
 
 
-def _import_snapshot(connection: Connection, snapshot: str) -> None:
-    with connection.cursor() as cursor:
-        connection.autocommit = True
-        cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        cursor.execute(sql.SQL("SET TRANSACTION SNAPSHOT {}").format(sql.Literal(snapshot)))
+def _serialize(batch: pa.RecordBatch) -> pa.Buffer:
+    """Write a batch as a stream of its own, because the next one may have other dictionaries, or none."""
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema) as writer:
+        writer.write_batch(batch)
+    return sink.getvalue()
 
 
-def _split_blocks(blocks: int, readers: int) -> list[sql.Composable]:
-    """Split a table into block ranges. The last is open-ended, for rows beyond the measured size."""
-    edges = [blocks * i // readers for i in range(readers)]
-    ranges: list[sql.Composable] = []
-    for i, begin in enumerate(edges):
-        condition = sql.SQL("ctid >= {}").format(sql.Literal(f"({begin},0)"))
-        if i + 1 < readers:
-            condition += sql.SQL(" AND ctid < {}").format(sql.Literal(f"({edges[i + 1]},0)"))
-        ranges.append(condition)
-    return ranges
+def _has_long_row(split: SplitRelation, columns: Sequence[Column]) -> bool:
+    def search_piece(connection: Connection, rows: sql.Composable) -> bool:
+        statement = sql.SQL("SELECT EXISTS (SELECT FROM {} WHERE {} > {})")
+        size = row_size(columns, FORMATTED_BYTES_MIN)
+        return bool(fetch_value(connection, statement.format(rows, size, sql.Literal(_LONG_ROW_BYTES))))
+
+    return split.has_toast_data and any(split.map("measure", search_piece))
