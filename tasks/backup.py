@@ -53,7 +53,8 @@ def list_sources(store: StoreName, source: str | None) -> list[str]:
 def take_backup(source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool) -> str | None:
     """Take a backup and return its id.
 
-    The task is skipped if another run holds the lease, if the server does not support this kind of backup, or if
+    A full backup waits while another run holds the lease, and other kinds are skipped.
+    The task is also skipped if the server does not support this kind of backup, or if
     `if_changed` is set and nothing has changed. A run for the first backup uses the one that an archiver has taken.
     The message of a completed task has the backup's caveats.
     """

@@ -119,6 +119,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/onboarding/untier_tables.py", "copy_to_hot"): "its own stage table, and that of a killed run",
     ("imports", "tiering/model/document_time.py", "_object_id_range"): "a value type, which only the driver can encode",
     ("pure", "tiering/lifecycle/plan/undo.py", ""): "the ledger's rows as values, without the ledger",
+    ("destroys", "tiering/backup/postgres/wal/keeper.py", "finish"): "the WAL that it staged, once that is archived",
     ("destroys", "tiering/regions/drill.py", "discard"): "forwards the call to the wrapped records",
     ("destroys", "tiering/regions/preflight.py", "_check_files_writable"): "the empty probe that it has just written",
     ("destroys", "tiering/regions/drill.py", "_fail_over"): "its own lease and notes, after the drill",

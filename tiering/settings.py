@@ -73,6 +73,23 @@ class BackupLocation(BaseSettings):
         return url or None
 
 
+class TransferSettings(BaseSettings):
+    """How backups and restores use the backup location."""
+
+    model_config = _CONFIG
+
+    backup_outage_seconds: int = Field(default=900, ge=0, description="how long they wait for it to come back")
+    backup_upload_bytes_per_second: int = Field(default=0, description="the rate limit of each backup; 0: none")
+    backup_download_bytes_per_second: int = Field(default=0, description="same, of each verification and restore")
+
+    @field_validator("backup_upload_bytes_per_second", "backup_download_bytes_per_second")
+    @classmethod
+    def _check_rate(cls, rate: int) -> int:
+        if rate and rate < 100_000:  # meant as megabytes, or so low that the source gives up between two parts
+            raise ValueError("write 0, or at least 100000 bytes per second")
+        return rate
+
+
 class WatchdogSettings(BaseSettings):
     """The settings of every flow run, also of a drill on a machine that has only the recovery kit."""
 
@@ -83,7 +100,7 @@ class WatchdogSettings(BaseSettings):
     )
 
 
-class Settings(BackupLocation, WatchdogSettings):
+class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     """The stores' addresses, and tuning. Each field is read from the variable `TIERING_<NAME>`.
 
     URLs may contain a password, so they are secrets and `str()` does not show them.
@@ -188,7 +205,7 @@ class Settings(BackupLocation, WatchdogSettings):
         return self.hot_pg_url.get_secret_value() == self.warm_pg_url.get_secret_value()
 
 
-class RecoverySettings(BackupLocation):
+class RecoverySettings(BackupLocation, TransferSettings):
     """The settings of a drill or a recovery: the backup location and key, and no access to the primary."""
 
     model_config = SettingsConfigDict(env_file=".env")

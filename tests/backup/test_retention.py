@@ -6,6 +6,7 @@ import multiprocessing
 import random
 from base64 import b64encode
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -20,6 +21,8 @@ from tests.backup.plan.histories import History, make_history
 from tests.backup.plan.retention_checks import check_moments
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.fakes import Tripwire, Wired
+from tests.support.wait import wait_until
+from tiering import errors
 from tiering.backup import retention as sweep_backups
 from tiering.backup.catalogue import Catalogue, mirror_to_postgres, new_backup_id
 from tiering.backup.clock import ClockRecords
@@ -144,15 +147,26 @@ def test_primary_descriptions_and_drill_evidence_are_kept(objects: ObjectStore) 
         assert catalogue.vault.read(name) == b"{}"
 
 
-@pytest.mark.slow
-def test_source_that_is_being_backed_up_is_skipped(objects: ObjectStore) -> None:
+def test_retention_waits_for_a_running_backup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    objects = DirectoryObjects(tmp_path)
     catalogue = opened(objects)
     history = fill(catalogue, short_history())
     before = left(catalogue)
-    with opened(objects).lease(PG, "main", "a backup", history.now):
-        [said] = sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me", apply=True)
-    assert "a backup has held it" in said.skipped
-    assert left(catalogue) == before
+    with ThreadPoolExecutor(1) as pool, opened(objects).lease(PG, "main", "a backup", history.now):
+        run = pool.submit(sweep_backups.expire_backups, catalogue, strategy_of(history), history.now, "me", apply=True)
+        wait_until(lambda: run.done() or "a backup has held it" in caplog.text, "retention to meet the lease")
+        assert left(catalogue) == before
+    [result] = run.result()
+    assert result.is_applied, result.skipped
+    assert left(catalogue) != before
+
+
+def test_retention_fails_if_the_lease_is_never_released(tmp_path: Path) -> None:
+    objects = DirectoryObjects(tmp_path)
+    catalogue = replace(opened(objects), lease_wait_max=timedelta(seconds=0.2))
+    history = fill(catalogue, short_history())
+    with opened(objects).lease(PG, "main", "a backup", history.now), pytest.raises(errors.NoProgress, match="a backup"):
+        sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me", apply=True)
 
 
 def test_machine_whose_clock_is_ahead_deletes_nothing(tmp_path: Path) -> None:

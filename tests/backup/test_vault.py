@@ -18,7 +18,7 @@ from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
-from tiering.backup.vault.encrypted import FRAME_BYTES, PART_BYTES, Keyring, Vault
+from tiering.backup.vault.encrypted import FRAME_BYTES, PART_BYTES_MIN, Keyring, Vault
 
 SEED = 20261123
 KEY, OTHER = (b64encode(bytes([number]) * 32).decode() for number in (1, 2))
@@ -75,7 +75,7 @@ def test_busy_bucket_does_not_fail_a_backup(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_long_stream_is_kept_in_parts_and_read_as_one(tmp_path: Path) -> None:
     block = random.Random(SEED).randbytes(1 << 20)
-    data = block * (PART_BYTES // len(block)) + b"tail"
+    data = block * (PART_BYTES_MIN // len(block)) + b"tail"
     vault = open_vault(tmp_path)
     parts = vault.put_stream("base/", io.BytesIO(data))
     assert [part.name for part in parts] == ["base/00000", "base/00001"]

@@ -181,9 +181,9 @@ def abort_mongo_restore(place: str, now: datetime) -> str:
 
 
 def open_configured_catalogue() -> tuple[Settings, Catalogue]:
-    """Load the settings and open the catalogue; raise SettingsError if no encryption key is set."""
+    """Load the settings and open the catalogue for a backup or a restore; raise SettingsError if no key is set."""
     settings = load_settings()
-    return settings, open_catalogue(settings)
+    return settings, open_catalogue(settings, for_transfer=True)
 
 
 def read_strategy(settings: Settings) -> BackupStrategy:
@@ -349,7 +349,8 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
 
 def check_configured_archives(now: datetime, max_lag: timedelta) -> list[LogGap]:
     """Like `check_archives`, from the settings. A policy that archives nothing needs no backup location or key."""
-    return check_archives(*open_configured_catalogue(), now, max_lag) if read_strategy(load_settings()).archived else []
+    settings = load_settings()
+    return check_archives(settings, open_catalogue(settings), now, max_lag) if read_strategy(settings).archived else []
 
 
 def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:

@@ -26,21 +26,17 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from tiering.backup.lease import EXPIRES_AFTER, BackupLease, hold_lease
+from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import open_vault
+from tiering.backup.verdicts import find_shortage, is_inconclusive
 from tiering.errors import (
-    AccessDenied,
     AlreadyExists,
     CorruptCopy,
     KeyMissing,
     LeaseHeld,
     NotFound,
-    SettingsError,
-    StoreFull,
     TieringError,
-    TransientError,
-    Unsupported,
 )
 from tiering.model.backup import (
     Backup,
@@ -68,10 +64,6 @@ Progress = Callable[[int, str], None]
 RECORDS_PREFIX = "catalogue/"
 UPLOADED = "UPLOADED"
 REMOVED = "REMOVED"
-_INCONCLUSIVE_ERRORS = (TransientError, KeyMissing, AccessDenied, SettingsError, StoreFull, Unsupported)
-"""Errors that abort a check without showing that the backup is bad: an outage, a missing key or permission, a full
-disk, or a later oplog entry that cannot be replayed."""
-
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
 _RANKS = {BackupState.VERIFIED: 0, BackupState.PROVEN: 1, BackupState.FAILED: 2}
@@ -134,6 +126,7 @@ class Catalogue:
     vault: Vault
     expires_after: timedelta = EXPIRES_AFTER
     awaits_expiry: bool = False
+    lease_wait_max: timedelta = WAIT_MAX
     _held: dict[tuple[StoreName, str], BackupLease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
@@ -150,7 +143,7 @@ class Catalogue:
         """
         self._check_complete(backup)
         if lease := self._held.get((backup.store, backup.source)):
-            lease.close_epoch()
+            self.vault.transfer.run(lease.close_epoch)
         self._put_once(
             _record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED, _backup_to_json(backup)
         )
@@ -159,14 +152,16 @@ class Catalogue:
     def record_check(self, backup: Backup, state: BackupState, now: datetime) -> Iterator[dict[str, object]]:
         """Run a check, and record `state` with the details that the body fills in, or FAILED if the body raises.
 
-        Nothing is recorded for errors that do not show the backup to be bad (`_INCONCLUSIVE_ERRORS`).
+        Nothing is recorded for errors that do not show the backup to be bad (`verdicts.py`).
         """
         started_at, details = time.monotonic(), dict[str, object]()
         try:
             yield details
-        except _INCONCLUSIVE_ERRORS:
-            raise
         except TieringError as exc:
+            if is_inconclusive(exc):
+                raise
+            if shortage := find_shortage(exc):
+                raise shortage from exc
             ended_at = now + timedelta(seconds=time.monotonic() - started_at)
             details["check"] = "prove" if state is BackupState.PROVEN else "verify"
             self.mark_state(backup, BackupState.FAILED, ended_at, details, " ".join(str(exc).split()))
@@ -323,7 +318,12 @@ class Catalogue:
         """
         key = (store, source)
         subject = f"{store}/{source}"
-        with hold_lease(self.vault, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry) as lease:
+        records = self.vault.without_waits()  # renewals retry by themselves, and a release must not hang
+        outage_max = timedelta(seconds=self.vault.transfer.outage_seconds)
+        with hold_lease(
+            records, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry, outage_max=outage_max
+        ) as lease:
+            self.vault.transfer.record_answer()
             if key in self._held:
                 raise LeaseHeld("lease", subject, "this process already holds it", "Wait for its release.")
             self._held[key] = lease
@@ -331,6 +331,14 @@ class Catalogue:
                 yield lease
             finally:
                 del self._held[key]
+
+    def run_when_free(self, store: StoreName, source: str, work: Callable[[], Result]) -> Result:
+        """Run `work`, which takes a source's lease. While another process holds that, wait, and then run it again.
+
+        Raises:
+            NoProgress: the lease was not free within `lease_wait_max`.
+        """
+        return retry_when_released(self.vault, f"{store}/{source}", self.expires_after, self.lease_wait_max, work)
 
     def mark_removed(self, listed: ListedBackup, reason: str, now: datetime) -> None:
         """Mark a backup as expired, which hides it from all readers. Its objects are deleted afterwards."""
@@ -394,9 +402,9 @@ class Catalogue:
                 raise
 
 
-def open_catalogue(settings: Settings | RecoverySettings | None = None) -> Catalogue:
+def open_catalogue(settings: Settings | RecoverySettings | None = None, *, for_transfer: bool = False) -> Catalogue:
     """Open the configured catalogue. Without `settings`, only those of the bucket and the key are loaded."""
-    return Catalogue(open_vault(settings or load_recovery_settings()))
+    return Catalogue(open_vault(settings or load_recovery_settings(), for_transfer=for_transfer))
 
 
 def new_backup_id(kind: BackupKind, now: datetime) -> str:

@@ -11,19 +11,24 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from typing import TypeVar
 
 from tiering.embedded.processes import has_exited, identify_self
-from tiering.errors import AlreadyExists, KeyMissing, PermanentError, TransientError
-from tiering.stores.activity import ignore_this_thread
+from tiering.errors import AlreadyExists, KeyMissing, LeaseHeld, NoProgress, PermanentError, TransientError
+from tiering.stores.activity import ignore_this_thread, record_store_call
 from tiering.stores.epochs import CLOSED, HELD, EpochLog, RecordStore
 
 log = logging.getLogger(__name__)
 
+Result = TypeVar("Result")
+
 EXPIRES_AFTER = timedelta(minutes=2)
+WAIT_MAX = timedelta(hours=24)
+_WAIT_POLL_SECONDS_MAX = 15.0
 _RENEWALS_PER_EXPIRY = 4
 _RENEWAL_INTERVAL_MIN = timedelta(milliseconds=100)
 _POLLS_PER_EXPIRY = 60
@@ -122,11 +127,15 @@ def hold_lease(
     expires_after: timedelta,
     *,
     awaits_expiry: bool = False,
+    outage_max: timedelta = timedelta(),
 ) -> Iterator[BackupLease]:
     """Acquire the lease on `subject`, renew it in a thread, and release it on exit.
 
     With `awaits_expiry`, a lease that is held is refused only once its holder has renewed it, and so is known to be
     alive. That wait lasts at most `expires_after`.
+
+    A holder cannot renew while it waits out an outage of the bucket, for up to `outage_max`. A lease that expired so
+    recently is taken over only after its holder has had time to renew it.
 
     Raises:
         LeaseHeld: another process holds it and has renewed it within `expires_after`.
@@ -134,7 +143,7 @@ def hold_lease(
     epochs = EpochLog(records, subject, _HINT)
     if awaits_expiry:
         _await_renewal_or_expiry(epochs, expires_after)
-    lease = BackupLease(epochs, owner, now, _free_epoch(epochs, expires_after))
+    lease = BackupLease(epochs, owner, now, _free_epoch(epochs, expires_after, outage_max))
     epochs.acquire_epoch(lease.epoch, owner, now, lease.token, identify_self())
     stop = threading.Event()
     interval = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
@@ -146,6 +155,37 @@ def hold_lease(
         stop.set()
         thread.join()
         lease.release()
+
+
+def retry_when_released(
+    records: RecordStore, subject: str, expires_after: timedelta, wait_max: timedelta, work: Callable[[], Result]
+) -> Result:
+    """Run `work` again whenever it is refused the lease on `subject`, once that is free.
+
+    The wait is not inside `hold_lease`, because a backup has read the clock by then, and is chosen by that date.
+
+    Raises:
+        NoProgress: the lease was not free within `wait_max`.
+    """
+    epochs = EpochLog(records, subject, _HINT)
+    deadline = time.monotonic() + wait_max.total_seconds()
+    while True:
+        try:
+            return work()
+        except LeaseHeld as exc:
+            if exc.subject != subject:
+                raise
+            holder = exc.cause
+        log.warning("waiting for the lease of %s: %s", subject, holder)
+        pause_seconds = 0.1
+        while holder:
+            if time.monotonic() >= deadline:
+                hint = "Stop that process if it hangs, and run again."
+                raise NoProgress("lease", subject, f"it was not released in time: {holder}", hint)
+            time.sleep(pause_seconds)
+            record_store_call()  # the holder has its own watchdog
+            pause_seconds = min(1.5 * pause_seconds, _WAIT_POLL_SECONDS_MAX)
+            holder = _find_holder(epochs, epochs.newest_epoch()[0], expires_after)
 
 
 def _await_renewal_or_expiry(epochs: EpochLog, expires_after: timedelta) -> None:
@@ -161,14 +201,27 @@ def _await_renewal_or_expiry(epochs: EpochLog, expires_after: timedelta) -> None
             return
 
 
-def _free_epoch(epochs: EpochLog, expires_after: timedelta) -> int:
+def _free_epoch(epochs: EpochLog, expires_after: timedelta, outage_max: timedelta) -> int:
     """Return the epoch for the next holder, closing that of an expired lease first."""
     epoch, objects = epochs.newest_epoch()
     if objects and CLOSED not in objects:
-        if holder := _find_holder(epochs, epoch, expires_after):
+        holder = _find_holder(epochs, epoch, expires_after)
+        if not holder and outage_max and _find_holder(epochs, epoch, expires_after + outage_max):
+            holder = _await_late_renewal(epochs, epoch, expires_after)
+        if holder:
             raise epochs.lease_held_error(holder)
         epochs.close(epoch, "")
     return epoch + 1
+
+
+def _await_late_renewal(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
+    """Watch an expired lease for three renewal intervals, and say who holds it if it is renewed."""
+    log.warning("the lease of %s has expired; waiting to see whether its holder is back", epochs.subject)
+    for _ in range(3 * _POLLS_PER_EXPIRY // _RENEWALS_PER_EXPIRY):
+        time.sleep(expires_after.total_seconds() / _POLLS_PER_EXPIRY)
+        if holder := _find_holder(epochs, epoch, expires_after):
+            return holder
+    return ""
 
 
 def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:

@@ -32,7 +32,7 @@ def _take_verified_backup(env: Path) -> str:
     from tiering.model.backup import BackupKind, StoreName
 
     settings, now = load_settings(env), datetime.now(UTC)
-    catalogue = open_catalogue(settings)
+    catalogue = open_catalogue(settings, for_transfer=True)
     source, _ = choose_source(settings, StoreName.MONGODB, None)
     backup = take_backup(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)
     backups_of(catalogue, StoreName.MONGODB, source, settings.scratch_dir).prove(backup, now)

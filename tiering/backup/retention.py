@@ -1,16 +1,18 @@
 """Delete expired backups and the leftovers of crashed ones. No other module deletes backups.
 
 A backup is first marked REMOVED, which hides it. Then its data is deleted, then its records, and the mark last, so a
-run that is killed at any point can be resumed. Retention takes the same lease as a backup, and skips a source that is
-being backed up.
+run that is killed at any point can be resumed. Retention takes the same lease as a backup, and waits for it once the
+other sources are done.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 
 from tiering.backup.catalogue import REMOVED, Catalogue, ListedBackup, parse_start_time
 from tiering.backup.chunks import chunk_prefix
@@ -72,13 +74,30 @@ def expire_backups(
 
     Idempotent, and safe to run at any time. A store that the strategy does not mention keeps everything. Backups whose
     key is missing are kept, unless `expire_unreadable` is set.
+
+    Raises:
+        NoProgress: a backup held its source for longer than `Catalogue.lease_wait_max`.
     """
+    started_at = time.monotonic()
     run = _RetentionRun(catalogue, now, progress, expire_unreadable)
     results = []
+    leased_sources = []
     for rules in strategy.stores:
         if store in (None, rules.store):
             sources = sorted({listed.source for listed in catalogue.list_backups(rules.store)})
-            results += [_expire_source(run, rules, source, owner, apply) for source in sources]
+            for source in sources:
+                try:
+                    results.append(_expire_source(run, rules, source, owner, apply))
+                except LeaseHeld:
+                    leased_sources.append((rules, source))
+
+    def expire_later(rules: StoreStrategy, source: str) -> RetentionResult:
+        # By the earlier time, the backup that was waited for would be dated in the future.
+        later = now + timedelta(seconds=time.monotonic() - started_at)
+        return _expire_source(replace(run, now=later), rules, source, owner, apply)
+
+    for rules, source in leased_sources:
+        results.append(catalogue.run_when_free(rules.store, source, partial(expire_later, rules, source)))
     for other in (name for name in StoreName if store in (None, name) and strategy.of(name) is None):
         for source in sorted({listed.source for listed in catalogue.list_backups(other) if listed.exists}):
             entries, logs = catalogue.all_entries(other, source), catalogue.logs(other, source)
@@ -94,16 +113,13 @@ def _expire_source(
 ) -> RetentionResult:
     if not apply:
         return _plan_source(run, strategy, source)
-    try:
-        with run.catalogue.lease(strategy.store, source, owner, run.now) as lease:
-            result = _plan_source(run, strategy, source)
-            skew = run.now - lease.taken_at()
-            if skew > CLOCK_AHEAD_MAX:
-                return replace(result, skipped=f"this machine's clock is {skew} ahead of the bucket's")
-            _record_run(run, result.plan)
-            return _apply_plan(run, result)
-    except LeaseHeld as exc:
-        return replace(_plan_source(run, strategy, source), skipped=str(exc))
+    with run.catalogue.lease(strategy.store, source, owner, run.now) as lease:
+        result = _plan_source(run, strategy, source)
+        skew = run.now - lease.taken_at()
+        if skew > CLOCK_AHEAD_MAX:
+            return replace(result, skipped=f"this machine's clock is {skew} ahead of the bucket's")
+        _record_run(run, result.plan)
+        return _apply_plan(run, result)
 
 
 def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> RetentionResult:

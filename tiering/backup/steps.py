@@ -35,8 +35,12 @@ class BackupSteps:
     scheduled_at: datetime | None = None
 
     def take(self, store: StoreName, kind: BackupKind, source: str, progress: Progress = no_progress) -> Backup:
-        """Take a backup of one source."""
-        return api.take_backup(self.settings, self.catalogue, store, kind, source, self._now(), progress)
+        """Take a backup of one source. A full one waits for a running backup or retention; others are refused."""
+
+        def take_now() -> Backup:
+            return api.take_backup(self.settings, self.catalogue, store, kind, source, self._now(), progress)
+
+        return self.catalogue.run_when_free(store, source, take_now) if kind is BackupKind.FULL else take_now()
 
     def take_if_changed(self, store: StoreName, source: str) -> Backup | None:
         """Take a snapshot of files; return None if it would equal the newest one."""

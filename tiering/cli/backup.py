@@ -328,7 +328,7 @@ def restore(
         output.emit({"aborted": store, "what": summary}, as_json, output.record_table("", {"result": summary}))
         return
     settings = load_recovery_settings()
-    catalogue = open_catalogue(settings)
+    catalogue = open_catalogue(settings, for_transfer=True)
     with output.progress(f"restoring {store}/{source}") as advance:
         is_side_copy = not api.is_configured_server(store, destination)
         request = RestoreRequest(

@@ -53,7 +53,8 @@ def build_drill_kit(settings: RecoverySettings) -> DrillKit:
         NotFound: the vault has no baseline, so database names and objectives are unknown.
         PolicyError: the baseline's policy file has no objectives.
     """
-    vault, file = open_vault(settings), "the vault's policy file"
+    vault = open_vault(settings, for_transfer=True)
+    file = "the vault's policy file"
     policies = baseline.read_newest(vault).site.get("policies", "")
     sources = backed_up_sources(Catalogue(vault), settings.scratch_dir)
     objectives, strategy = parse_objectives(policies, file), parse_strategy(policies, file)
@@ -280,4 +281,4 @@ def _resolve_destinations(into: Mapping[str, str]) -> dict[str, str]:
 
 def _open_sources() -> list[StoreBackups]:
     settings = load_recovery_settings()
-    return backed_up_sources(Catalogue(open_vault(settings)), settings.scratch_dir)
+    return backed_up_sources(Catalogue(open_vault(settings, for_transfer=True)), settings.scratch_dir)

@@ -35,6 +35,7 @@ class OplogArchiveService(Service):
         settings = load_settings()
         self.source, self._url = choose_source(settings, StoreName.MONGODB, source)
         self._catalogue = open_catalogue(settings)
+        self._backup_catalogue = open_catalogue(settings, for_transfer=True)
         self._archived: oplog.OplogProgress | None = None
         self._gaps = 0
         self._is_check_due = full
@@ -64,6 +65,7 @@ class OplogArchiveService(Service):
             self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
             on_archived=on_archived, on_gap=self._on_gap, on_error=self._on_error,
         )  # fmt: skip
+        self._backup_catalogue.vault.transfer.stop_waiting()
 
     @override
     def is_ready(self) -> bool:
@@ -102,7 +104,7 @@ class OplogArchiveService(Service):
             while not stop.is_set():
                 try:
                     if self._archived and oplog.needs_backup(self._catalogue, self._archived):
-                        new_backup = take_backup(self._catalogue, self._url, self.source, datetime.now(UTC))
+                        new_backup = take_backup(self._backup_catalogue, self._url, self.source, datetime.now(UTC))
                         self._report(f"{self.source}: took full backup {new_backup.backup_id}")
                     return
                 except errors.LeaseHeld as exc:

@@ -42,6 +42,7 @@ class OplogWindow:
         self._cursor = OplogCursor(server, since)
         self._waiting: list[RawEntry] = []
         self._waiting_bytes = 0
+        self._is_storing = False
         self._goal: OplogPosition | None = None
         self._problem: TieringError | None = None
         self._is_given_up, self._is_ending = threading.Event(), threading.Event()
@@ -72,8 +73,9 @@ class OplogWindow:
         ends = self._goal = self._server.await_majority()
         while self._thread.is_alive():
             position = self._cursor.through
+            was_storing = self._is_storing  # an outage of the object store has its own limit
             self._thread.join(_WAIT_SECONDS)
-            if self._thread.is_alive() and self._cursor.through == position:
+            if self._thread.is_alive() and self._cursor.through == position and not was_storing:
                 raise StoreUnavailable("read oplog", str(ends), f"no entry arrived for {_WAIT_SECONDS:.0f} s")
         if self._problem is not None:
             raise self._problem
@@ -94,7 +96,9 @@ class OplogWindow:
         self._waiting += entries
         self._waiting_bytes += sum(len(raw) for _, raw in entries)
         if self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():
+            self._is_storing = True
             self._store_part(self._waiting)
+            self._is_storing = False
             self._waiting, self._waiting_bytes = [], 0
 
     def _store_part(self, part: list[RawEntry]) -> None:

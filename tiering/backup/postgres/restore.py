@@ -10,10 +10,11 @@ bucket outage raises an error here and cannot be mistaken for the end of the WAL
 
 from __future__ import annotations
 
+import logging
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
@@ -22,6 +23,7 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.clusters import choose_cluster, open_wal_scan
+from tiering.backup.postgres.disk_space import find_space_shortage
 from tiering.backup.postgres.timelines import read_timelines, reserve_timeline
 from tiering.backup.postgres.wal.scan import CommitRecord, WalScan
 from tiering.backup.stores.postgres.base_tar import unpack_backup
@@ -34,6 +36,8 @@ from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
 from tiering.stores.postgres.restore_settings import allow_in_place_tablespaces, configure_recovery
 from tiering.stores.servers.scratch import ScratchServer
 from tiering.stores.temporary import temporary_directory
+
+log = logging.getLogger(__name__)
 
 
 class RestorePurpose(Enum):
@@ -127,7 +131,7 @@ def restore_directory(
             if len(full_scan.archive.spans) < 2 or purpose is RestorePurpose.SCRATCH:
                 raise
             raise NotFound(exc.operation, exc.subject, f"{exc.cause}; {read_timelines(full_scan)}", exc.hint) from exc
-        _check_disk_space(stop_point, into, scan)
+        stop_point = _fit_to_disk(stop_point, into, scan, may_use_parent=backup_id is None)
         progress(0, str(stop_point))
         _write_base_backup(catalogue, stop_point.links, into, scan.tools, progress)
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
@@ -267,12 +271,24 @@ def _raising_store_full(into: Path) -> Iterator[None]:
         raise StoreFull("restore", str(into), "its file system is full", hint) from exc
 
 
-def _check_disk_space(stop_point: ResolvedTarget, into: Path, scan: WalScan) -> None:
-    """Require free space for the backup chain, the files that combining rewrites, and twice the WAL."""
-    log_bytes = stop_point.stop - lsn_number(stop_point.links[-1].begins) + 2 * scan.archive.segment_bytes
-    links = [link.size_bytes for link in stop_point.links]
-    needed_bytes = sum(links) + sum(links[1:]) + 2 * log_bytes
-    free_bytes = shutil.disk_usage(into if into.exists() else into.parent).free
-    if free_bytes < needed_bytes:
-        cause = f"it needs about {needed_bytes >> 20} MiB, but only {free_bytes >> 20} MiB are free"
-        raise StoreFull("restore", str(into), cause, "Restore into another file system. Nothing was written.")
+def _fit_to_disk(stop_point: ResolvedTarget, into: Path, scan: WalScan, *, may_use_parent: bool) -> ResolvedTarget:
+    """Return the target if its restore fits, or else the same target from the full backup and more WAL.
+
+    Raises:
+        StoreFull: neither fits.
+    """
+
+    def find_shortage(links: tuple[Backup, ...]) -> StoreFull | None:
+        wal_bytes = stop_point.stop - lsn_number(links[-1].begins) + 2 * scan.archive.segment_bytes
+        return find_space_shortage(scan.archive.catalogue.vault, links, wal_bytes, into, can_link=scan.tools.can_link)
+
+    shortage = find_shortage(stop_point.links)
+    if shortage is None:
+        return stop_point
+    full = stop_point.links[0]
+    has_wal = scan.archive.covered_until(lsn_number(full.begins)) > stop_point.stop
+    if not may_use_parent or not has_wal or find_shortage((full,)):
+        raise shortage
+    log.warning("replaying WAL from the full backup, because the incremental one does not fit: %s", shortage.cause)
+    last_included = scan.last_commit_before(lsn_number(full.begins), stop_point.stop, inclusive=True)
+    return replace(stop_point, links=(full,), last_included=last_included)

@@ -43,6 +43,7 @@ class WalArchiveService(Service):
         self.source, self._url = choose_source(settings, StoreName.POSTGRESQL, source)
         self._patroni = open_patroni(settings, self.source)
         self._catalogue = open_catalogue(settings)
+        self._backup_catalogue = open_catalogue(settings, for_transfer=True)
         self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
         self._watch = ArchiveWatch(
@@ -63,6 +64,7 @@ class WalArchiveService(Service):
             self._receiver.run(stop)
         finally:
             stop_threads.set()
+            self._backup_catalogue.vault.transfer.stop_waiting()
             watcher.join(SHUTDOWN_SECONDS)
 
     @override
@@ -91,5 +93,5 @@ class WalArchiveService(Service):
                     stop.wait(PATRONI_RETRY_SECONDS)
 
     def _take_full(self) -> None:
-        new_backup = take_backup(self._catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
+        new_backup = take_backup(self._backup_catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
         self._report(f"{self.source}: took full backup {new_backup.backup_id}")

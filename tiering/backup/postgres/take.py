@@ -18,21 +18,14 @@ from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_prog
 from tiering.backup.plan.incremental import select_parent
 from tiering.backup.plan.wal import WalRange
 from tiering.backup.postgres.wal.admit import admit_server
-from tiering.backup.postgres.wal.archive import stored_until
-from tiering.backup.postgres.wal.stream import archive_range
+from tiering.backup.postgres.wal.keeper import WalKeeper, server_changed_error
 from tiering.backup.stores.postgres.base_backup import open_base_backup
-from tiering.backup.stores.postgres.base_tar import HashedTar
+from tiering.backup.stores.postgres.base_tar import HashedTar, parse_start_lsn
 from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
-from tiering.errors import NotFound, VerificationError
 from tiering.model.backup import HAS_ALL_BLOCKS, Backup, BackupKind, StoreName, lsn_text
 from tiering.model.text import plural
-
-STREAM_SECONDS = 5.0
-"""How long a backup waits for the WAL receiver to archive its WAL before it fetches that WAL itself."""
-
-_POLL_SECONDS = 0.2
 
 
 def take_backup(
@@ -92,20 +85,30 @@ def _stream_base_backup(
     prefix = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/"
     parent_manifest = catalogue.vault.fetch(parent.objects[0]) if parent else None
     tar = HashedTar(lambda count: progress(count, backup_id), backup_id)
-    with open_base_backup(url, backup_id, parent_manifest) as stream:
-        parts = catalogue.vault.put_stream(f"{prefix}base.", stream, tar.consume_block)
-        manifest_data, end = tar.finish(stream.manifest())
-    facts = facts | {"server_ended_at": server.now().isoformat()}
-    manifest = parse_manifest(manifest_data, backup_id)
-    wal_range = _wal_range(manifest, position, backup_id)
-    if parent:
-        if bad_files := incomplete_files(server, tar.sent, parent, wal_range.timeline, wal_range.begins):
-            files = plural(len(bad_files), "file")
-            raise _MissingBlocks(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
-        facts[HAS_ALL_BLOCKS] = True
-    parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
-    manifest_object = catalogue.vault.put(f"{prefix}manifest", manifest_data)
-    _await_wal(catalogue, url, source, position, wal_range, int(facts["wal_segment_bytes"]), progress)
+    with WalKeeper(catalogue, url, source, position, int(facts["wal_segment_bytes"]), prefix) as keeper:
+
+        def consume_block(block: memoryview) -> memoryview:
+            if not keeper.is_started:
+                keeper.start(parse_start_lsn(block, backup_id))
+            keeper.check()
+            return tar.consume_block(block)
+
+        with open_base_backup(url, backup_id, parent_manifest) as stream:
+            parts = catalogue.vault.put_stream(f"{prefix}base.", stream, consume_block)
+            manifest_data, end = tar.finish(stream.manifest())
+        facts = facts | {"server_ended_at": server.now().isoformat()}
+        # A restore to that time needs every commit before it. An outage may delay it far beyond the backup's end.
+        flushed = keeper.read_wal_end()
+        manifest = parse_manifest(manifest_data, backup_id)
+        wal_range = _wal_range(manifest, position, backup_id)
+        if parent:
+            if bad_files := incomplete_files(server, tar.sent, parent, wal_range.timeline, wal_range.begins):
+                files = plural(len(bad_files), "file")
+                raise _MissingBlocks(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
+            facts[HAS_ALL_BLOCKS] = True
+        parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
+        manifest_object = catalogue.vault.put(f"{prefix}manifest", manifest_data)
+        keeper.finish(WalRange(wal_range.timeline, wal_range.begins, max(wal_range.ends, flushed)))
     ended_at = now + timedelta(seconds=time.monotonic() - started_at)
     facts |= {"timeline": wal_range.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
     new_backup = Backup(
@@ -124,36 +127,5 @@ def _wal_range(manifest: BackupManifest, position: ServerPosition, backup_id: st
     """
     is_same_system = manifest.system_id in ("", position.system_id)
     if not is_same_system or len(manifest.ranges) != 1 or manifest.ranges[0].timeline != position.timeline:
-        cause = "the server's system identifier or timeline changed during the backup"
-        raise VerificationError("back up", backup_id, cause, "Repeat the backup.")
+        raise server_changed_error(backup_id)
     return manifest.ranges[0]
-
-
-def _await_wal(
-    catalogue: Catalogue,
-    url: SecretStr,
-    source: str,
-    position: ServerPosition,
-    wal_range: WalRange,
-    segment_bytes: int,
-    progress: Progress,
-) -> None:
-    """Wait until the backup's WAL is archived, and fetch it from the server if no receiver does.
-
-    This precedes publishing, because a server cannot start on a backup whose WAL is incomplete.
-    """
-
-    def is_wal_archived() -> bool:
-        begins = wal_range.begins - wal_range.begins % segment_bytes
-        return stored_until(catalogue, source, position.system_id, wal_range.timeline, begins) >= wal_range.ends
-
-    deadline = time.monotonic() + STREAM_SECONDS
-    while not is_wal_archived():
-        if time.monotonic() > deadline:
-            progress(0, "fetching the backup's WAL, because no receiver has archived it")
-            archive_range(catalogue, url, source, position.system_id, wal_range)
-            if not is_wal_archived():
-                hint = "Run `tiering stream postgresql`."
-                raise NotFound("back up", source, f"its WAL up to {lsn_text(wal_range.ends)} is not archived", hint)
-            return
-        time.sleep(_POLL_SECONDS)

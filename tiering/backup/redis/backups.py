@@ -46,7 +46,7 @@ class RedisBackups(StoreBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        return take_backup(self.catalogue, url, self.source, now, progress, kind=kind)
+        return take_backup(self.catalogue, url, self.source, now, progress, kind=kind, scratch_dir=settings.scratch_dir)
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

@@ -6,9 +6,12 @@ acceptable because Redis is a cache here: only sessions exist nowhere else, and 
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 from pydantic import SecretStr
@@ -16,12 +19,17 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
 from tiering.backup.stores.redis.keys import database_number
+from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.model.hash_slots import SLOTS, Slots
+from tiering.stores.activity import record_store_call
 from tiering.stores.redis.slots import read_topology
 from tiering.stores.redis.snapshot import open_snapshot
 from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, node_url
+from tiering.stores.scratch_space import require_scratch_space
+
+_SPARE_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +55,7 @@ class MasterNodeBackup:
 
 def take_backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress, *,
-    kind: BackupKind = BackupKind.FULL,
+    kind: BackupKind = BackupKind.FULL, scratch_dir: Path | None = None,
 ) -> Backup:  # fmt: skip
     """Back up every master in turn, so that only one forks at a time. `url` may be that of any cluster node.
 
@@ -60,7 +68,7 @@ def take_backup(
         CommitConflict: slots migrated during the backup, or a master kept rewriting its AOF. Retry later.
         PermanentError: AOF is disabled on a master, or its files are on another machine.
     """
-    take_part = _take_rdb if kind is BackupKind.FULL else _take_aof
+    take_part = partial(_take_rdb, scratch_dir) if kind is BackupKind.FULL else _take_aof
     backup_id = new_backup_id(kind, now)
     prefix = f"backups/{StoreName.REDIS}/{source}/{backup_id}/"
     with catalogue.lease(StoreName.REDIS, source, backup_id, now):
@@ -130,11 +138,24 @@ def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
 
 
 def _take_rdb(
-    catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress
+    scratch_dir: Path | None,
+    catalogue: Catalogue,
+    url: SecretStr,
+    master: ClusterMaster,
+    prefix: str,
+    progress: Progress,
 ) -> MasterNodeBackup:
     subject = f"{master.host}:{master.port}"
-    with open_snapshot(node_url(url, master), subject) as (info, stream):
-        objects = catalogue.vault.put_stream(f"{prefix}rdb.", stream)
+    require_scratch_space(scratch_dir, _SPARE_BYTES, "back up", subject)
+    # Redis drops a reader that stalls for repl-timeout, and its fork holds memory until the snapshot is read.
+    with tempfile.TemporaryFile(dir=scratch_dir) as file:
+        with open_snapshot(node_url(url, master), subject) as (info, stream):
+            while block := stream.read(BLOCK_BYTES):
+                require_scratch_space(scratch_dir, _SPARE_BYTES, "back up", subject)
+                file.write(block)
+                record_store_call()
+        file.seek(0)
+        objects = catalogue.vault.put_stream(f"{prefix}rdb.", file)
     progress(sum(stored.size_bytes for stored in objects), subject)
     return MasterNodeBackup(master.node_id, master.slots, info.keys, info.expiring, info.offset, objects)
 

@@ -12,14 +12,16 @@ This is the STREAM construction (Hoang, Reyhanitabar, Rogaway, Vizár 2015), whi
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import io
 import os
 import struct
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import datetime
 from itertools import chain
 from queue import SimpleQueue
@@ -33,6 +35,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_exponential
 
 from tiering.backup.vault.compression import compress, decompress
+from tiering.backup.vault.transfer import Transfer, pause
 from tiering.errors import (
     AlreadyExists,
     CommitConflict,
@@ -53,9 +56,13 @@ HEADER = struct.Struct("<8s8s16s")
 FRAME = struct.Struct("<IBI")
 FRAME_BYTES = 4 << 20
 LAST_FRAME_BIT = 1 << 31
-PART_BYTES = 64 << 20
 TAG_BYTES = 16
 THREADS = 4
+
+PART_BYTES_MIN = 8 << 20
+PART_BYTES = 32 << 20
+PART_SHARE = 1 / 64
+"""Parts grow with the stream, so that those in flight, which an outage repeats, are a small share of it."""
 
 BLOCK_BYTES = 256 << 10
 """The read size for streams. malloc returns larger blocks to the system each time, which triples the cost."""
@@ -84,9 +91,16 @@ because names are write-once and hashes are compared."""
 class Vault:
     """Encrypted objects on any `ObjectStore`. Thread-safe."""
 
-    def __init__(self, objects: ObjectStore, keys: Keyring) -> None:
+    def __init__(self, objects: ObjectStore, keys: Keyring, transfer: Transfer | None = None) -> None:
         self._objects = objects
         self._keys = keys
+        self.transfer = transfer or Transfer()
+
+    def without_waits(self) -> Vault:
+        """Return the same vault without the wait for an outage, and without rate limits."""
+        vault = copy.copy(self)
+        vault.transfer = Transfer()
+        return vault
 
     @property
     def key_ids(self) -> tuple[str, ...]:
@@ -115,7 +129,7 @@ class Vault:
     ) -> tuple[StoredObject, ...]:
         """Store a stream of any length as the parts `<prefix>00000`, `<prefix>00001` and so on, in parallel.
 
-        About `THREADS + 1` encrypted parts of up to 64 MiB are held in memory. After an error, retention deletes the
+        About `THREADS + 1` encrypted parts of up to 32 MiB are held in memory. After an error, retention deletes the
         parts already stored as leftovers.
 
         Args:
@@ -129,14 +143,16 @@ class Vault:
         buffers: SimpleQueue[memoryview] = SimpleQueue()
         for _ in range(THREADS + 2):
             buffers.put(np.empty(FRAME_BYTES, np.uint8).data)
-        with ThreadPoolExecutor(THREADS, "vault") as pool:
+        cancelled = threading.Event()
+        with ThreadPoolExecutor(THREADS, "vault") as pool, ExitStack() as on_exit:
+            on_exit.callback(cancelled.set)  # after an error or Ctrl-C, the uploads must not wait out an outage
             for block, is_last in _read_blocks(stream, filter_block, buffers):
                 if not frames:
                     encryptor = _Encryptor(self._keys, f"{prefix}{len(parts) + len(uploads):05d}")
                 frames.append(pool.submit(_encrypt_and_free, encryptor, len(frames), block, is_last, buffers))
                 if is_last:
                     # _store waits for its frames. They were submitted first, so this cannot deadlock.
-                    uploads.append(pool.submit(self._store_frames, encryptor, _drain_results(frames)))
+                    uploads.append(pool.submit(self._store_frames, encryptor, _drain_results(frames), cancelled))
                     frames = deque()
                 if len(uploads) > THREADS:
                     parts.append(uploads.popleft().result())
@@ -155,12 +171,12 @@ class Vault:
         """
         return self._decrypt_object(name, self._load_ciphertext(name), ratio, limit)
 
-    def fetch(self, stored: StoredObject) -> bytes:
+    def fetch(self, stored: StoredObject, cancelled: threading.Event | None = None) -> bytes:
         """Return the plaintext of a part, after checking the object against its hash in the catalogue.
 
         Raises as `read`, and CorruptCopy if the object is an older one with the same name.
         """
-        body = self._load_ciphertext(stored.name)
+        body = self._load_ciphertext(stored.name, cancelled)
         data = self._decrypt_object(stored.name, body)
         # Early builds recorded the hash of the plaintext, and their backups remain valid.
         if stored.sha256 and all(hashlib.sha256(content).hexdigest() != stored.sha256 for content in (body, data)):
@@ -176,12 +192,23 @@ class Vault:
 
     def list_objects(self, prefix: str, *, after: str = "") -> Iterator[ObjectStat]:
         """List the objects under a prefix whose names sort after `after`, in order."""
-        return self._objects.list(prefix, after=after)
+        listing: Iterator[ObjectStat] | None = None
+
+        def read_next() -> ObjectStat | None:
+            nonlocal listing, after
+            stats = listing or self._objects.list(prefix, after=after)
+            listing = None  # if this page fails, a new listing continues after the last name
+            stat = next(stats, None)
+            listing = stats
+            after = stat.key if stat else after
+            return stat
+
+        return iter(lambda: self.transfer.run(read_next), None)
 
     def discard(self, names: Sequence[str]) -> None:
         """Delete objects. Those under Object Lock remain until a later run finds their lock expired."""
         with suppress(ObjectLocked):
-            self._objects.delete(names)
+            self.transfer.run(lambda: self._objects.delete(names))
 
     def drop_unfinished(self, older_than: datetime) -> None:
         """Remove the partial files that killed writers left in a directory. Uploads to a bucket are single requests."""
@@ -192,20 +219,26 @@ class Vault:
         """Derive a 32-byte secret for one purpose, such as naming chunks, from the newest key."""
         return HKDF(SHA256(), KEY_BYTES, None, b"tiering vault " + purpose).derive(self._keys.newest_key()[1])
 
-    def _store_frames(self, encryptor: _Encryptor, frames: Iterable[bytes]) -> StoredObject:
+    def _store_frames(
+        self, encryptor: _Encryptor, frames: Iterable[bytes], cancelled: threading.Event | None = None
+    ) -> StoredObject:
         body, digest, size = io.BytesIO(), hashlib.sha256(), 0
         for piece in chain((encryptor.header,), frames):
             body.write(piece)
             digest.update(piece)
             size += FRAME.unpack_from(piece)[2] if piece is not encryptor.header else 0
         stored_bytes, sha256 = body.tell(), digest.hexdigest()
+        pause(self.transfer.uploads.reserve(stored_bytes), cancelled)
+        self.transfer.run(lambda: self._upload(encryptor.name, body, stored_bytes, sha256), cancelled)
+        return StoredObject(encryptor.name, size, stored_bytes, sha256)
+
+    def _upload(self, name: str, body: BinaryIO, size: int, sha256: str) -> None:
         try:
-            _WITH_RETRIES(self._objects.put_new, encryptor.name, body, stored_bytes, sha256)
+            _WITH_RETRIES(self._objects.put_new, name, body, size, sha256)
         except AlreadyExists:
             # Our own upload, if its response was lost: no other writer produces the same ciphertext.
-            if not self._has_object(encryptor.name, sha256):
+            if not self._has_object(name, sha256):
                 raise
-        return StoredObject(encryptor.name, size, stored_bytes, sha256)
 
     def _has_object(self, name: str, sha256: str) -> bool:
         try:
@@ -213,8 +246,10 @@ class Vault:
         except NotFound:
             return False
 
-    def _load_ciphertext(self, name: str) -> memoryview:
-        return memoryview(fetch_bytes(self._objects, name))  # one request; `open` asks for the size first
+    def _load_ciphertext(self, name: str, cancelled: threading.Event | None = None) -> memoryview:
+        body = self.transfer.run(lambda: fetch_bytes(self._objects, name), cancelled)  # `open` would add a request
+        pause(self.transfer.downloads.reserve(len(body)), cancelled)
+        return memoryview(body)
 
     def _decrypt_object(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, limit: int = 0) -> bytes:
         """Concatenate the decrypted frames, enforcing the limit on the plaintext size."""
@@ -276,6 +311,7 @@ class _PartStream(io.RawIOBase):
         super().__init__()
         self._pool = ThreadPoolExecutor(2, "vault-read")
         self._vault = vault
+        self._cancelled = threading.Event()
         self._left = deque(objects)
         self._waiting: deque[Future[bytes]] = deque()
         self._now = memoryview(b"")
@@ -296,28 +332,32 @@ class _PartStream(io.RawIOBase):
         return count
 
     def close(self) -> None:
+        self._cancelled.set()
         self._pool.shutdown(wait=False, cancel_futures=True)
         super().close()
 
     def _read_ahead(self) -> None:
         while self._left and len(self._waiting) < 2:
-            self._waiting.append(self._pool.submit(self._vault.fetch, self._left.popleft()))
+            self._waiting.append(self._pool.submit(self._vault.fetch, self._left.popleft(), self._cancelled))
 
 
 def _read_blocks(
     stream: ReadableStream, filter_block: Callable[[memoryview], memoryview], buffers: SimpleQueue[memoryview]
 ) -> Iterator[tuple[memoryview, bool]]:
     """Read a stream into buffers as they become free, and yield each block with whether it ends a part."""
-    reader, size = ThreadPoolExecutor(1, "vault-read"), 0
+    reader = ThreadPoolExecutor(1, "vault-read")
+    position = 0
+    part_ends = PART_BYTES_MIN
     try:
         next_read = reader.submit(_fill_buffer, stream, buffers.get())
         while block := next_read.result():
             next_read = reader.submit(_fill_buffer, stream, buffers.get())
             data = filter_block(block)
-            size += len(data)
-            is_last = size >= PART_BYTES or not next_read.result()
+            position += len(data)
+            is_last = position >= part_ends or not next_read.result()
             yield data, is_last
-            size = 0 if is_last else size
+            if is_last:
+                part_ends = position + min(max(int(position * PART_SHARE), PART_BYTES_MIN), PART_BYTES)
     finally:
         # Do not wait for a read from a stalled server: that thread exits when the stream is closed.
         reader.shutdown(wait=False)

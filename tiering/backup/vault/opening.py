@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from tiering import errors
 from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.backup.vault.transfer import Transfer
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.objects.backups import open_backup_location, require_backup_capability
 from tiering.stores.objects.s3 import S3Objects
@@ -13,8 +14,12 @@ from tiering.stores.owner.guard import WriteGuard, recovery_kit_guard, standalon
 from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
 
-def open_vault(settings: Settings | RecoverySettings) -> Vault:
-    """Open the configured vault; raise SettingsError if the encryption key is missing or malformed."""
+def open_vault(settings: Settings | RecoverySettings, *, for_transfer: bool = False) -> Vault:
+    """Open the configured vault; raise SettingsError if the encryption key is missing or malformed.
+
+    `for_transfer` is for backups and restores, which wait out an outage and keep to the rate limits. Archivers and
+    health checks have to report an outage instead.
+    """
     if settings.backup_key is None:
         hint = "Set it to 32 random bytes in base64, and keep a copy off site. `tiering stack up` generates a key."
         raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", "not set", hint)
@@ -28,7 +33,13 @@ def open_vault(settings: Settings | RecoverySettings) -> Vault:
         capability_guard(is_deletion)
         guard(is_deletion)
 
-    return Vault(replace(location, guard=before_write), keys)
+    return Vault(replace(location, guard=before_write), keys, _transfer_of(settings) if for_transfer else None)
+
+
+def _transfer_of(settings: Settings | RecoverySettings) -> Transfer:
+    """Return the configured retries and rate limits, for one backup or restore."""
+    rates = (settings.backup_upload_bytes_per_second, settings.backup_download_bytes_per_second)
+    return Transfer(settings.backup_outage_seconds, *rates)
 
 
 def open_bucket(settings: Settings | RecoverySettings, name: str) -> S3Objects:

@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import secrets
+import shutil
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -34,7 +35,7 @@ from tiering.embedded.processes import (
 from tiering.embedded.progress import WORK_SECONDS_MAX, WaitProgress, list_replayed_segments
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
 from tiering.embedded.state import write_private
-from tiering.errors import SettingsError, VerificationError
+from tiering.errors import NoProgress, SettingsError, StoreFull, StoreUnavailable, VerificationError
 from tiering.stores.postgres.restore_settings import ISOLATION
 from tiering.stores.servers.scratch import SESSION_OPTIONS, ScratchPostgres, ScratchServer
 
@@ -44,6 +45,9 @@ PREPARED_MIN = 20
 
 _REFUSAL = re.compile("the database system is (starting up|not (yet )?accepting)|[Hh]ot standby mode is disabled")
 _NO_LIBRARY = re.compile('FATAL: could not (access file|load library) "')
+_OWN_FAILURE = re.compile("FATAL|PANIC|terminated by signal|^postgres: ")
+_STOPPED = re.compile(r"terminated by signal 9\b|received \w+ shutdown request|postmaster exit|could not bind")
+_FREE_BYTES_MIN = 1 << 20
 _NO_LOCALE = re.compile('invalid value for parameter "lc_.*')
 # The socket is in a private directory, and TCP connections need a password that is generated for this server.
 HBA = "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
@@ -56,6 +60,7 @@ SETTINGS = ISOLATION | {
     "autovacuum": "off",
     "ssl": "off",
     "update_process_title": "on",  # it shows the progress of the replay
+    "lc_messages": "C",  # a shortage is recognized by its message
     "log_min_messages": "log",
     "log_line_prefix": "%m [%p] ",
 }
@@ -168,12 +173,25 @@ def _await_recovery(
                 raise SettingsError("start", "restored PostgreSQL", errors, hint)
             if locale := _NO_LOCALE.search(log.read_text(errors="replace")):
                 raise SettingsError("start", "restored PostgreSQL", locale[0], "Install that locale on this machine.")
+            _require_resources(log)
             hint = "The server exited before it accepted connections; its log lines show why."
             raise VerificationError("start", "restored PostgreSQL", errors, hint)
         if cause := progress.stall_reason():
-            raise VerificationError("start", "restored PostgreSQL", f"{cause}: {_summarize_log(log)}")
+            hint = "Check this machine's load and disk, and run again."
+            raise NoProgress("start", "restored PostgreSQL", f"{cause}: {_summarize_log(log)}", hint)
         progress.pause()
     return server
+
+
+def _require_resources(log: Path) -> None:
+    """Raise if a server has exited for lack of disk space, which it may have been unable to log, or was killed."""
+    if shutil.disk_usage(log).free < _FREE_BYTES_MIN:
+        hint = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
+        raise StoreFull("start", "restored PostgreSQL", f"its disk is full: {_summarize_log(log)}", hint)
+    lines = [line for line in log.read_text(errors="replace").splitlines() if not _REFUSAL.search(line)]
+    if not any(map(_OWN_FAILURE.search, lines)) or any(map(_STOPPED.search, lines)):
+        hint = "Check whether this machine ran out of memory, and run again."
+        raise StoreUnavailable("start", "restored PostgreSQL", f"it was killed: {_summarize_log(log)}", hint)
 
 
 def _shut_down(process: ProcessIdentity) -> None:

@@ -87,7 +87,8 @@ def open_machine(directory: Path, report: Report, timeline: int | None = None, c
     """Read the recovery kit from the settings; raise SettingsError if it is incomplete."""
     kit = load_recovery_settings()
     external = find_given_services(directory)
-    return RebuildMachine(directory.resolve(), kit, open_catalogue(kit), external, report, timeline, cluster)
+    catalogue = open_catalogue(kit, for_transfer=True)
+    return RebuildMachine(directory.resolve(), kit, catalogue, external, report, timeline, cluster)
 
 
 def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:

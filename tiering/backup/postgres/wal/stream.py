@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -295,28 +295,6 @@ class _WalUploader:
         self._batch.clear()
         self._waiting.append((self.received, self._pool.submit(self._store, self.received - len(data), data)))
         self.count += 1
-
-
-def archive_range(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, wal_range: wal.WalRange) -> None:
-    """Archive a WAL range without a replication slot. A backup uses this when no receiver is running.
-
-    Raises:
-        NotFound: the server no longer has that WAL.
-    """
-    segment_bytes = WalServer(url).segment_bytes()
-    begins = wal_range.begins - wal_range.begins % segment_bytes
-
-    def store(position: int, data: bytes) -> None:
-        range_key = (source, system_id, wal_range.timeline, lsn_text(position), lsn_text(position + len(data)))
-        catalogue.put_log(STORE, *range_key, data)
-
-    with closing(WalStream(url, f"{APPLICATION_NAME} fill")) as stream:
-        stream.start(None, begins, wal_range.timeline)
-        with _WalUploader(store, begins, segment_bytes, is_synchronous=False) as uploader:
-            while uploader.received < wal_range.ends:
-                uploader.add(stream.read(0.05))
-                uploader.collect_stored(flush=False)
-            uploader.collect_stored(flush=True)
 
 
 def push_wal_file(catalogue: Catalogue, source: str, path: Path) -> str:

@@ -132,7 +132,8 @@ def open_base_backup(url: SecretStr, label: str, parent_manifest: bytes | None =
     Raises:
         AccessDenied, StoreUnavailable, PermanentError: the server reported an error.
     """
-    connection = connect_replication(url, "tiering backup")
+    # We stop reading while the object store is away. wal_sender_timeout does not apply to this command.
+    connection = connect_replication(url, "tiering backup", "-c tcp_user_timeout=0")
     watch_statements(connection, url)
     # WAIT is off: the caller checks that the WAL is archived, and a failing archive_command would block forever.
     options = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import tarfile
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +24,7 @@ from tiering.backup.stores.postgres.manifest import (
 )
 from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CorruptCopy
+from tiering.model.backup import lsn_number
 from tiering.stores.limits import over_limit_error
 
 _BLOCK = 512
@@ -103,6 +105,14 @@ class HashedTar:
         if not self._left:
             self._files[self._name] = HashedFile(self._size, self._digest.hexdigest(), self._crc)
         return len(data) + -len(data) % _BLOCK
+
+
+def parse_start_lsn(first_block: memoryview, subject: str) -> int:
+    """Parse the backup's start LSN from backup_label, which the server sends first; raise CorruptCopy if it did not."""
+    match = re.match(rb"START WAL LOCATION: ([0-9A-F]+/[0-9A-F]+)", bytes(first_block[_BLOCK : 2 * _BLOCK]))
+    if match is None:
+        raise CorruptCopy("back up", subject, "its tar stream does not start with backup_label", "Repeat the backup.")
+    return lsn_number(match[1].decode())
 
 
 def unpack_backup(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subject: str) -> None:

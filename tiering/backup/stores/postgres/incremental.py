@@ -21,6 +21,8 @@ from tiering.stores.postgres.connection import fetch
 
 PREFIX = "INCREMENTAL."
 _HEAD, _MAGIC = struct.Struct("<III"), 0xD3AE1F0D
+EMPTY_FILE_BYTES = _HEAD.size
+"""The size of an incremental file without changed blocks."""
 
 # pg_wal_summary_contents returns a summary's limit blocks (truncation points) and modified blocks. Only the truncated
 # file matters: the relation's later files are sent in full, and so is a file that was truncated to zero.

@@ -6,6 +6,7 @@ import functools
 import os
 import re
 import shutil
+import signal
 import subprocess
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,7 +20,8 @@ from typing import IO
 from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
-from tiering.errors import CorruptCopy, PermanentError, SettingsError, TieringError
+from tiering.backup.verdicts import find_shortage
+from tiering.errors import CorruptCopy, PermanentError, SettingsError, StoreUnavailable, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.urls import parse_url
 
@@ -93,6 +95,11 @@ class PgTools:
 
     bin: Path | None = None
 
+    @property
+    def can_link(self) -> bool:
+        """Whether pg_combinebackup links the unchanged files instead of copying them."""
+        return major_version(self.bin) >= LINKS_MIN
+
     def program(self, name: str) -> str:
         """Return the path of a program; raise SettingsError if it is missing."""
         path: str | None = shutil.which(name, path=str(self.bin) if self.bin else None)
@@ -119,7 +126,9 @@ class PgTools:
         )
         if result.returncode != 0:
             cause = " ".join((result.stderr or result.stdout).split())[-800:] or f"exit code {result.returncode}"
-            raise PermanentError(f"run {name}", subject, cause, "See the program's message. Nothing was published.")
+            _require_not_killed(name, result.returncode)
+            error = PermanentError(f"run {name}", subject, cause, "See the program's message. Nothing was published.")
+            raise find_shortage(error) or error
         return result.stdout
 
     def clone(self, url: SecretStr, into: Path) -> None:
@@ -145,7 +154,7 @@ class PgTools:
             PermanentError: the backups do not form a chain.
         """
         options = ["--manifest-checksums=SHA256", "--no-sync", "-o", str(target)]
-        options += ["--link"] if major_version(self.bin) >= LINKS_MIN else []
+        options += ["--link"] if self.can_link else []
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
     def of_version(self, server_version: int, subject: str) -> PgTools:
@@ -240,6 +249,7 @@ class _StreamedProcess:
         )  # fmt: skip
         assert self._child.stdout is not None
         self.stdout: IO[bytes] = self._child.stdout
+        self._name = Path(arguments[0]).name
         self._stderr = bytearray()
         self._listener = threading.Thread(target=self._read_stderr, daemon=True)
 
@@ -261,6 +271,7 @@ class _StreamedProcess:
         self.stdout.close()
         code = self._child.wait()
         self._listener.join()
+        _require_not_killed(self._name, code)  # or its truncated output would pass for the end of the WAL
         return (self._stderr.decode(errors="replace").strip() or f"exit code {code}") if code else ""
 
     def _read_stderr(self) -> None:
@@ -268,6 +279,12 @@ class _StreamedProcess:
         for line in self._child.stderr:
             self._stderr += line
             del self._stderr[:-_STDERR_BYTES]
+
+
+def _require_not_killed(name: str, exit_code: int) -> None:
+    if -exit_code in (signal.SIGKILL, signal.SIGTERM, signal.SIGINT):
+        hint = "Check whether this machine ran out of memory, and run again."
+        raise StoreUnavailable("run", name, f"it was ended by signal {-exit_code}", hint)
 
 
 def _parse_record(match: re.Match[str]) -> WalRecord:

@@ -287,7 +287,7 @@ class WalServer:
         return {str(name): str(version) for name, version in rows}
 
 
-def connect_replication(url: SecretStr, application_name: str) -> Any:
+def connect_replication(url: SecretStr, application_name: str, startup_options: str = "") -> Any:
     """Open a connection that speaks the replication protocol.
 
     Raises:
@@ -296,6 +296,7 @@ def connect_replication(url: SecretStr, application_name: str) -> Any:
     """
     options = {"application_name": application_name, "connect_timeout": 10}
     dsn: dict[str, Any] = KEEPALIVES | {"options": ""} | _dsn(url) | options
+    dsn["options"] = f"{dsn['options']} {startup_options}".strip()
     try:
         with map_errors("connect for replication", application_name):
             return track_session(psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection), url)

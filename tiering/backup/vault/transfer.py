@@ -1,0 +1,115 @@
+"""How a backup or a restore uses the object store: it waits out an outage, and keeps to a rate limit.
+
+Each request is repeated alone, so an outage costs only the parts that were in flight. A store that has not answered yet
+is not waited for: no work would be lost, and its address may be wrong.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError
+from contextvars import copy_context
+from typing import TypeVar
+
+from tiering.errors import StoreUnavailable, Throttled
+from tiering.stores.activity import record_store_call
+
+log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+
+PAUSE_SECONDS_MIN = 0.25
+PAUSE_SECONDS_MAX = 10.0
+BURST_SECONDS = 1.0
+_WARNING_SECONDS = 60.0
+_TICK_SECONDS = 0.5
+
+
+class RateLimit:
+    """A token bucket that threads share. A rate of 0 is no limit."""
+
+    def __init__(self, bytes_per_second: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
+        self._bytes_per_second = bytes_per_second
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._free_at = -math.inf
+
+    def reserve(self, size_bytes: int) -> float:
+        """Count bytes against the limit, and return the seconds for which the caller must pause."""
+        if not self._bytes_per_second:
+            return 0.0
+        with self._lock:
+            now = self._clock()
+            self._free_at = max(self._free_at, now - BURST_SECONDS) + size_bytes / self._bytes_per_second
+            return max(0.0, self._free_at - now)
+
+
+class Transfer:
+    """The retries and rate limits of one backup or restore. The defaults neither wait nor limit. Thread-safe.
+
+    Create it on the step's own thread: Prefect finds the run of a log line in that thread's context.
+    """
+
+    def __init__(
+        self, outage_seconds: float = 0, upload_bytes_per_second: int = 0, download_bytes_per_second: int = 0
+    ) -> None:
+        self.outage_seconds = outage_seconds
+        self.uploads = RateLimit(upload_bytes_per_second)
+        self.downloads = RateLimit(download_bytes_per_second)
+        self._has_answered = False
+        self._warned_at = -math.inf
+        self._context = copy_context()
+
+    def run(self, request: Callable[[], Result], cancelled: threading.Event | None = None) -> Result:
+        """Send a request that is safe to repeat, and repeat it for up to `outage_seconds` while the store is away.
+
+        Raises:
+            StoreUnavailable, Throttled: the store has never answered, or has not come back in time.
+            CancelledError: `cancelled` was set during the wait.
+        """
+        deadline = math.inf
+        pause_seconds = PAUSE_SECONDS_MIN
+        while True:
+            try:
+                result = request()
+            except (StoreUnavailable, Throttled) as exc:
+                now = time.monotonic()
+                deadline = min(deadline, now + self.outage_seconds)
+                if now >= deadline or not self._has_answered:
+                    self._has_answered = False  # or each queued request would wait as long again
+                    raise
+                if now - self._warned_at >= _WARNING_SECONDS:
+                    self._warned_at = now
+                    text = "waiting up to %.0f s for the object store: %s"
+                    self._context.copy().run(log.warning, text, deadline - now, exc.cause)
+                pause(min(pause_seconds, deadline - now), cancelled)
+                pause_seconds = min(2 * pause_seconds, PAUSE_SECONDS_MAX)
+            else:
+                self._has_answered = True
+                return result
+
+    def stop_waiting(self) -> None:
+        """Let the waiting requests fail at their next attempt. An exiting process waits for their threads."""
+        self.outage_seconds = 0
+
+    def record_answer(self) -> None:
+        """Record that the store has answered a request that did not go through `run`."""
+        self._has_answered = True
+
+
+def pause(seconds: float, cancelled: threading.Event | None = None) -> None:
+    """Sleep as part of a wait that has its own limit, which the watchdog therefore counts as progress.
+
+    Raises:
+        CancelledError: `cancelled` is set.
+    """
+    deadline = time.monotonic() + seconds
+    while (seconds_left := deadline - time.monotonic()) > 0:
+        if cancelled and cancelled.is_set():
+            raise CancelledError
+        record_store_call()
+        time.sleep(min(seconds_left, _TICK_SECONDS))

@@ -1,0 +1,48 @@
+"""Decide whether an error in a check shows that the backup is bad. A FAILED backup is not used for restores."""
+
+from __future__ import annotations
+
+import re
+
+from tiering import errors
+from tiering.embedded.errors import StackError
+
+_INCONCLUSIVE_ERRORS = (
+    errors.TransientError,
+    errors.NoProgress,
+    errors.KeyMissing,
+    errors.AccessDenied,
+    errors.NotOwner,
+    errors.InDeepArchive,
+    errors.SettingsError,
+    errors.StoreFull,
+    errors.Unsupported,  # such as a later oplog entry that cannot be replayed
+)
+
+# Programs and scratch servers report a shortage only as text. They run in the C locale.
+_SHORTAGE = re.compile(
+    r"no space left on device|disk quota exceeded|wrote (only )?\d+ of \d+|OutOfDiskSpace|available disk space"
+    r"|out of (shared )?memory|cannot allocate memory|too many open files|could not fork|signal 9\b|exit code -9\b",
+    re.IGNORECASE,
+)
+_REDIS_LOAD_ERROR = re.compile(
+    r"the process exited.*(error|bad file format|unexpected end|corrupt|wrong)", re.IGNORECASE | re.DOTALL
+)
+_SHORTAGE_HINT = (
+    "This machine ran out of disk space, memory or processes; that says nothing about the backup. "
+    "Free some, or set TIERING_SCRATCH_DIR to a larger file system, and run again."
+)
+
+
+def is_inconclusive(error: errors.TieringError) -> bool:
+    """Return whether the check could not run: an outage, a timeout, or something that this machine lacks."""
+    if isinstance(error, StackError):  # of the servers that fail in this way, only Redis starts on a backup's files
+        return not (error.subject == "scratch Redis" and _REDIS_LOAD_ERROR.match(error.cause))
+    return isinstance(error, _INCONCLUSIVE_ERRORS)
+
+
+def find_shortage(error: errors.TieringError) -> errors.StoreFull | None:
+    """Return the error as StoreFull if a program or a scratch server ran out of something, or was killed."""
+    if _SHORTAGE.search(error.cause):
+        return errors.StoreFull(error.operation, error.subject, error.cause, _SHORTAGE_HINT)
+    return None
