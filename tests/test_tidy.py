@@ -89,7 +89,7 @@ MAY_DESTROY = (
 EXCEPTIONS = {
     **{
         ("destroys", "tiering/lifecycle/tables/reattach.py", function): "its own copy, or rows as they return"
-        for function in ("_attach_copy", "_attach_refused_rows", "_drop_stage_table", "_fill_partition")
+        for function in ("attach", "_attach_refused_rows", "_fill_partition")
     },
     **{
         (
@@ -116,7 +116,8 @@ EXCEPTIONS = {
     ("destroys", "tiering/access/client.py", "delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/access/write/deleting.py", "run_delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/lifecycle/tables/stored_rows.py", "_empty_unit_table"): "its own temporary table",
-    ("destroys", "tiering/onboarding/untier_tables.py", "copy_to_hot"): "its own stage table, and that of a killed run",
+    ("destroys", "tiering/onboarding/untier_tables.py", "remove_older_rows"): "rows of its own stage table",
+    ("destroys", "tiering/onboarding/untier_tables.py", "_seal_stage"): "the table of a killed run, after copying it",
     ("imports", "tiering/model/document_time.py", "_object_id_range"): "a value type, which only the driver can encode",
     ("pure", "tiering/lifecycle/plan/undo.py", ""): "the ledger's rows as values, without the ledger",
     ("destroys", "tiering/backup/postgres/wal/keeper.py", "finish"): "the WAL that it staged, once that is archived",

@@ -8,8 +8,9 @@ The application may delete a row as soon as it returns, and the process may be k
 sealed table and verified, and then moved by statements that delete what they insert, so no row returns twice. In
 MongoDB, each batch commits with a journal entry.
 
-Rows are written twice, and a ledger transaction stays open while a unit loads. No scheduled run completes a killed
-untier.
+Rows are written twice, in short transactions (lifecycle/tables/stage.py). A delete or an erasure does not wait for the
+load, but makes it start again. For a collection, a ledger transaction stays open while a unit loads. No scheduled run
+completes a killed untier.
 
 Rejected alternatives:
 
@@ -25,6 +26,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
@@ -38,7 +40,7 @@ from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.onboarding import untier_documents, untier_tables
-from tiering.onboarding.untier_effects import Handover, UntierEffects
+from tiering.onboarding.untier_effects import CopyToHot, Handover, UntierEffects, require_same_copy
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
@@ -244,20 +246,30 @@ def _cancel_open_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetim
 
 def _recall_unit(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str) -> None:
     """Copy a warm or cold unit to the hot store, and make that the authoritative copy."""
-    effects, needs = EFFECTS[dataset.form], marks.stores_of(stores, dataset)
-    marks.guard_move(stores, "untier", needs, advances=False)
+    effects = EFFECTS[dataset.form]
+    marks.guard_move(stores, "untier", marks.stores_of(stores, dataset), advances=False)
     effects.prepare_hot_store(stores, dataset)
+    old_copy = stores.ledger.unit(dataset.name, unit.begin)
+    if old_copy is None or old_copy.tier is Tier.EXPIRED:
+        return
+    readable.require_readable(stores, old_copy, now)
+    effects.recall(stores, dataset, old_copy, actor, partial(_commit_recall, stores, dataset, old_copy, now, actor))
+
+
+def _commit_recall(
+    stores: Stores, dataset: Dataset, old_copy: UnitRecord, now: datetime, actor: str, copy_to_hot: CopyToHot
+) -> None:
+    """Remove a unit from the ledger and trash its copy, once the hot store has the rows."""
+    unit = old_copy.unit
+    needs = marks.stores_of(stores, dataset)
     with stores.warm.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        old_copy = takeover.lock_for_untier(connection, unit)
-        if old_copy is None or old_copy.tier is Tier.EXPIRED:
-            return
-        readable.require_readable(stores, old_copy, now)
+        require_same_copy(old_copy, takeover.lock_for_untier(connection, unit))
         details = superseding_details(old_copy)
         move = takeover.insert_move(
             connection, old_copy.unit, Transition.UNTIER, State.COMMITTED, old_copy.location, details
         )
         context = MoveContext(stores, dataset, move, now, actor)
-        with effects.copy_to_hot(context, connection, old_copy):
+        with copy_to_hot(context, connection, old_copy):
             if old_copy.tier is Tier.COLD:
                 lake_file.withdraw_object(context, connection, old_copy)
         # Running queries start again once the hot store has the rows, which another store has before our commit.
@@ -270,7 +282,7 @@ def _recall_unit(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, ac
                 raise errors.CommitConflict("untier", unit.name, "the stores diverge", "Run `tiering reconcile`.")
             context.advance(connection, context.record.state, details=MoveDetails(mark_number=mark.number))
         forget_read_copy(stores, connection, dataset, unit.begin)
-        effects.retire_warm_copy(context, connection, old_copy)
+        EFFECTS[dataset.form].retire_warm_copy(context, connection, old_copy)
         takeover.mark_moves_undone(connection, unit)
         takeover.forget_unit(connection, unit)
         forget_results(connection, unit)

@@ -26,12 +26,13 @@ from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.model.text import plural
 from tiering.onboarding.plan.verify import verify_returned_rows
 from tiering.onboarding.stores.journal import InsertJournal, forget_journal, has_entries
-from tiering.onboarding.untier_effects import Handover, UntierEffects
+from tiering.onboarding.untier_effects import CommitRecall, Handover, UntierEffects
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 from tiering.stores.mongo.ttl import count_expired, list_ttl_indexes
 from tiering.stores.opening import Stores
+from tiering.stores.progress import Progress
 
 
 class DocumentUntier(UntierEffects):
@@ -50,8 +51,12 @@ class DocumentUntier(UntierEffects):
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Do nothing: whether the collection can take a unit depends on its documents."""
 
+    def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
+        """Do everything under the unit's lock: a document that has returned cannot be taken back."""
+        commit(self._copy_to_hot)
+
     @contextmanager
-    def copy_to_hot(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[None]:
+    def _copy_to_hot(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[None]:
         """Insert the unit's documents, and then run the body.
 
         Raises:
@@ -76,7 +81,8 @@ class DocumentUntier(UntierEffects):
         batches = map(journal.without_returned, _read_returning(context, connection, old_copy))
         if count := sum(len(finder.find_conflicts_with(batch)) for batch in batches):
             raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, count)
-        for batch in _read_returning(context, connection, old_copy):
+        progress = Progress("untier", str(old_copy.unit), old_copy.row_count, "document")
+        for batch in progress.track(_read_returning(context, connection, old_copy)):
             journal.insert_once(batch)
         if journal.conflicting_keys:  # written since the check
             raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, len(journal.conflicting_keys))

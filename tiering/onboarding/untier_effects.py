@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
@@ -9,10 +10,16 @@ from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
+
+CopyToHot = Callable[[MoveContext, Connection, UnitRecord], AbstractContextManager[None]]
+"""Gives the hot store a verified copy of a unit, around a block that withdraws the unit from the lake."""
+CommitRecall = Callable[[CopyToHot], None]
+"""Runs a `CopyToHot` in the transaction that removes the unit from the ledger; CommitConflict if it has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +51,8 @@ class UntierEffects(Protocol):
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Make the hot store ready for the rows, or raise why it cannot take them."""
 
-    def copy_to_hot(
-        self, context: MoveContext, connection: Connection, old_copy: UnitRecord
-    ) -> AbstractContextManager[None]:
-        """Copy the unit to the hot store and verify it, around a block that withdraws it from the lake."""
+    def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
+        """Do what needs no lock on the unit, and call `commit` with the rest."""
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
         """Put the unit's warm copy in the trash."""
@@ -56,3 +61,9 @@ class UntierEffects(Protocol):
         self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
     ) -> dict[str, Handover]:
         """Hand the rows to the application. Return the exceptions, by the name of the dataset and of its children."""
+
+
+def require_same_copy(old_copy: UnitRecord, present_copy: UnitRecord | None) -> None:
+    """Raise CommitConflict if a delete or an erasure has replaced the copy that an untier is reading."""
+    if present_copy != old_copy:
+        raise errors.CommitConflict("untier", old_copy.unit.name, "it was changed meanwhile", "Run it again.")

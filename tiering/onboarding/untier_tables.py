@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -11,27 +11,40 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.pacer import pacer_of
+from tiering.lifecycle.schema.columns import record_layout
+from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.lifecycle.tables.detach import follow_migration
 from tiering.lifecycle.tables.seal import sealer_of
+from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
 from tiering.lifecycle.tables.stored_rows import same_key
-from tiering.lifecycle.tables.stored_unit import open_stored_unit
+from tiering.lifecycle.tables.stored_unit import load_stage
 from tiering.lifecycle.tables.undo import open_hot_transaction
-from tiering.model import Dataset, State, Tier, Unit
+from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.onboarding.plan.verify import verify_returned_rows
-from tiering.onboarding.stores.waiting_rows import WaitingRows
-from tiering.onboarding.untier_effects import Handover, UntierEffects
+from tiering.onboarding.stores.waiting_rows import WaitingRows, list_action_keys
+from tiering.onboarding.untier_effects import CommitRecall, Handover, UntierEffects, require_same_copy
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash
 from tiering.stores.ledger.units import append_audit, lock_hold_reason
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, column_list, execute_format, fetch_value, identifier
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    execute,
+    execute_format,
+    identifier,
+)
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 from tiering.stores.postgres.rows import sealed
 from tiering.stores.postgres.sequences import advance_sequences
+
+SEQUENCE_SCAN_BYTES = 512 << 20
 
 
 def list_sealed_units(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]]:
@@ -39,11 +52,15 @@ def list_sealed_units(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]
     with stores.hot.transaction("list sealed units of", dataset.name) as connection:
         if not partitions.relation_exists(connection, parent := partitions.sealed_parent(dataset.name)):
             return []
-        partitions.lock_table(connection, parent, "ACCESS SHARE")
         parts = partitions.list_partitions(connection, dataset, parent)
-        return [
-            (Unit(dataset.name, p.begin, p.end), _count_rows(connection, p.name)) for p in parts if p.begin and p.end
-        ]
+    units = []
+    for part in parts:
+        if part.begin and part.end:
+            row_count = 0
+            with suppress(errors.NotFound):  # its move has committed meanwhile
+                row_count = sealed.count_rows(stores.hot, dataset, part.name)
+            units.append((Unit(dataset.name, part.begin, part.end), row_count))
+    return units
 
 
 def find_sealed_table(stores: Stores, dataset: Dataset, unit: Unit) -> str:
@@ -71,39 +88,37 @@ class TableUntier(UntierEffects):
         """Apply the application's latest migration to our tables."""
         follow_migration(stores, dataset)
 
-    @contextmanager
-    def copy_to_hot(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[None]:
-        """Load and verify the unit, run the body, and only then take the locks that make the copy its sealed table.
+    def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
+        """Load and verify a stage table, which the commit makes the unit's sealed table.
 
         Raises:
             FingerprintMismatch, CorruptCopy: the copy does not match the ledger. Nothing was changed.
         """
-        stores, dataset, columns = context.stores, context.dataset, context.stored_columns()
-        parent, stage = partitions.sealed_parent(dataset.name), partitions.stage_table(old_copy.unit, "back")
-        with open_hot_transaction(context, connection) as hot:
-            partitions.drop(hot, stage)
-            partitions.create_like(hot, stage, parent, old_copy.unit, dataset)
-            with open_stored_unit(stores, dataset, old_copy, columns) as copy:
-                copy.load(hot, stage, partial(verify_returned_rows, old_copy.unit, old_copy.row_count))
-            if leftover := partitions.find_partition(
-                hot, dataset, parent, old_copy.unit
-            ):  # of a killed run; readers prefer its rows
-                partitions.lock_table(hot, leftover.name, "SHARE")
-                overlay = "DELETE FROM {0} s USING {1} e WHERE {2}; INSERT INTO {0} ({3}) SELECT {3} FROM {1}"
-                listed = column_list([column.name for column in columns])
-                execute_format(hot, overlay, stage, leftover.name, same_key(dataset, "s", "e"), listed)
-            sealed.add_primary_key(hot, stage, dataset)
-            partitions.block_writes(hot, stage)
-            yield
-            if not stores.is_one_database:  # or a run would take the sealed table for the source of one of those moves
-                with stores.warm.transaction("untier", old_copy.unit.name) as warm:
-                    takeover.mark_moves_undone(warm, old_copy.unit)
-            lock_briefly(hot, parent)
+        require_disk_budget(stores, "untier", old_copy)
+        unit = replace(old_copy.unit, generation=1)
+        columns = record_layout(stores, dataset, actor).stored
+        leftover = _split_leftover(stores, dataset, unit)
+        fence = Fence(stores.warm, lambda ledger: require_same_copy(old_copy, takeover.lock_unit_record(ledger, unit)))
+        pacer = pacer_of(stores, stores.hot, dataset)
+        stage = Stage(partitions.stage_table(unit, "back"), partitions.sealed_parent(dataset.name), unit, pacer, fence)
+
+        def load() -> None:
+            verify = partial(verify_returned_rows, unit, old_copy.row_count)
+            load_stage(stores, dataset, old_copy, columns, stage, verify)
             if leftover:
-                partitions.drop(hot, leftover.name)
-            table = partitions.hot_partition(replace(old_copy.unit, generation=1))
-            partitions.rename_table(hot, stage, table)
-            partitions.attach(hot, parent, table, old_copy.unit, dataset)
+                _overlay_leftover(stage, dataset, leftover, columns)
+
+        with stage.hold(dataset):
+            with stage.transaction() as connection:
+                sealed.add_primary_key(connection, stage.table, dataset)
+            try:
+                load()
+            except errors.PermanentError as exc:
+                if type(exc) is not errors.PermanentError:  # a violated constraint has no class of its own
+                    raise
+                stage.create(dataset)  # without the key, which a unit that was released by force can have twice
+                load()
+            stage.retry_locks(lambda: commit(partial(_seal_stage, stage, leftover)))
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
         """Move the unit's warm table to the trash."""
@@ -116,15 +131,17 @@ class TableUntier(UntierEffects):
         """Apply the foreign keys' ON DELETE actions to the sealed rows, and hand them to the application's table."""
         if not (table := find_sealed_table(stores, dataset, unit)):
             return {}
-        with stores.hot.transaction("inspect", dataset.name) as connection:
-            advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
+        _advance_sequences(stores, dataset, table)
         sealer = sealer_of(stores, dataset)
         if dataset.parent:  # its rows go to its late table, and wait there for their parents
             return {dataset.name: Handover(sealer.unseal(stores, dataset, unit, table).problem)}
         tiered_tables = {other.hot_table for other in stores.policies.datasets if other.is_tiered}
+        members = list(dataset.family)
+        if not _has_orphans(stores, dataset, table, tiered_tables):  # searched in pieces, unlike below
+            members.remove(dataset)
         with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (ledger, waiting):
             if not lock_hold_reason(ledger, unit):
-                for member in reversed(dataset.family):
+                for member in reversed(members):
                     waiting.apply_delete_actions(member, tiered_tables)
         problem = sealer.unseal(stores, dataset, unit, table).problem
         withheld_counts = count_withheld_rows(stores, dataset, unit) if problem else {}
@@ -138,6 +155,66 @@ class TableUntier(UntierEffects):
             )
             for name in (member.name for member in dataset.family)
         }
+
+
+def _split_leftover(stores: Stores, dataset: Dataset, unit: Unit) -> SplitRelation | None:
+    """Split the sealed table that a killed run has left beside the unit's copy, if there is one."""
+    if not (table := find_sealed_table(stores, dataset, unit)):
+        return None
+    with stores.hot.transaction("untier", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        partitions.block_writes(connection, table)
+    return split_relation(stores.hot, identifier(table), unit.name, WRITE_BYTES)
+
+
+def _overlay_leftover(stage: Stage, dataset: Dataset, leftover: SplitRelation, columns: Sequence[Column]) -> None:
+    """Replace the stage table's rows by their versions in the leftover, which readers prefer."""
+
+    def remove_older_rows(connection: Connection, piece: Piece) -> int:
+        statement = sql.SQL("DELETE FROM {} s USING (SELECT * FROM {}) e WHERE {}")
+        is_same_key = same_key(dataset, "s", "e")
+        return execute(connection, statement.format(identifier(stage.table), piece.relation, is_same_key))
+
+    stage.write_pieces(leftover, remove_older_rows)
+    stage.fill(leftover.relation, columns)
+
+
+@contextmanager
+def _seal_stage(
+    stage: Stage, leftover: SplitRelation | None, context: MoveContext, connection: Connection, old_copy: UnitRecord
+) -> Iterator[None]:
+    """Run the body, and only then take the locks that make the stage table the unit's sealed table."""
+    with open_hot_transaction(context, connection) as hot:
+        stage.require_intact(hot)
+        partitions.block_writes(hot, stage.table)
+        yield
+        if not context.stores.is_one_database:  # or a run would take the sealed table for the source of such a move
+            with context.stores.warm.transaction("untier", old_copy.unit.name) as warm:
+                takeover.mark_moves_undone(warm, old_copy.unit)
+        lock_briefly(hot, stage.like, stage.table)
+        stage.require_intact(hot)
+        if leftover:
+            execute_format(hot, "LOCK TABLE {}", leftover.relation)
+            leftover.require_unchanged(hot)
+            execute_format(hot, "DROP TABLE {}", leftover.relation)
+        table = partitions.hot_partition(stage.unit)
+        partitions.rename_table(hot, stage.table, table)
+        partitions.attach(hot, stage.like, table, stage.unit, context.dataset)
+
+
+def _advance_sequences(stores: Stores, dataset: Dataset, table: str) -> None:
+    """Move the table's sequences past the returning rows. They start anew in a table that was created again."""
+    split = split_relation(stores.hot, identifier(table), table, SEQUENCE_SCAN_BYTES)
+    for piece in split.pieces:
+        with stores.hot.transaction("inspect", dataset.name) as connection:
+            split.prefer_range_scan(connection)
+            advance_sequences(connection, dataset.hot_table, table, piece.condition)
+
+
+def _has_orphans(stores: Stores, dataset: Dataset, table: str, tiered_tables: Collection[str]) -> bool:
+    """Return whether an ON DELETE action may apply to a row of a sealed table."""
+    with stores.hot.transaction("inspect", dataset.name) as connection:
+        keys = list_action_keys(connection, dataset, tiered_tables)
+    return any(sealed.count_rows(stores.hot, dataset, table, key.orphan_condition(dataset.name)) for key in keys)
 
 
 def count_withheld_rows(stores: Stores, dataset: Dataset, unit: Unit) -> dict[str, int]:
@@ -182,7 +259,3 @@ def change_waiting_rows(
             append_audit(ledger, actor, action, name, unit.begin, {**counts, "trash": waiting.trash_tables.get(name)})
     if changed_names:
         invalidate_cache(stores)
-
-
-def _count_rows(connection: Connection, table: str) -> int:
-    return int(fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table))))

@@ -19,6 +19,7 @@ from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
 from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.read_copies import READ_COPIES, forget_read_copy
+from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.policy.spans import add_span
 from tiering.stores.ledger.records import UnitRecord
@@ -119,6 +120,7 @@ def _rehydrate_unit(
         kept_until = extend_copy(connection, record.unit, until) if may_exist else None
         if kept_until is not None:
             return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept_until)
+    require_disk_budget(stores, "rehydrate", record, is_read_copy=True)
     try:
         # Requests the restore only once, and raises instead of waiting for it.
         readable.require_readable(stores, record, now, speed=RESTORE_SPEED, days=max(1, (until - now).days))

@@ -69,14 +69,21 @@ def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_
     )
 
 
+def estimate_loaded_bytes(lake_bytes: int) -> int:
+    """Estimate the size of a lake file's rows in a database, if nothing else is known of them."""
+    return round(lake_bytes / DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD])
+
+
 def is_export(dataset: Dataset, move: Move) -> bool:
     """Return whether the run that makes a move also takes its unit to the lake."""
     is_passing = move.transition is Transition.HOT_TO_WARM and dataset.policy.skips_warm
     return is_passing or move.transition is Transition.WARM_TO_COLD
 
 
-def estimate_move(dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move: Move) -> SpaceCost:
-    """Estimate one move.
+def estimate_move(
+    dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move: Move, cold_count: int = 0
+) -> SpaceCost:
+    """Estimate one move. `cold_count` of its rows are in the lake, from where a merge does not load them.
 
     The first move of rows that are bound for another also bears that one's cost. The second then never waits for
     space that only it could free.
@@ -89,6 +96,9 @@ def estimate_move(dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move:
             extra_bytes += profile.export_copies * move.size_bytes
     elif move.transition is Transition.WARM_TO_COLD and not dataset.policy.skips_warm:
         extra_bytes = profile.export_copies * move.size_bytes
+    elif move.transition is Transition.MERGE and not dataset.parent and cold_count:
+        row_bytes = sizes.table_bytes or estimate_loaded_bytes(move.size_bytes) / cold_count
+        extra_bytes = wal_bytes = round(max(1, move.row_count - cold_count) * row_bytes)
     elif move.transition is Transition.MERGE and not dataset.parent:
         extra_bytes = wal_bytes = max(move.size_bytes, round(move.row_count * sizes.table_bytes))
     elif move.transition is Transition.COMPRESS:

@@ -25,6 +25,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute
 from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
+from tiering.stores.progress import Progress
 
 BATCH_SECONDS = 0.025
 """The time for which a batch should hold its row locks. The number of rows adapts to it."""
@@ -45,6 +46,7 @@ class BatchConnection:
     Attributes:
         signature: that of the owner's tables before `members` was read.
         has_links: whether foreign keys tie rows into groups (stores/postgres/rows/links.py).
+        is_by_position: whether batches name their rows by `ctid`, which a BRIN index must not be preferred to.
         size: the number of rows for the next batch.
     """
 
@@ -54,6 +56,8 @@ class BatchConnection:
     signature: str
     has_links: bool
     pacer: WritePacer
+    progress: Progress
+    is_by_position: bool = False
     size: int = ROWS_FIRST
     _latency: float = float("inf")
 
@@ -77,10 +81,11 @@ class BatchConnection:
                 connection,
                 """LOCK TABLE ONLY {} IN ROW EXCLUSIVE MODE;
                    SET LOCAL lock_timeout = {}; LOCK TABLE ONLY {} IN ROW EXCLUSIVE MODE; SET LOCAL lock_timeout = {};
-                   SET LOCAL synchronous_commit = off; SET LOCAL enable_seqscan = off;
+                   SET LOCAL synchronous_commit = off; SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = {};
                    SET LOCAL tiering.moving = 'on'; SET LOCAL tiering.late = 'replace'""",
                 partitions.sealed_parent(self.dataset.name),
                 sql.Literal(TABLE_LOCK_MS), sql.SQL(", ONLY ").join(map(identifier, tables)), sql.Literal(ROW_LOCK_MS),
+                sql.Literal(not self.is_by_position),
             )  # fmt: skip
             if _schema_signature(connection, self.dataset) != self.signature:
                 raise errors.CommitConflict(
@@ -94,12 +99,14 @@ class BatchConnection:
         growth_max = 2.0 if count > self.size / 2 else 1.0  # a batch that found few rows says little about a full one
         factor = min(growth_max, (BATCH_SECONDS + self._latency) / (time.perf_counter() - started_at))
         self.size = max(ROWS_MIN, min(ROWS_MAX, int(self.size * factor)))
+        self.progress.advance(count)
         return count
 
     def iter_positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
         """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot."""
         with self.transaction() as connection:
             size = _row_size(connection, table) if has_toast_data(connection, table) else sql.SQL("0")
+            execute(connection, "SET LOCAL enable_seqscan = off")  # a cursor's plan would favor a quick first row
             declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid, {} FROM {} {} WHERE {}"
             execute_format(connection, declare, size, table, sql.Identifier(self.dataset.name), where)
         while True:
@@ -150,8 +157,8 @@ def _schema_signature(connection: Connection, dataset: Dataset) -> str:
 
 
 @contextmanager
-def open_batches(stores: Stores, dataset: Dataset, sealed_table: str) -> Iterator[BatchConnection]:
-    """Give our tables the owner's present columns, and connect.
+def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count: int) -> Iterator[BatchConnection]:
+    """Give our tables the owner's present columns, and connect. `row_count` is for the progress.
 
     Raises:
         IncompatibleColumns: a type changed in a way that the rows which have left cannot follow.
@@ -172,4 +179,6 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str) -> Iterato
                     follow_columns(stores, member, layout)
             members = tuple(read_members(connection, dataset, sealed_table, unknown_columns))
             has_links = bool(links.list_links(connection, dataset))
-        yield BatchConnection(connection, dataset, members, signature, has_links, pacer_of(stores, stores.hot, dataset))
+        pacer = pacer_of(stores, stores.hot, dataset)
+        progress = Progress("move rows of", dataset.table, row_count)
+        yield BatchConnection(connection, dataset, members, signature, has_links, pacer, progress)

@@ -19,7 +19,8 @@ from tiering.model.text import plural
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
+from tiering.stores.postgres.pieces import SplitRelation, split_relation
 from tiering.stores.postgres.rows import links, sealed, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.constraints import find_violations
@@ -80,7 +81,7 @@ def _unfence_table(stores: Stores, table: str) -> None:
 
 
 def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _ReturnTally) -> ReturnedRows:
-    with open_batches(stores, dataset, table) as batches:
+    with open_batches(stores, dataset, table, sealed.count_rows(stores.hot, dataset, table)) as batches:
         with batches.transaction() as connection:
             # If either side can have a key twice, a row with the same key is another row, not a newer version.
             # A key with NULL equals no other, and keeps the sealed table from getting a primary key.
@@ -88,22 +89,18 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
             skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset)
         if batches.has_links:
             _return_linked_rows(batches, skips_existing, tally)
-        causes: list[str] = []
-        is_violation: sql.Composable = sql.SQL("false")
-        if tally.tries_every_row and not dataset.parent:
-            with batches.transaction() as connection:
-                causes, is_violation = find_violations(connection, dataset, table)
+        split = split_relation(stores.hot, identifier(table), table)
         while True:  # a linked row may have been refused only because it came before the row that it refers to
             count_before = tally.row_count
-            for positions in batches.iter_positions(table, sql.SQL("NOT ") + is_violation):
-                _return_batch(batches, positions, skips_existing, tally)
+            causes = _return_pieces(batches, split, skips_existing, tally)
             if not batches.has_links or tally.row_count == count_before:
                 break
             tally.refusals.clear()
+        # Paced, because this scan prunes every page.
+        remaining_count = sealed.count_rows(stores.hot, dataset, table, wait=batches.pacer.wait)
+        if not remaining_count and sealed.drop_drained_table(stores.hot, dataset, table):
+            return ReturnedRows(tally.row_count)
         with batches.transaction() as connection:
-            if sealed.drop_if_empty(connection, dataset, table):
-                return ReturnedRows(tally.row_count)
-            remaining_count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table)))
             if not tally.refusals and not causes:
                 raise errors.CommitConflict("return rows of", table, "it was changed meanwhile", "Run it again.")
             partitions.block_writes(connection, table)
@@ -114,6 +111,24 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
         causes.append(refusal.cause)
         hints.append(refusal.hint)
     return ReturnedRows(tally.row_count, describe_refusals(dataset, table, remaining_count, causes, hints))
+
+
+def _return_pieces(
+    batches: BatchConnection, split: SplitRelation, skips_existing: bool, tally: _ReturnTally
+) -> list[str]:
+    """Try each row once, except those that are certain to be refused. Return the causes for those."""
+    table = batches.members[0].ours
+    causes: list[str] = []
+    for piece in split.pieces:
+        is_violation: sql.Composable = sql.SQL("false")
+        if tally.tries_every_row and not batches.dataset.parent:
+            with batches.transaction() as connection:
+                split.prefer_range_scan(connection)
+                piece_causes, is_violation = find_violations(connection, batches.dataset, table, piece.condition)
+            causes += piece_causes
+        for positions in batches.iter_positions(table, sql.SQL("{} AND NOT {}").format(piece.condition, is_violation)):
+            _return_batch(batches, positions, skips_existing, tally)
+    return list(dict.fromkeys(causes))
 
 
 def _return_linked_rows(batches: BatchConnection, skips_existing: bool, tally: _ReturnTally) -> None:

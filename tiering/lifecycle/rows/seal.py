@@ -24,7 +24,7 @@ from tiering.model.text import plural
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.takeover import mark_undone
 from tiering.stores.postgres import partitions, times
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch, fetch_value, identifier
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog, links, sealed, transfer
 from tiering.stores.postgres.value_sizes import has_toast_data
 
@@ -32,6 +32,9 @@ log = logging.getLogger(__name__)
 
 LINKED_PAIRS_MAX = 1_000_000
 """The linked rows of a unit are grouped in memory. Each reference counts once in each direction."""
+
+UNINDEXED_ROWS_MAX = 5_000_000
+"""A larger unit's sealed table gets its key before the rows: building it afterwards cannot be paced."""
 
 PASSES = 3
 """How often the unit is searched for rows that were locked or updated when their batch ran."""
@@ -47,7 +50,7 @@ def seal_rows(
         CommitConflict: the table, or all of the unit's rows, stayed locked.
     """
     table = _open_sealed_table(context)
-    with open_batches(context.stores, context.dataset, table) as batches:
+    with open_batches(context.stores, context.dataset, table, context.record.row_count) as batches:
         with batches.transaction() as connection:
             require_movable(connection, context.dataset)
         is_complete, linked_rows = _fill_sealed_table(context, batches)
@@ -109,11 +112,13 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
         is_heap = catalog.is_heap(connection, root.table)
         is_by_time = not is_heap or catalog.has_index(connection, root.table, [dataset.time_column])
         is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
+    batches.is_by_position = not is_by_time
+    is_large = context.record.row_count > UNINDEXED_ROWS_MAX
     for _ in range(PASSES):
         with batches.transaction() as connection:
             # A row that has been taken may have been written again. The first pass runs faster without the index.
-            has_rows = partitions.has_rows(connection, root.ours)
-            replaces = is_unique and has_rows and sealed.add_primary_key(connection, root.ours, dataset)
+            needs_key = is_large or partitions.has_rows(connection, root.ours)
+            replaces = is_unique and needs_key and sealed.add_primary_key(connection, root.ours, dataset)
             linked_rows = links.find_linked_rows(connection, dataset, movable_rows, pairs_max=LINKED_PAIRS_MAX)
         for groups in batches.pack_groups(linked_rows.groups):
             group_rows = transfer.ctid_condition(list(chain.from_iterable(groups)))
@@ -124,6 +129,7 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
         ):
             is_complete &= _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces)
         with batches.transaction() as connection:
+            execute(connection, "SET LOCAL enable_seqscan = off")  # because of the LIMIT, it would beat a BRIN index
             leftover_query = sql.SQL("SELECT FROM {} WHERE {} OFFSET {} LIMIT 1").format(
                 identifier(root.table), movable_rows, sql.Literal(len(linked_rows.tied))
             )

@@ -1,7 +1,8 @@
 """Keep a backlog within the policy's budgets of disk space and WAL.
 
 A run begins the moves that fit, runs them, and asks again: each such wave is measured before the next begins. When
-none fits, the run ends and says why. Nothing sleeps, and the next scheduled run continues.
+none fits, the run ends and says why. The next scheduled run continues. Within a move, lifecycle/pacer.py keeps the
+budget of WAL.
 """
 
 from __future__ import annotations
@@ -10,15 +11,17 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 
-from tiering.lifecycle.plan.space import BudgetUse, RowSizes, admit_moves, estimate_move
+from tiering import errors
+from tiering.lifecycle.plan.space import BudgetUse, RowSizes, admit_moves, estimate_loaded_bytes, estimate_move
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.space.kinds import space_of
-from tiering.model import Move, Plan
+from tiering.model import Move, Plan, Tier, Transition
 from tiering.model.space import BudgetWait, SpaceCost
-from tiering.model.text import plural
+from tiering.model.text import format_bytes, plural
 from tiering.policy.spans import subtract_span
 from tiering.stores.ledger import space as ledger
+from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import take_advisory_lock
 
@@ -74,6 +77,26 @@ def predict_wait(stores: Stores, plan: Plan, costs: Mapping[Move, SpaceCost]) ->
     return BudgetWait(plan.dataset, count, text, admission.is_oversized) if count else None
 
 
+def require_disk_budget(stores: Stores, operation: str, record: UnitRecord, *, is_read_copy: bool = False) -> None:
+    """Raise PermanentError if a copy of a unit, together with the read copies if it is one, exceeds the disk budget."""
+    budget_bytes = stores.policies.budget.disk_bytes
+    if not budget_bytes:
+        return
+    with stores.warm.transaction("measure", record.unit.name, read_only=True) as connection:
+        row_bytes = ledger.read_hot_row_bytes(connection, record.unit)
+        used_bytes = ledger.sum_read_copy_bytes(connection) if is_read_copy else 0
+    needed_bytes = record.size_bytes
+    if record.tier is Tier.COLD or record.is_compressed:
+        needed_bytes = round(record.row_count * row_bytes) or estimate_loaded_bytes(record.size_bytes)
+    if used_bytes + needed_bytes <= budget_bytes:
+        return
+    cause = f"its copy needs about {format_bytes(needed_bytes)}"
+    if used_bytes:
+        cause += f", other read copies take {format_bytes(used_bytes)}"
+    cause += f", and `sweep.disk_budget` is {format_bytes(budget_bytes)}"
+    raise errors.PermanentError(operation, record.unit.name, cause, "Raise the budget if the disk has the space.")
+
+
 def _open_moves(stores: Stores, plan: Plan) -> dict[Move, int]:
     move_ids = stores.ledger.open_moves(plan, stores.policies.version)
     unusual_expiry.review_plan(stores, plan)
@@ -85,7 +108,14 @@ def _estimate_plan(stores: Stores, plan: Plan) -> dict[Move, SpaceCost]:
     space = space_of(stores, dataset)
     profile = space.read_profile(plan.moves)
     sizes = space.sample_rows(plan.moves) if plan.moves and stores.policies.budget.disk_bytes else RowSizes()
-    return {move: estimate_move(dataset, profile, sizes, move) for move in plan.moves}
+    return {move: estimate_move(dataset, profile, sizes, move, _count_cold_rows(stores, move)) for move in plan.moves}
+
+
+def _count_cold_rows(stores: Stores, move: Move) -> int:
+    if move.transition is not Transition.MERGE:
+        return 0
+    record = stores.ledger.unit(move.unit.dataset, move.unit.begin)
+    return record.row_count if record and record.tier is Tier.COLD else 0
 
 
 def _read_use(stores: Stores, plan: Plan) -> BudgetUse:

@@ -37,4 +37,5 @@ def estimate_costs(
         row_count = sum(unit.row_count for unit in cold_units)
         sizes = replace(sizes, lake_bytes=sum(unit.size_bytes for unit in cold_units) / row_count)
     profile = space.read_profile(moves)
-    return {move: estimate_move(dataset, profile, sizes, move) for move in moves}
+    cold_counts = {residence.unit.begin: residence.row_count for residence in cold_units}
+    return {move: estimate_move(dataset, profile, sizes, move, cold_counts.get(move.unit.begin, 0)) for move in moves}

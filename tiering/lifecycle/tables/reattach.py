@@ -6,7 +6,8 @@ ATTACH PARTITION. As when the partition left, no trigger fires.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -15,8 +16,11 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.move_context import retry_policy
+from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.rows.return_rows import ReturnedRows, describe_refusals, return_sealed_rows
+from tiering.lifecycle.stores.stage_tables import drop_stage_table
 from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
+from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
 from tiering.model import Dataset, State, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.opening import Stores
@@ -31,9 +35,13 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.late_rows import extract_late_rows, without_triggers
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 from tiering.stores.postgres.rows.sealed import allow_writes, mark_withheld
 from tiering.stores.postgres.rows.sift import sift_rows
 from tiering.stores.postgres.rows.transfer import REFUSAL_HINT
+
+VALIDATED_PIECES_MAX = 128
+"""Up to about 1 GiB, one statement validates a foreign key. Checking each row is far slower, but can be paced."""
 
 _retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 
@@ -46,9 +54,10 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     Raises:
         CommitConflict: the hot table stayed locked.
     """
+    unit = replace(unit, generation=1)  # so that a repeated run finds the stage tables of a killed one
     moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.details.partition]
     details = max(moves, key=lambda move: move.move_id).details if moves else MoveDetails()
-    name = details.partition if dataset.table else partitions.hot_partition(replace(unit, generation=1))
+    name = details.partition if dataset.table else partitions.hot_partition(unit)
     with stores.hot.transaction("find", str(unit)) as connection:
         partition = partitions.find_partition(connection, dataset, dataset.hot_table, unit)
     if not name and not partition:  # its rows were in the default partition
@@ -56,7 +65,8 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
             with stores.hot.transaction("untier", str(unit)) as connection:
                 late_guard.remove_unit(connection, unit)
         return result
-    _drop_stage_table(stores, _refused_table(unit))
+    with stores.hot.transaction("untier", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        drop_stage_table(connection, _refused_table(unit))
     if partition:
         attempt = partial(_fill_partition, stores, dataset, unit, table, partition.name)
     else:
@@ -74,46 +84,69 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
 def _attach_copy(
     stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: Sequence[Sequence[str]], sifts: bool
 ) -> ReturnedRows:
-    parent, copy, columns = dataset.hot_table, partitions.stage_table(unit, "back"), follow_migration(stores, dataset)
-    _drop_stage_table(stores, copy)
-    # In a transaction of its own: a migration of the parent need not wait for the rows.
+    parent = dataset.hot_table
+    columns = follow_migration(stores, dataset)
     with stores.hot.transaction("copy", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.block_writes(connection, table)
-        version = owner_partitions.fence_version(connection, table)
-        partitions.create_like(connection, copy, parent, unit, dataset)
-    try:
-        if sifts:
-            _add_constraints(stores, parent, copy, objects)
-        with stores.hot.transaction("copy", table) as connection:
-            count, causes = _copy_rows(connection, dataset, unit, table, copy, sifts)
-        if not sifts:
-            _add_constraints(stores, parent, copy, objects)
-        with stores.hot.transaction("analyse", copy) as connection:
-            execute_format(connection, "ANALYZE {}", copy)
+    split = split_relation(stores.hot, identifier(table), str(unit), WRITE_BYTES)
+    fence = Fence(stores.hot, split.require_unchanged)
+    pacer = pacer_of(stores, stores.hot, dataset)
+    copy = Stage(partitions.stage_table(unit, "back"), parent, unit, pacer, fence)
+    refused = Stage(_refused_table(unit), partitions.sealed_parent(dataset.name), unit, pacer, fence)
+
+    def attach() -> ReturnedRows:
         with stores.hot.transaction("attach", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
-            lock_briefly(
-                connection, parent, late, sealed, table, copy, *owner_partitions.referenced_tables(connection, parent)
-            )
+            late = partitions.late_partition(connection, dataset)
+            referenced_tables = owner_partitions.referenced_tables(connection, parent)
+            lock_briefly(connection, parent, late, refused.like, table, copy.table, *referenced_tables)
             require_unaltered(connection, dataset, columns)
-            if owner_partitions.fence_version(connection, table) != version:
-                raise errors.CommitConflict("attach", name, "rows were deleted meanwhile", "Run it again.")
+            split.require_unchanged(connection)
+            copy.require_intact(connection)
             if partitions.has_rows(connection, late):
-                for older in partitions.existing_relations(connection, [copy, _refused_table(unit)]):
+                for older in partitions.existing_relations(connection, [copy.table, refused.table]):
                     execute_format(connection, "DELETE FROM {} o USING {} n WHERE {}", older, late, _same_key(dataset))
                 execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid ALTER TABLE
-                extract_late_rows(connection, copy, unit, dataset)
+                extract_late_rows(connection, copy.table, unit, dataset)
             partitions.drop(connection, table)
-            partitions.rename_table(connection, copy, name)
+            partitions.rename_table(connection, copy.table, name)
             owner_partitions.copy_owner(connection, name, parent)
             partitions.attach(connection, parent, name, unit, dataset)
             if dataset.table:
-                owner_partitions.remove_staging_traces(connection, name, copy)
+                owner_partitions.remove_staging_traces(connection, name, copy.table)
             late_guard.remove_unit(connection, unit)
             return ReturnedRows(count, _attach_refused_rows(connection, dataset, unit, causes) if sifts else "")
-    finally:
-        for stage in (copy, _refused_table(unit)):
-            _retry_on_conflict(_drop_stage_table, stores, stage)
+
+    with copy.hold(dataset), refused.hold(dataset) if sifts else nullcontext():
+        count, causes = _fill_copy(copy, dataset, table, split, objects, sifts)
+        return copy.retry_locks(attach)
+
+
+def _fill_copy(
+    copy: Stage, dataset: Dataset, table: str, split: SplitRelation, objects: Sequence[Sequence[str]], sifts: bool
+) -> tuple[int, list[str]]:
+    """Give the future partition its indexes, rows, foreign keys and statistics. Return what `_copy_rows` does."""
+    causes: list[str] = []
+
+    def copy_piece(connection: Connection, piece: Piece) -> int:
+        insert = partial(_insert_missing_rows, connection, dataset, copy.table, True)
+        row_count, piece_causes = _copy_rows(connection, dataset, copy.unit, table, piece.condition, insert, sifts)
+        causes.extend(piece_causes)
+        return row_count
+
+    with copy.transaction() as connection:
+        owner_partitions.recreate_objects(connection, copy.table, objects, "index")
+        if sifts:
+            allow_writes(connection, _refused_table(copy.unit))
+    checks_each_row = sifts or len(split.pieces) > VALIDATED_PIECES_MAX
+    if checks_each_row:
+        _add_foreign_keys(copy, objects)
+    count = copy.write_pieces(split, copy_piece, "return")
+    if not checks_each_row:
+        _add_foreign_keys(copy, objects)
+    with copy.transaction() as connection:
+        owner_partitions.recreate_objects(connection, copy.table, objects, "grant")
+        execute_format(connection, "ANALYZE {}", copy.table)
+    return count, list(dict.fromkeys(causes))
 
 
 def _refused_table(unit: Unit) -> str:
@@ -121,15 +154,18 @@ def _refused_table(unit: Unit) -> str:
 
 
 def _copy_rows(
-    connection: Connection, dataset: Dataset, unit: Unit, table: str, target: str, sifts: bool
+    connection: Connection,
+    dataset: Dataset,
+    unit: Unit,
+    table: str,
+    piece: sql.Composable,
+    insert: Callable[[sql.Composable], int],
+    sifts: bool,
 ) -> tuple[int, list[str]]:
-    """Copy a sealed table's rows, and count them. With `sifts`, set the refused ones aside and return the causes."""
-    insert = partial(_insert_missing_rows, connection, dataset, target, not partitions.has_rows(connection, target))
-    if not sifts:
-        return insert(identifier(table)), []
-    partitions.create_like(connection, _refused_table(unit), partitions.sealed_parent(dataset.name), unit, dataset)
-    allow_writes(connection, _refused_table(unit))
-    return sift_rows(connection, dataset, table, _refused_table(unit), insert)
+    """Copy a piece of a sealed table, and count it. With `sifts`, set the refused rows aside and return the causes."""
+    if sifts:
+        return sift_rows(connection, dataset, table, piece, _refused_table(unit), insert)
+    return insert(sql.SQL("(SELECT * FROM {} WHERE {})").format(identifier(table), piece)), []
 
 
 def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, causes: list[str]) -> str:
@@ -145,26 +181,25 @@ def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, c
     return describe_refusals(dataset, table, count, causes, [REFUSAL_HINT])
 
 
-def _drop_stage_table(stores: Stores, stage: str) -> None:
-    with stores.hot.transaction("drop", stage, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if referenced_tables := owner_partitions.referenced_tables(connection, stage):
-            lock_briefly(connection, *referenced_tables)
-        partitions.drop(connection, stage)
+def _add_foreign_keys(stage: Stage, objects: Sequence[Sequence[str]]) -> None:
+    copy = stage.table
 
+    def add_keys() -> list[tuple[str, str, str]]:
+        with stage.database.transaction("add foreign keys to", copy, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            keys = owner_partitions.foreign_keys(connection, stage.like)
+            lock_briefly(connection, copy, *owner_partitions.referenced_tables(connection, stage.like))
+            for name, _, definition in keys:
+                statement = "ALTER TABLE {} ADD CONSTRAINT {} {} NOT VALID"
+                execute_format(connection, statement, copy, sql.Identifier(name), sql.SQL(definition))
+            owner_partitions.recreate_objects(connection, copy, objects, "reference")
+            return keys
 
-def _add_constraints(stores: Stores, parent: str, copy: str, objects: Sequence[Sequence[str]]) -> None:
-    with stores.hot.transaction("index", copy) as connection:
-        owner_partitions.recreate_objects(connection, copy, objects, "index", "grant")
-    with stores.hot.transaction("add foreign keys to", copy, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        keys = owner_partitions.foreign_keys(connection, parent)
-        lock_briefly(connection, copy, *owner_partitions.referenced_tables(connection, parent))
-        for name, _, definition in keys:
-            statement = "ALTER TABLE {} ADD CONSTRAINT {} {} NOT VALID"
-            execute_format(connection, statement, copy, sql.Identifier(name), sql.SQL(definition))
-        owner_partitions.recreate_objects(connection, copy, objects, "reference")
+    keys = stage.retry_locks(add_keys)
     unvalidated_keys = {name for name, _, definition in keys if definition.endswith(("NOT VALID", "NOT ENFORCED"))}
-    with stores.hot.transaction("validate", copy) as connection:
-        for name in sorted({name for name, _, _ in owner_partitions.foreign_keys(connection, copy)} - unvalidated_keys):
+    with stage.transaction() as connection:
+        names = {name for name, _, _ in owner_partitions.foreign_keys(connection, copy)}
+    for name in sorted(names - unvalidated_keys):
+        with stage.transaction() as connection:
             execute_format(connection, "ALTER TABLE {} VALIDATE CONSTRAINT {}", copy, sql.Identifier(name))
 
 
@@ -173,11 +208,18 @@ def _fill_partition(
 ) -> ReturnedRows:
     """Insert the rows into a partition that the owner has created again, or that has returned without them."""
     columns = follow_migration(stores, dataset)
+    pacer_of(stores, stores.hot, dataset).wait()
     with stores.hot.transaction("fill", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.lock_table(connection, table, "SHARE")
         execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
+        if sifts:
+            sealed_parent = partitions.sealed_parent(dataset.name)
+            partitions.create_like(connection, _refused_table(unit), sealed_parent, unit, dataset)
+            allow_writes(connection, _refused_table(unit))
         with without_triggers(connection, partition):
-            count, causes = _copy_rows(connection, dataset, unit, table, partition, sifts)
+            is_empty = not partitions.has_rows(connection, partition)
+            insert = partial(_insert_missing_rows, connection, dataset, partition, is_empty)
+            count, causes = _copy_rows(connection, dataset, unit, table, sql.SQL("true"), insert, sifts)
         lock_briefly(connection, partitions.sealed_parent(dataset.name), table)
         require_unaltered(connection, dataset, columns)
         partitions.drop(connection, table)

@@ -39,7 +39,7 @@ WRITE_BYTES = 8 << 20
 """The rows of one transaction: about a second of work for a table with a few indexes."""
 
 PIECES_PER_ATTEMPT = 10
-PUBLISH_ATTEMPTS_MAX = 30
+LOCK_ATTEMPTS_MAX = 30
 
 Result = TypeVar("Result")
 Insert = Callable[[Connection, sql.Composable], int]
@@ -199,11 +199,11 @@ class Stage:
             total += part
         return total
 
-    def publish(self, attach: Callable[[], Result]) -> Result:
-        """Run the transaction that attaches the table. The larger the copy, the more often it tries for its locks."""
-        attempts = min(PUBLISH_ATTEMPTS_MAX, 1 + self._piece_count // PIECES_PER_ATTEMPT)
+    def retry_locks(self, run: Callable[[], Result]) -> Result:
+        """Run a transaction that needs exclusive locks. The more pieces a failure would waste, the more attempts."""
+        attempts = min(LOCK_ATTEMPTS_MAX, 1 + self._piece_count // PIECES_PER_ATTEMPT)
         retry = retry_policy(errors.CommitConflict, errors.LeaseHeld, attempts=attempts, pause=0.1)
-        return retry.copy(before_sleep=lambda _: self.require_current())(attach)
+        return retry.copy(before_sleep=lambda _: self.require_current())(run)
 
 
 def _number_pieces(batches: Iterable[pa.RecordBatch], piece_bytes: int) -> Iterator[tuple[int, pa.RecordBatch]]:

@@ -82,21 +82,12 @@ class WaitingRows:
             raise errors.BadArgument("correct withheld rows of", dataset.name, cause, hint)
 
     def apply_delete_actions(self, dataset: Dataset, tiered_tables: Collection[str]) -> None:
-        """Do to the rows whose referenced row is gone what their foreign key declares.
-
-        A row that a tiered table lacks may only be in another tier, so keys to such tables are left out. So are keys
-        to an empty table, which may have been created again after a loss.
-        """
-        keys = constraints.outgoing_keys(self.connection, dataset.hot_table)
-        for key in sorted(keys, key=lambda key: key.on_delete != constraints.CASCADE):
-            if not key.is_action_certain or key.target in tiered_tables:
-                continue
-            if not partitions.has_rows(self.connection, key.target):
-                continue
+        """Do to the rows whose referenced row is gone what their foreign key declares."""
+        for key in list_action_keys(self.connection, dataset, tiered_tables):
             orphans = key.orphan_condition(dataset.name) + sql.SQL(" AND NOT ") + constraints.is_superseded(dataset)
             if key.on_delete == constraints.CASCADE:
                 self.remove(dataset, sql.SQL("{} AND NOT {}").format(orphans, self._has_lasting_child(dataset)))
-            elif key.on_delete in (constraints.SET_NULL, constraints.SET_DEFAULT) and self.count(dataset, orphans):
+            elif self.count(dataset, orphans):
                 self._reset_columns(dataset, key, orphans)
 
     def _reset_columns(self, dataset: Dataset, key: constraints.OutgoingKey, where: sql.Composable) -> None:
@@ -165,6 +156,23 @@ class WaitingRows:
             execute_format(self.connection, create, trash, self._table(dataset))
             self.trash_tables[dataset.name] = trash
         return identifier(self.trash_tables[dataset.name])
+
+
+def list_action_keys(
+    connection: Connection, dataset: Dataset, tiered_tables: Collection[str]
+) -> list[constraints.OutgoingKey]:
+    """List the foreign keys whose ON DELETE action applies to returning rows, cascades first.
+
+    A row that a tiered table lacks may only be in another tier, so keys to such tables are left out. So are keys to an
+    empty table, which may have been created again after a loss.
+    """
+    keys = []
+    for key in constraints.outgoing_keys(connection, dataset.hot_table):
+        if key.on_delete not in (constraints.CASCADE, constraints.SET_NULL, constraints.SET_DEFAULT):
+            continue
+        if key.is_action_certain and key.target not in tiered_tables and partitions.has_rows(connection, key.target):
+            keys.append(key)
+    return sorted(keys, key=lambda key: key.on_delete != constraints.CASCADE)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import Move, Plan
+from tiering.model import Move, Plan, Unit
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 _RUNNING = "state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED')"
@@ -32,6 +32,19 @@ def sum_extra_bytes(connection: Connection, copying: list[str], passing: list[st
                 AND (dataset = ANY(%(passing)s) OR changed_at > %(since)s)
         ) copies (size)"""
     return int(fetch_value(connection, statement, {"copying": copying, "passing": passing, "since": since}))
+
+
+def sum_read_copy_bytes(connection: Connection) -> int:
+    """Sum the read copies of all datasets."""
+    return int(fetch_value(connection, "SELECT coalesce(sum(size_bytes), 0) FROM tiering.rehydrated"))
+
+
+def read_hot_row_bytes(connection: Connection, unit: Unit) -> float:
+    """Return the mean size of a unit's rows, with their indexes, when it last left the hot tier; 0 if unknown."""
+    statement = """SELECT bytes_before::float8 / row_count FROM tiering.move
+                   WHERE dataset = %s AND begin_at = %s AND transition = 'hot-to-warm' AND row_count > 0
+                   ORDER BY move_id DESC LIMIT 1"""
+    return float(fetch_value(connection, statement, (unit.dataset, unit.begin)) or 0)
 
 
 def list_begun_units(connection: Connection, dataset: str) -> set[datetime]:

@@ -63,6 +63,11 @@ def lock_for_untier(connection: Connection, unit: Unit) -> UnitRecord | None:
     """Keep moves, deletes and erasures from changing a unit until the transaction ends, and return its record."""
     if block_moves(connection, unit, "untier"):
         raise errors.LeaseHeld("untier", unit.name, "rows are being deleted from it", "Run it again.")
+    return lock_unit_record(connection, unit)
+
+
+def lock_unit_record(connection: Connection, unit: Unit) -> UnitRecord | None:
+    """Keep a unit's record from changing until the transaction ends, and return it."""
     statement = "SELECT FROM tiering.unit WHERE dataset = %s AND begin_at = %s FOR UPDATE"
     execute(connection, statement, (unit.dataset, unit.begin))
     return read_unit(connection, unit)

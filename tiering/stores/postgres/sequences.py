@@ -25,8 +25,10 @@ _SEQUENCES = """
     WHERE attrelid = to_regclass(%s) AND atttypid = ANY('{int2,int4,int8,numeric}'::regtype[])"""
 """The sequences of identity columns and of defaults that are a plain `nextval`. One that cycles repeats anyway."""
 
+_WHOLE = sql.SQL("true")
 
-def advance_sequences(connection: Connection, table: str, rows: str) -> None:
+
+def advance_sequences(connection: Connection, table: str, rows: str, piece: sql.Composable = _WHOLE) -> None:
     """Make a table's sequences continue after the values in the table `rows`. A sequence that is ahead is not set."""
     column_names = {name for _, name, _, _ in numbered_columns(connection, rows)}
     for column, sequence, is_ascending, lowest, highest, may_set in fetch(connection, _SEQUENCES, (regclass(table),)):
@@ -35,12 +37,16 @@ def advance_sequences(connection: Connection, table: str, rows: str) -> None:
         if not may_set:
             log.warning("sequence not checked, as the role lacks SELECT or UPDATE on it sequence=%s", sequence)
             continue
-        last_value_query = sql.SQL("SELECT {0}({1})::bigint FROM {2} WHERE {1} BETWEEN {3} AND {4}").format(
+        # OFFSET keeps the planner from searching the column's whole index for a row of the piece.
+        last_value_query = sql.SQL(
+            "SELECT {0}({1})::bigint FROM (SELECT {1} FROM {2} WHERE {5} OFFSET 0) r WHERE {1} BETWEEN {3} AND {4}"
+        ).format(
             sql.SQL("max" if is_ascending else "min"),
             sql.Identifier(column),
             identifier(rows),
             sql.Literal(lowest),
             sql.Literal(highest),
+            piece,
         )
         advance = sql.SQL(
             "SELECT setval({0}, {1}) FROM {2} WHERE {1} {3} last_value OR ({1} = last_value AND NOT is_called)"

@@ -81,8 +81,10 @@ def is_superseded(dataset: Dataset) -> sql.Composable:
     return statement.format(identifier(dataset.hot_table), columns_equal("Newer", key, dataset.name))
 
 
-def find_violations(connection: Connection, dataset: Dataset, table: str) -> tuple[list[str], sql.Composable]:
-    """Return the causes for which the hot table is certain to refuse rows of a sealed table, and their condition.
+def find_violations(
+    connection: Connection, dataset: Dataset, table: str, piece: sql.Composable
+) -> tuple[list[str], sql.Composable]:
+    """Return the causes for which the hot table is certain to refuse rows of a piece, and their condition.
 
     This only saves trying those rows one by one. It does not cover unique indexes and triggers.
     """
@@ -102,6 +104,9 @@ def find_violations(connection: Connection, dataset: Dataset, table: str) -> tup
         if all(key.target != member.table for member in dataset.family):
             cause = f'a row violates foreign key constraint "{key.name}": its key is not present in {key.target}'
             conditions[cause] = key.orphan_condition(alias)
-    causes = [cause for cause, condition in conditions.items() if has_match(connection, dataset, table, condition)]
+    causes = []
+    for cause, condition in conditions.items():
+        if has_match(connection, dataset, table, sql.SQL("{} AND {}").format(piece, condition)):
+            causes.append(cause)
     violated = sql.SQL(" OR ").join([sql.SQL("false"), *(conditions[cause] for cause in causes)])
     return causes, sql.SQL("(({}) AND NOT ({}))").format(violated, sql.SQL(" OR ").join(uncertain))

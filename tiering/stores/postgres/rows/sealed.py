@@ -1,8 +1,8 @@
-"""Our tables in the hot database that receive the rows. Functions join the caller's transaction."""
+"""Our tables in the hot database that receive the rows. Functions join a given connection's transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import psycopg2
 from psycopg2 import sql
@@ -10,12 +10,24 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch_value
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    Postgres,
+    column_list,
+    execute,
+    execute_format,
+    fetch_value,
+    identifier,
+)
 from tiering.stores.postgres.locks import lock_exclusively
+from tiering.stores.postgres.owner_partitions import fence_version
+from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.rows.children import foreign_key
 
 _DELETABLE = "ALTER TABLE {} REPLICA IDENTITY FULL"
 """Without it, a publication FOR ALL TABLES forbids DELETE from a table that has no primary key."""
+
+_ALL_ROWS = sql.SQL("true")
 
 _WITHHELD = "Rows that their table refuses. See `tiering withheld --help`."
 
@@ -89,6 +101,43 @@ def add_primary_key(connection: Connection, table: str, dataset: Dataset) -> boo
         execute(connection, "ROLLBACK TO SAVEPOINT add_key")
         return False
     return True
+
+
+def count_rows(
+    database: Postgres,
+    dataset: Dataset,
+    table: str,
+    where: sql.Composable = _ALL_ROWS,
+    wait: Callable[[], None] = lambda: None,
+) -> int:
+    """Count matching rows, each piece in its own transaction after `wait`. The table's alias is the dataset's name."""
+    split = split_relation(database, identifier(table), table)
+    select = sql.SQL("SELECT count(*) FROM {} {} WHERE {} AND ").format(
+        identifier(table), sql.Identifier(dataset.name), where
+    )
+    row_count = 0
+    for piece in split.pieces:
+        wait()
+        with database.transaction("count rows of", table) as connection:
+            split.prefer_range_scan(connection)
+            row_count += fetch_value(connection, select + piece.condition)
+    return row_count
+
+
+def drop_drained_table(database: Postgres, dataset: Dataset, table: str) -> bool:
+    """Like `drop_if_empty`, for a table that had many rows: its pages are scanned in pieces, before readers wait."""
+    with database.transaction("drop", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        partitions.block_writes(connection, table)
+        version = fence_version(connection, table)
+    is_empty = not count_rows(database, dataset, table)
+    with database.transaction("drop", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        partitions.lock_table(connection, table, "SHARE UPDATE EXCLUSIVE")  # makes autovacuum yield
+        lock_exclusively(connection, partitions.sealed_parent(dataset.name), table)
+        if is_empty and fence_version(connection, table) == version:
+            partitions.drop(connection, table)
+            return True
+        allow_writes(connection, table)
+        return False
 
 
 def drop_if_empty(connection: Connection, dataset: Dataset, table: str) -> bool:

@@ -18,16 +18,23 @@ _POSITIONS_PER_PAGE = 2048
 
 
 def sift_rows(
-    connection: Connection, dataset: Dataset, table: str, refused_table: str, insert: Callable[[sql.Composable], int]
+    connection: Connection,
+    dataset: Dataset,
+    table: str,
+    piece: sql.Composable,
+    refused_table: str,
+    insert: Callable[[sql.Composable], int],
 ) -> tuple[int, list[str]]:
-    """Call `insert` with subqueries of a table, bisecting those that fail, and copy refused rows to `refused_table`.
+    """Call `insert` with subqueries of a piece, bisecting those that fail, and copy refused rows to `refused_table`.
 
     Returns:
         The number of inserted rows, and the causes of the refusals.
     """
-    causes, is_violation = find_violations(connection, dataset, table)
+    causes, is_violation = find_violations(connection, dataset, table, piece)
     columns = column_list(list(partitions.generated_kinds(connection, refused_table)))
-    select = sql.SQL("SELECT {} FROM {} {} WHERE ").format(columns, identifier(table), sql.Identifier(dataset.name))
+    select = sql.SQL("SELECT {} FROM {} {} WHERE {} AND ").format(
+        columns, identifier(table), sql.Identifier(dataset.name), piece
+    )
     execute_format(connection, "INSERT INTO {} {}", refused_table, select + is_violation)
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
     pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::integer"
