@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.seeds import choose_seed
 from tiering.errors import PolicyError
-from tiering.lifecycle.plan.space import BudgetUse, admit_moves
+from tiering.lifecycle.plan.space import BudgetUse, CopyProfile, RowSizes, admit_moves, estimate_move
 from tiering.model import Move, Transition, Unit
 from tiering.model.space import SpaceBudget, SpaceCost
 from tiering.policy.parser import parse_policies
@@ -54,3 +54,12 @@ def test_new_copies_fit_and_begun_or_free_moves_never_wait():
 def test_a_wave_ends_when_its_wal_would_use_up_the_budget(reader, lag, count):
     costs = dict.fromkeys(MOVES, SpaceCost(1, 40))
     assert admit_moves(costs, SpaceBudget(None, 100), BudgetUse(0, reader, lag)).moves == tuple(MOVES[:count])
+
+
+@pytest.mark.parametrize("row_count", [10**6, 10**7])
+def test_a_cold_merge_costs_only_its_late_rows(row_count):
+    text = "logs: {warm_to_cold: 1y, retention: 9y}\ndatasets: {t: {class: logs, time_column: at, key: [at], unit: 1d}}"
+    [dataset] = parse_policies(text, "test").datasets
+    move = Move(MOVES[0].unit, Transition.MERGE, row_count + 3, 30 * row_count)
+    for sizes in (RowSizes(100), RowSizes()):
+        assert estimate_move(dataset, CopyProfile(writes_wal=True), sizes, move, row_count) == SpaceCost(300, 300)
