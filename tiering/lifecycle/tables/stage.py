@@ -157,10 +157,8 @@ class Stage:
         progress = Progress(operation, str(self.unit), len(split.pieces))
         total_count = 0
         for piece in split.pieces:
-            with self.transaction() as connection:
-                split.prefer_range_scan(connection)
+            with self.transaction() as connection, split.reading(connection):
                 row_count = write(connection, piece)
-                split.require_unchanged(connection)
             progress.advance(row_count, work=1)
             total_count += row_count
         return total_count
