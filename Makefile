@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow durations check format docs site lock bench faults soak matrix lowest engines client installed image clean moved
+.PHONY: help demo up down status test test-all test-slow durations check format docs site lock bench faults soak scale matrix lowest engines client installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -33,6 +33,10 @@ N ?=
 BUDGET ?= 10
 # Minutes for which `make soak` writes, before its final checks.
 MINUTES ?= 20
+# For `make scale`: the size of its database, a directory with three times that space, and its operations (empty: all).
+GB ?= 20
+DIR ?= /var/tmp
+ONLY ?=
 PURE := tests/test_tidy.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
   tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
@@ -176,6 +180,10 @@ soak: $(TEST_STAMP) ## run the stack on schedules for MINUTES, with a writer and
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
 	$(VENV)/bin/tiering servers install >/dev/null
 	exec $(PY) -m tests.soak --minutes $(MINUTES)
+
+scale: $(TEST_STAMP) ## measure the lifecycle on a database of GB=20 (DIR=path, ONLY=operations); writes build/scale.json
+	@$(VENV)/bin/tiering servers install >/dev/null
+	exec $(PY) -m tests.scale --gb $(GB) --dir "$(DIR)" $(if $(ONLY),--only $(ONLY))
 
 matrix: $(TEST_STAMP) ## test against every server version installed here; writes build/matrix.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"

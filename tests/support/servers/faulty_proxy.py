@@ -90,7 +90,10 @@ class FaultyProxy:
                         sink.sendall(data[:passing])
                     break
                 sink.sendall(data)
-        for end in (source, sink):
+        self._disconnect(source, sink)
+
+    def _disconnect(self, *ends: socket.socket) -> None:
+        for end in ends:
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
             end.close()
