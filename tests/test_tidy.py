@@ -101,11 +101,6 @@ EXCEPTIONS = {
     },
     (
         "destroys",
-        "tiering/lifecycle/tables/merge.py",
-        "_upsert_late_rows",
-    ): "replaces rows in its own stage table; both copies still exist",
-    (
-        "destroys",
         "tiering/lifecycle/definitions/pin.py",
         "_drop_empty_companions",
     ): "its own tables, locked and without rows",

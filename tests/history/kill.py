@@ -28,6 +28,17 @@ _CHANGE = re.compile(
 
 def run_killed(world, words, change):
     """Return None if the command was killed, and otherwise its result."""
+    return _run_forked(world, words, change)[0]
+
+
+def count_changes(world, words):
+    """Run a command that must succeed, and return the number of its changes."""
+    result, count = _run_forked(world, words, None)
+    assert result.code == 0, result.err
+    return count
+
+
+def _run_forked(world, words, change):
     # A fork has the imports and the compiled kernels already. The relays' ports give it connections of its own.
     forks = multiprocessing.get_context("fork")
     results, theirs = forks.Pipe(duplex=False)
@@ -40,7 +51,7 @@ def run_killed(world, words, change):
         process.join()
         assert process.exitcode == -signal.SIGKILL, f"tiering {words} crashed"
         _end_transactions(world)
-        return None
+        return None, change
     finally:
         process.join()
 
@@ -55,7 +66,8 @@ def _run(world, words, change, results):
     site = Installation(world.directory / "killed")
     site.directory.mkdir(exist_ok=True)
     (site.directory / ".env").write_text(settings)
-    results.send(Context().run(site.tiering, *words))  # an empty context does not have the parent's connections
+    result = Context().run(site.tiering, *words)  # an empty context does not have the parent's connections
+    results.send((result, len(wire.calls)))
 
 
 def _start_relay(port, wire):

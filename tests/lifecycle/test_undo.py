@@ -172,7 +172,7 @@ def test_a_leased_unit_and_a_damaged_object_are_refused(world):
 @slow
 @pytest.mark.parametrize(
     ("world", "lost"),
-    [(ONE, "object"), (ONE, "merged object"), (TWO, "both objects and the merged table")],
+    [(ONE, "object"), (ONE, "merged object"), (TWO, "both objects")],
     indirect=["world"],
 )
 def test_a_unit_whose_object_is_missing_returns_to_what_is_left(world, lost):
@@ -187,9 +187,6 @@ def test_a_unit_whose_object_is_missing_returns_to_what_is_left(world, lost):
     for item in stores.ledger.trash("market_bars") if lost.startswith("both") else ():
         if item.store == "lake":
             stores.objects.delete([stores.key(item.location)])
-        elif item.location.endswith("_stage"):
-            with stores.warm.transaction("drop", item.location) as connection:
-                execute(connection, f"DROP TABLE {item.location}")
 
     assert all(one.is_kept for one in sweep(stores, LATER, "test") if "tier_trash" in one.location)
     assert return_to_superseded(stores, world.dataset, DAY, NOW, "test").recovered_count == len(rows) - 60

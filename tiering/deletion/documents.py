@@ -21,8 +21,9 @@ from tiering.lifecycle.documents import collections, locations, trash, warm_to_c
 from tiering.lifecycle.documents.collections import without_ids
 from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
+from tiering.lifecycle.documents.rewrite import read_kept_documents
 from tiering.lifecycle.lake import lake_file, readable
-from tiering.lifecycle.move_context import MoveContext, require_equal_fingerprints, require_no_hold
+from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
@@ -251,25 +252,20 @@ def _rewrite_file(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     readable.require_readable(stores, old_copy, context.now)
     with stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
         moved_ids = {entry.key for entry in list_superseded(connection, dataset.name, context.unit.begin)}
-    deleted_tally, count = collections.DocumentTally(), 0
+    removed_count = 0
+    count = 0
     for full_batch in collections.read_file_batches(stores, dataset, old_copy):
         if len(batch := _filter_by_ids(full_batch, target.keys)):
-            deleted_tally.add_batch(batch)
+            removed_count += len(batch)
             newer_ids = _ids_in(collections.hot_collection(context), batch) | _ids_in(
                 collections.warm_collection(context), batch
             )
             count += _copy_to_trash(context, without_ids(batch, moved_ids | newer_ids))
-    if not deleted_tally.size_bytes:
+    if not removed_count:
         return None
-    if deleted_tally.fingerprint.row_count == old_copy.row_count:
+    if removed_count == old_copy.row_count:
         return context.with_record(context.advance_and_commit(State.COPIED)).mark_verified(row_count=0), count
-    kept_batches = (
-        without_ids(batch, target.keys) for batch in collections.read_file_batches(stores, dataset, old_copy)
-    )
-    context = context.with_record(warm_to_cold.write_file(context, kept_batches))
-    if old_copy.fingerprint:
-        total = collections.sum_fingerprints([collections.copied_fingerprint(context), deleted_tally.fingerprint])
-        require_equal_fingerprints(f"{context.unit} (remaining and deleted documents)", old_copy.fingerprint, total)
+    context = context.with_record(warm_to_cold.write_file(context, read_kept_documents(context, old_copy, target.keys)))
     return warm_to_cold.DocumentWarmToCold().verify(context), count
 
 

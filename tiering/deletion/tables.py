@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import closing, contextmanager
 from datetime import datetime
 
+import pyarrow as pa
+from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.effects import DeletionEffects
@@ -13,22 +16,26 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import lake_file
-from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, verify_copy
+from tiering.lifecycle.lake.rewrite import open_rewrite, write_verified_file
+from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
+from tiering.lifecycle.tables.cold_matches import find_positions, select_positions
+from tiering.lifecycle.tables.stage import Stage
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import map_trashed_columns, open_hot_transaction
-from tiering.model import Column, Dataset, State, Tier, Unit
+from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.migration import ChangeKind
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.connection import identifier
-from tiering.stores.postgres.copy import stream_table
+from tiering.stores.postgres.connection import identifier, map_errors
+from tiering.stores.postgres.copy import stream_table, write_rows
+from tiering.stores.postgres.matching import read_row_filter
+from tiering.stores.postgres.pieces import split_relation
 
 
 class TableDeletion(DeletionEffects):
@@ -91,36 +98,15 @@ class TableDeletion(DeletionEffects):
         Returns:
             The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
         """
-        stores, subject, columns = context.stores, str(context.unit), context.stored_columns()
-        stage, deleted_table = merge.stage_unit(context, old_copy), partitions.stage_table(context.unit, "late")
-        hot_to_warm.create_stage(context, deleted_table)
-        with stores.warm.transaction("delete from", subject) as connection:
-            rows = _unit_rows(context, connection, columns)
-            rows.load_keys(stage, target.keys)
-            if not rows.copy_selected_rows(stage, deleted_table):
-                rows.drop_stage(stage, deleted_table)
-                return None
-        # A cold unit was compared with its recorded fingerprint when it was loaded.
-        source = identifier(stage) if old_copy.tier is Tier.COLD else lake_file.warm_relation(context, columns)
-        expected = merge.fingerprint_by_keys(context, source, deleted_table, columns, is_late=False)
-        with stores.warm.transaction("delete from", subject) as connection:
-            _unit_rows(context, connection).remove_from_stage(stage, deleted_table)
-        context = context.with_record(
-            context.advance_and_commit(State.SEALED, row_count=expected.row_count, bytes_before=old_copy.size_bytes)
-        )
-        is_written = old_copy.tier is Tier.COLD and expected.row_count > 0
-        if is_written:
-            context = context.with_record(lake_file.write_object(context, identifier(stage), columns))
-        else:
-            context = context.with_record(context.advance_and_commit(State.COPIED, target=stage))
-        actual = fingerprint_relation(stores.warm, identifier(stage), context.dataset, columns, subject)
-        if expected.row_count or actual.row_count:
-            verify_copy(f"{subject} (remaining rows)", expected, actual, old_copy.size_bytes)
-        fingerprint = lake_file.verify_object(context, identifier(stage), columns) if is_written else None
-        count = _copy_to_trash(context, deleted_table)
-        return context.mark_verified(
-            details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint) if fingerprint else None)
-        ), count
+        context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
+        deleted_rows = hot_to_warm.create_stage(context, partitions.stage_table(context.unit, "late"))
+        rewrite = _rewrite_cold_unit if old_copy.tier is Tier.COLD else _rewrite_warm_unit
+        record = rewrite(context, target, old_copy, deleted_rows)
+        if record is None:
+            with deleted_rows.transaction() as connection:
+                _unit_rows(context, connection).drop_stage(deleted_rows.table)
+            return None
+        return record, _copy_to_trash(context, deleted_rows.table)
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
@@ -170,11 +156,83 @@ class TableDeletion(DeletionEffects):
                 return 0
             rows = _unit_rows(context, hot)
             rows.create_keys_table(partitions.hot_parent(context.dataset))
-            if record and record.tier is not Tier.EXPIRED:
-                with open_stored_unit(context.stores, context.dataset, record, key) as copy:
-                    copy.load_part(hot, KEYS)
             sources = map_trashed_columns(context, hot, item.location, trash.field_ids(connection, item))
+            if record and record.tier is not Tier.EXPIRED:
+                narrow = read_row_filter(hot, item.location, [c for c in key if sources.get(c.name) == c.name])
+                with open_stored_unit(context.stores, context.dataset, record, key) as copy:
+                    copy.load_part(hot, KEYS, narrow)
             return rows.insert_absent(item.location, sources, initial_defaults(context.columns()))
+
+
+@contextmanager
+def _connect_with_keys(context: MoveContext, target: DeleteSelection) -> Iterator[Connection]:
+    """Open a session in the warm database that has the selected keys in KEYS, for all its transactions."""
+    subject = str(context.unit)
+    with (
+        closing(context.stores.warm.connect(f"delete from {subject}")) as connection,
+        map_errors("delete from", subject),
+    ):
+        like = partitions.warm_parent(context.dataset.name)
+        _unit_rows(context, connection).load_keys(like, target.keys, on_commit="PRESERVE ROWS")
+        connection.commit()
+        yield connection
+
+
+def _rewrite_cold_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+) -> MoveRecord | None:
+    columns = context.stored_columns()
+
+    def keep_deleted_rows(batch: pa.RecordBatch) -> None:
+        with deleted_rows.transaction() as connection:
+            write_rows(connection, identifier(deleted_rows.table), columns, [batch])
+
+    with open_rewrite(context, old_copy, columns) as rewrite:
+        with _connect_with_keys(context, target) as connection:
+            positions = find_positions(connection, rewrite, KEYS)
+        if not positions:
+            return None
+        all_rows = rewrite.expected
+        kept_rows = rewrite.without_rows(select_positions(positions), keep_deleted_rows)
+        record = write_verified_file(context, rewrite, kept_rows)
+    _verify_parts(context, all_rows, rewrite.expected, deleted_rows)
+    return record
+
+
+def _rewrite_warm_unit(
+    context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
+) -> MoveRecord | None:
+    columns = context.stored_columns()
+    relation = lake_file.warm_relation(context, columns)
+    split = split_relation(context.stores.warm, relation, str(context.unit))
+    deleted_count = 0
+    with _connect_with_keys(context, target) as connection:
+        rows = _unit_rows(context, connection, columns)
+        for piece in split.pieces:
+            deleted_rows.pacer.wait()
+            with connection:
+                deleted_count += rows.copy_selected_rows(piece.relation, deleted_rows.table)
+                split.require_unchanged(connection)
+    if not deleted_count:
+        return None
+    stage, row_count = merge.stage_kept_rows(context, old_copy, deleted_rows.table)
+    merge.analyze_stage(stage)
+    context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
+    _verify_parts(
+        context, _fingerprint(context, relation), _fingerprint(context, identifier(stage.table)), deleted_rows
+    )
+    return context.mark_verified()
+
+
+def _verify_parts(context: MoveContext, all_rows: Fingerprint, kept_rows: Fingerprint, deleted_rows: Stage) -> None:
+    """Verify that each old row is either in the new copy, or on its way to the trash."""
+    both_parts = kept_rows + _fingerprint(context, identifier(deleted_rows.table))
+    require_equal_fingerprints(f"{context.unit} (remaining and deleted rows)", all_rows, both_parts)
+
+
+def _fingerprint(context: MoveContext, relation: sql.Composable) -> Fingerprint:
+    columns = context.stored_columns()
+    return fingerprint_relation(context.stores.warm, relation, context.dataset, columns, str(context.unit))
 
 
 def _unit_rows(context: MoveContext, connection: Connection, columns: Sequence[Column] = ()) -> UnitRows:

@@ -73,13 +73,14 @@ class UnitRows:
                        WHERE {within} AND {same})"""
         )
 
-    def create_keys_table(self, like: str) -> None:
+    def create_keys_table(self, like: str, on_commit: str = "DROP") -> None:
         """Create the temporary table KEYS, with the key columns of a table."""
-        self._run("CREATE TEMP TABLE {keys} ON COMMIT DROP AS SELECT {key} FROM {like} WITH NO DATA", like=like)
+        statement = "CREATE TEMP TABLE {keys} ON COMMIT {action} AS SELECT {key} FROM {like} WITH NO DATA"
+        self._run(statement, action=sql.SQL(on_commit), like=like)
 
-    def load_keys(self, like: str, lines: Iterable[bytes]) -> None:
+    def load_keys(self, like: str, lines: Iterable[bytes], on_commit: str = "DROP") -> None:
         """Create KEYS and fill it from lines in COPY's text format."""
-        self.create_keys_table(like)
+        self.create_keys_table(like, on_commit)
         with self.connection.cursor() as cursor:
             cursor.copy_expert(
                 self._format("COPY {keys} FROM STDIN"), BytesIO(b"".join(line + b"\n" for line in lines))
@@ -99,15 +100,10 @@ class UnitRows:
         )
         return {bytes(digest) for (digest,) in fetch(self.connection, statement)}
 
-    def copy_selected_rows(self, table: str, into: str) -> int:
-        """Copy a table's rows that have one of the KEYS; return how many."""
-        statement = "INSERT INTO {into} ({columns}) SELECT {columns} FROM {table} r WHERE {chosen}"
-        return self._run(statement, table=table, into=into, chosen=self._key_in_condition(KEYS))
-
-    def remove_from_stage(self, stage: str, deleted_table: str) -> None:
-        """Remove the rows from a stage table whose keys another table has."""
-        self._run("DELETE FROM {stage} r USING {gone} o WHERE {same}", stage=stage, gone=deleted_table)
-        self._run("ANALYZE {stage}", stage=stage)
+    def copy_selected_rows(self, relation: sql.Composable, into: str) -> int:
+        """Copy a relation's rows that have one of the KEYS; return how many."""
+        statement = "INSERT INTO {into} ({columns}) SELECT {columns} FROM (SELECT * FROM {relation}) r WHERE {chosen}"
+        return self._run(statement, relation=relation, into=into, chosen=self._key_in_condition(KEYS))
 
     def trash_visible_rows(self, trash: str) -> int:
         """Add those of ROWS to the trash table that no hot row hides; return how many."""

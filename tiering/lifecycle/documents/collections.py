@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
-from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -148,13 +147,7 @@ def without_ids(batch: RawBatch, seen_ids: Set[bytes]) -> RawBatch:
 def sum_fingerprints(fingerprints: Iterable[Fingerprint]) -> Fingerprint:
     """Sum the fingerprints of parts, column by column. Fingerprints do not depend on row order."""
     total, *others = [*fingerprints] or [hash_batches([])]
-    for part in others:
-        columns = tuple(
-            replace(a, value_count=a.value_count + b.value_count, hash_sum=(a.hash_sum + b.hash_sum) % (1 << 64))
-            for a, b in zip(total.columns, part.columns, strict=True)
-        )
-        total = Fingerprint(total.row_count + part.row_count, columns, total.version)
-    return total
+    return sum(others, total)
 
 
 def copied_fingerprint(context: MoveContext) -> Fingerprint:

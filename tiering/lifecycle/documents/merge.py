@@ -12,6 +12,7 @@ from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.documents import collections, locations, rehydrate, warm_to_cold
 from tiering.lifecycle.documents.guard import ReplacementGuard
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
+from tiering.lifecycle.documents.rewrite import read_kept_documents
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import CheckedTransitionEffects
@@ -126,8 +127,7 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
         seen_ids.update(document_keys(batch))
     with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
         seen_ids |= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
-    for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
-        yield collections.without_ids(batch, seen_ids)
+    yield from read_kept_documents(context, old_copy, seen_ids)
 
 
 def _verify_batch(context: MoveContext, target: locations.DatasetCollection, batch: RawBatch) -> None:

@@ -63,13 +63,13 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
 
 def _export_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
     with closing(read_ahead(collections.warm_collection(context).read(context.unit))) as batches:
-        return write_file(context, batches, validator)
+        return write_file(context, collections.deduplicate_batches(batches), validator)
 
 
 def write_file(
     context: MoveContext, batches: Iterable[RawBatch], validator: DocumentValidator | None = None
 ) -> MoveRecord:
-    """Write documents as a lake file, and count the values that do not have their field's declared type.
+    """Write documents with distinct `_id`s as a lake file, and count the values that lack their field's type.
 
     Raises:
         CheckpointFailed: the documents failed validation; nothing was uploaded.
@@ -78,7 +78,8 @@ def write_file(
     state = State.SEALED if validator else State.COPIED
 
     def typed_batches() -> Iterator[pa.RecordBatch]:
-        for batch in tally.tally_batches(batches):
+        for batch in batches:
+            tally.add_batch(batch)
             record_format(context.stores, context.dataset, context.unit, batch)
             typed_rows, mistyped = to_lake_batch(batch, context.dataset)
             untyped_counts.update(mistyped)

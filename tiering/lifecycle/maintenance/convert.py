@@ -30,7 +30,7 @@ from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.maintenance.convert_unit import convert_unit, open_unit_rows, retry_while_moving
+from tiering.lifecycle.maintenance.convert_unit import convert_unit, preview_unit, retry_while_moving
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.value_changes import find_repeated_expressions
 from tiering.lifecycle.schema import value_changes
@@ -137,9 +137,7 @@ def preview_conversion(
     newest = max(units, key=lambda record: record.unit.begin)
     if newest.tier is Tier.COLD:
         readable.require_all_readable(stores, [newest], now)
-    with stores.warm.transaction("convert", newest.unit.name) as connection:
-        relation, text_ids = open_unit_rows(stores, connection, dataset, newest, converter)
-        return units, converter.preview(connection, dataset, relation, text_ids, layout.live)
+    return units, preview_unit(stores, dataset, newest, converter, layout.live)
 
 
 def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) -> None:

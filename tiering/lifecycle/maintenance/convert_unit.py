@@ -6,9 +6,11 @@ one, and no undo goes back past it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from datetime import datetime
-from functools import partial
+from itertools import islice
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -17,21 +19,27 @@ from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import lake_file
-from tiering.lifecycle.move_context import MoveContext, require_equal_fingerprints, require_no_hold, retry_policy
+from tiering.lifecycle.lake.rewrite import FileRewrite, open_rewrite, write_verified_file
+from tiering.lifecycle.move_context import MoveContext, require_no_hold, retry_policy
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.lifecycle.tables.stored_unit import open_stored_unit
-from tiering.model import Dataset, State, Tier, Transition, Unit
+from tiering.model import Column, Dataset, State, Tier, Transition, Unit
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
-from tiering.stores.postgres.conversion import LOADED_TABLE, RowConverter
+from tiering.stores.postgres.batch_conversion import BatchConversion
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier, map_errors
+from tiering.stores.postgres.conversion import LOADED_TABLE, ConvertedValue, RowConverter
+from tiering.stores.postgres.copy import write_rows
+from tiering.stores.postgres.pieces import split_relation
+
+_PREVIEW_BATCHES = 8
+"""At most 32 MB, like a piece of a warm unit."""
 
 retry_while_moving = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=30, pause=0.1)
 
@@ -74,25 +82,23 @@ def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConv
     stores, stage = context.stores, partitions.stage_table(context.unit, "rows")
     needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
     marks.guard_move(stores, "convert", needs, advances=False)
-    count = 0 if converter.conversion.discards_rows else _fill_stage(context, old_copy, converter, stage)
-    context = context.with_record(
-        context.advance_and_commit(State.SEALED, row_count=count, bytes_before=old_copy.size_bytes)
-    )
-    details = MoveDetails()
-    if count and old_copy.tier is Tier.COLD:
-        context = context.with_record(lake_file.write_object(context, identifier(stage), context.stored_columns()))
-        fingerprint = lake_file.verify_object(context, identifier(stage), context.stored_columns())
-        details = MoveDetails(fingerprint=fingerprint_to_json(fingerprint))
+    context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
+    if converter.conversion.discards_rows:
+        record = context.with_record(context.advance_and_commit(State.COPIED, row_count=0)).mark_verified()
+    elif old_copy.tier is Tier.COLD:
+        record = _convert_file(context, old_copy, converter)
     else:
-        context = context.with_record(context.advance_and_commit(State.COPIED, target=stage))
-    context = context.with_record(context.mark_verified(details=details))
+        record = _convert_into_stage(context, old_copy, converter, stage)
+    context = context.with_record(record)
+    count = record.row_count
+    if count != old_copy.row_count and not converter.conversion.discards_rows:
+        cause = f"it has {count} rows, and the ledger has {old_copy.row_count}"
+        raise errors.FingerprintMismatch("convert", str(old_copy.unit), cause, "Run `tiering fsck --deep`.")
     if needs:
         marks.guard_move(stores, "convert", needs, advances=True)
     with context.commit() as connection:
         require_no_hold(context, connection, "convert")
         if count:
-            if old_copy.tier is Tier.COLD:  # in the trash, the whole lake would be in PostgreSQL until the sweep
-                converter.discard_stage(connection, stage)
             context = context.with_record(merge.swap_unit_copy(context, connection, old_copy, stage))
         else:
             merge.withdraw_unit(context, connection, old_copy)
@@ -100,27 +106,55 @@ def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConv
         context.audit(connection, "convert-rewrite", rows_before=old_copy.row_count, rows=count, tier=old_copy.tier)
 
 
-def open_unit_rows(
-    stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord, converter: RowConverter
+def _convert_file(context: MoveContext, old_copy: UnitRecord, converter: RowConverter) -> MoveRecord:
+    by_id = {column.field_id: column for column in converter.with_text(converter.text_changes)}
+    columns = tuple(by_id[column.field_id] for column in context.stored_columns())
+    with (
+        open_rewrite(context, old_copy, columns) as rewrite,
+        closing(context.stores.warm.connect(f"convert {old_copy.unit}")) as connection,
+        map_errors("convert", str(old_copy.unit)),
+    ):
+        conversion = BatchConversion(connection, context.dataset, old_copy.unit, converter)
+        return write_verified_file(context, rewrite, rewrite.with_values(conversion.convert))
+
+
+def _convert_into_stage(context: MoveContext, old_copy: UnitRecord, converter: RowConverter, table: str) -> MoveRecord:
+    relation, text_ids = _find_warm_rows(context.stores, context.dataset, old_copy, converter)
+
+    def insert_piece(connection: Connection, piece: sql.Composable) -> int:
+        return converter.insert(connection, table, piece, text_ids)
+
+    stage = hot_to_warm.create_stage(context, table)
+    count = stage.fill(relation, converter.columns, insert_piece)
+    return context.with_record(context.advance_and_commit(State.COPIED, target=table, row_count=count)).mark_verified()
+
+
+def _find_warm_rows(
+    stores: Stores, dataset: Dataset, record: UnitRecord, converter: RowConverter
 ) -> tuple[sql.Composable, set[int]]:
-    """Return a relation of a unit's rows, and the field ids that are text in it. A lake file is loaded and verified."""
-    if record.tier is Tier.WARM:
-        has_segments = record.is_compressed and stores.warm_tables.compressed_types(dataset, converter.columns)
-        text_ids = converter.segment_text_ids if has_segments else set()
+    """Return a relation of a warm unit's rows, and the field ids that are text in it."""
+    has_segments = record.is_compressed and stores.warm_tables.compressed_types(dataset, converter.columns)
+    text_ids = converter.segment_text_ids if has_segments else set()
+    with stores.warm.transaction("find", str(record.unit)) as connection:
         return stores.warm_tables.relation(connection, dataset, record, converter.with_text(text_ids)), text_ids
-    converter.create_loaded_table(connection)
-    with open_stored_unit(stores, dataset, record, converter.with_text(converter.text_changes)) as copy:
-        copy.load(connection, LOADED_TABLE, partial(require_equal_fingerprints, str(record.unit)))
-    return identifier(LOADED_TABLE), set(converter.text_changes)
 
 
-def _fill_stage(context: MoveContext, old_copy: UnitRecord, converter: RowConverter, stage: str) -> int:
-    """Convert a unit's rows into a stage table."""
-    stores, dataset, subject = context.stores, context.dataset, str(old_copy.unit)
-    hot_to_warm.create_stage(context, stage)
+def preview_unit(
+    stores: Stores, dataset: Dataset, record: UnitRecord, converter: RowConverter, live: Sequence[Column]
+) -> list[ConvertedValue]:
+    """Convert the first rows of a unit, and return a few values, changed ones first."""
+    subject = record.unit.name
+    if record.tier is Tier.WARM:
+        relation, text_ids = _find_warm_rows(stores, dataset, record, converter)
+        first_piece = split_relation(stores.warm, relation, subject).pieces[0]
+        with stores.warm.transaction("convert", subject) as connection:
+            return converter.preview(connection, dataset, first_piece.relation, text_ids, live)
+    converter = converter.with_needed_columns(dataset.key)
+    columns = converter.with_text(converter.text_changes)
+    with lake_file.open_lake_file(stores, record) as file:
+        rows = FileRewrite(stores, dataset, record, file, columns).read(columns, "preview")
+        batches = [batch for batch, _ in islice(rows, _PREVIEW_BATCHES)]
     with stores.warm.transaction("convert", subject) as connection:
-        count = converter.insert(connection, stage, *open_unit_rows(stores, connection, dataset, old_copy, converter))
-    if count != old_copy.row_count:
-        cause = f"it has {count} rows, and the ledger has {old_copy.row_count}"
-        raise errors.FingerprintMismatch("convert", subject, cause, "Run `tiering fsck --deep`.")
-    return count
+        converter.create_loaded_table(connection)
+        write_rows(connection, identifier(LOADED_TABLE), columns, batches)
+        return converter.preview(connection, dataset, identifier(LOADED_TABLE), converter.text_changes, live)

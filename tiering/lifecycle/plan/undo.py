@@ -22,7 +22,7 @@ class TrashRole(Enum):
     REPLACED = auto()
     """The older versions of documents that the move replaced."""
     RESULT = auto()
-    """The whole unit as it was after the move: the table from which a merge wrote its lake object."""
+    """The whole unit as it was after the move: the table from which releases up to 0.4 rewrote a lake file."""
     OTHER = auto()
 
 

@@ -13,32 +13,45 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import CheckedTransitionEffects
-from tiering.lifecycle.lake import lake_file, readable
-from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints, verify_copy
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import (
+    MoveContext,
+    compared_columns,
+    fingerprint_relation,
+    require_equal_fingerprints,
+    sum_piece_fingerprints,
+    verify_copy,
+)
 from tiering.lifecycle.schema.value_changes import require_converted
-from tiering.lifecycle.tables import hot_to_warm
+from tiering.lifecycle.tables import hot_to_warm, merge_cold
 from tiering.lifecycle.tables.large_values import require_supported_sizes
 from tiering.lifecycle.tables.seal import sealer_of
-from tiering.lifecycle.tables.stored_rows import same_key
-from tiering.lifecycle.tables.stored_unit import open_stored_unit
-from tiering.model import Column, Dataset, Fingerprint, State, Tier
+from tiering.lifecycle.tables.stage import Stage
+from tiering.lifecycle.tables.stored_rows import rows_by_keys
+from tiering.lifecycle.tables.unique_values import require_unique_values
+from tiering.model import Column, ColumnPrint, Dataset, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
-from tiering.model.text import plural
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     column_list,
+    execute,
     execute_format,
-    fetch_value,
+    fetch,
     identifier,
 )
-from tiering.stores.postgres.unique_indexes import count_repeated_values, list_unguarded_indexes
+from tiering.stores.postgres.copy import prepare_session
+from tiering.stores.postgres.fingerprint import fingerprint
+from tiering.stores.postgres.pieces import split_relation
+from tiering.stores.postgres.unique_indexes import (
+    UniqueIndex,
+    count_shared_values,
+)
 from tiering.stores.warm.rehydrate import drop_read_copy
 
 
@@ -57,49 +70,42 @@ class TableMerge(CheckedTransitionEffects):
         return hot_to_warm.TableHotToWarm().check(context)
 
     def copy(self, context: MoveContext) -> MoveRecord:
-        """Build the merged unit in a stage table. For a cold unit, also write and upload the new lake file."""
+        """Build the merged unit: a cold one as a lake file, and any other in a stage table."""
         old_copy = context.unit_record()
-        columns, all_columns = context.columns(), context.stored_columns()
-        late_table = _stage_late_rows(context)
-        stage = stage_unit(context, old_copy)
-        with context.stores.warm.transaction("merge", str(context.unit)) as connection:
-            _upsert_late_rows(connection, stage, late_table, context, columns)
-            execute_format(connection, "ANALYZE {}", stage)
-            rows = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
-        if not context.record.forced_because:
-            _require_unique_values(context, stage, late_table)
-        details = MoveDetails(stage_table=stage, late_table=late_table)
-        context = context.with_record(context.advance_and_commit(State.SEALED, row_count=rows, details=details))
         if old_copy.tier is Tier.COLD:
-            return lake_file.write_object(context, identifier(stage), all_columns)
-        return context.advance_and_commit(State.COPIED, target=stage)
+            return merge_cold.write_merged_file(context, old_copy)
+        late_table = _stage_late_rows(context)
+        stage, row_count = stage_kept_rows(context, old_copy, late_table)
+        require_unique_values(context, partial(_count_conflicts, context, stage.table, late_table))
+        row_count += stage.fill(identifier(late_table), context.columns())
+        analyze_stage(stage)
+        details = MoveDetails(stage_table=stage.table, late_table=late_table)
+        return context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count, details=details)
 
     def verify(self, context: MoveContext) -> MoveRecord:
         """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
-        old_copy, subject = context.unit_record(), str(context.unit)
-        columns, all_columns = context.columns(), context.stored_columns()
-        stage, late_table = context.record.details.stage_table, context.record.details.late_table
-        details, old_rows = MoveDetails(), None
-        if old_copy.tier is Tier.COLD:  # the old file was verified when it was loaded
-            details = MoveDetails(
-                fingerprint=fingerprint_to_json(lake_file.verify_object(context, identifier(stage), all_columns))
-            )
-        elif old_copy.tier is Tier.WARM:
-            with context.stores.warm.transaction("verify", subject) as connection:
-                old_rows = context.stores.warm_tables.relation(connection, context.dataset, old_copy, all_columns)
+        old_copy = context.unit_record()
+        if old_copy.tier is Tier.COLD:
+            return merge_cold.verify_merged_file(context, old_copy)
+        subject = str(context.unit)
+        columns = context.columns()
+        all_columns = context.stored_columns()
+        stage = context.record.details.stage_table
+        late_table = context.record.details.late_table
+        old_rows = lake_file.warm_relation(context, all_columns) if old_copy.tier is Tier.WARM else None
         if context.dataset.append_only:
-            _verify_appended_rows(context, old_copy, old_rows)
-            return context.mark_verified(details=details)
+            _verify_appended_rows(context, old_rows)
+            return context.mark_verified()
         source = fingerprint_relation(
             context.stores.hot, identifier(context.record.source), context.dataset, columns, subject
         )
-        late_fingerprint = fingerprint_by_keys(context, identifier(stage), late_table, columns, is_late=True)
+        late_fingerprint = _fingerprint_by_keys(context, identifier(stage), late_table, columns, is_late=True)
         verify_copy(f"{subject} (late rows)", source, late_fingerprint, context.record.bytes_before)
         if old_rows is not None:
-            old_fingerprint = fingerprint_by_keys(context, old_rows, late_table, all_columns, is_late=False)
-            kept_fingerprint = fingerprint_by_keys(context, identifier(stage), late_table, all_columns, is_late=False)
+            old_fingerprint = _fingerprint_by_keys(context, old_rows, late_table, all_columns, is_late=False)
+            kept_fingerprint = _fingerprint_by_keys(context, identifier(stage), late_table, all_columns, is_late=False)
             require_equal_fingerprints(f"{subject} (older rows)", old_fingerprint, kept_fingerprint)
-        return context.mark_verified(details=details)
+        return context.mark_verified()
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Replace the old copy with the merged one and retire the late rows."""
@@ -109,7 +115,7 @@ class TableMerge(CheckedTransitionEffects):
             # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
             if context.stores.is_one_database:
                 hot_to_warm.trash_sealed_table(connection, context.dataset.name, context.record.source, trash)
-            else:
+            elif context.record.details.late_table:
                 _retire_table(context, connection, context.record.details.late_table, "late")
             context.record_trash(connection, "hot", trash, context.record.bytes_before)
             record = swap_unit_copy(context, connection, old_copy, stage)
@@ -119,35 +125,33 @@ class TableMerge(CheckedTransitionEffects):
             )
 
 
-def stage_unit(context: MoveContext, old_copy: UnitRecord) -> str:
-    """Copy the rows of a unit's present copy to a new stage table, and return its name."""
-    stage, all_columns = partitions.stage_table(context.unit, "rows"), context.stored_columns()
-    hot_to_warm.create_stage(context, stage)
-    if old_copy.tier is Tier.COLD:
-        readable.require_readable(context.stores, old_copy, context.now)
-        with (
-            open_stored_unit(context.stores, context.dataset, old_copy, all_columns) as copy,
-            context.stores.warm.transaction("load", str(old_copy.unit)) as connection,
-        ):
-            copy.load(connection, stage, partial(require_equal_fingerprints, f"{old_copy.unit} (loaded from the lake)"))
-    elif old_copy.tier is Tier.WARM:
-        with context.stores.warm.transaction("stage", str(context.unit)) as connection:
-            _insert_rows(
-                connection,
-                stage,
-                context.stores.warm_tables.relation(connection, context.dataset, old_copy, all_columns),
-                all_columns,
-            )
-    return stage
+def stage_kept_rows(context: MoveContext, old_copy: UnitRecord, keys_table: str) -> tuple[Stage, int]:
+    """Copy those of a unit's warm rows whose key a table lacks to a new stage table. Also return how many."""
+    stage = hot_to_warm.create_stage(context, partitions.stage_table(context.unit, "rows"))
+    if old_copy.tier is Tier.EXPIRED:
+        return stage, 0
+    columns = context.stored_columns()
+    names = column_list([column.name for column in columns])
+
+    def insert_piece(connection: Connection, piece: sql.Composable) -> int:
+        kept_rows = rows_by_keys(context.dataset, piece, keys_table, are_listed=False)
+        statement = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2}")
+        return execute(connection, statement.format(identifier(stage.table), names, kept_rows))
+
+    return stage, stage.fill(lake_file.warm_relation(context, columns), columns, insert_piece)
+
+
+def analyze_stage(stage: Stage) -> None:
+    """Collect the planner's statistics before the stage table gets readers."""
+    with stage.transaction() as connection:
+        execute_format(connection, "ANALYZE {}", stage.table)
 
 
 def swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitRecord, stage: str) -> MoveRecord:
-    """Make the stage table, or the object written from it, the unit's copy, and trash the old one."""
+    """Make the stage table, or the move's lake file, the unit's copy, and trash the old one."""
     if old_copy.tier is Tier.COLD:
         drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
-        record = lake_file.publish_object(context, connection, replaces=old_copy)
-        _retire_table(context, connection, stage, "stage")
-        return record
+        return lake_file.publish_object(context, connection, replaces=old_copy)
     staged = UnitRecord(context.unit, Tier.WARM, stage, False, context.record.row_count, 0)
     trash = partitions.trash_table(context.unit, context.record.move_id, "old")
     new = swap_warm(context.stores, connection, context.dataset, old_copy, staged, trash)
@@ -195,69 +199,43 @@ def _stage_late_rows(context: MoveContext) -> str:
     return stage
 
 
-def _insert_rows(connection: Connection, stage: str, relation: sql.Composable, columns: tuple[Column, ...]) -> None:
-    listed = column_list([c.name for c in columns])
-    execute_format(connection, "INSERT INTO {} ({}) SELECT {} FROM {}", stage, listed, listed, relation)
+def _count_conflicts(context: MoveContext, stage: str, late_table: str, index: UniqueIndex) -> int:
+    split = split_relation(context.stores.warm, identifier(stage), str(context.unit))
+    return sum(split.map("check", lambda connection, piece: count_shared_values(connection, index, piece, late_table)))
 
 
-def _upsert_late_rows(
-    connection: Connection, stage: str, late_table: str, context: MoveContext, columns: tuple[Column, ...]
-) -> None:
-    """Upsert the late rows into the stage table by key."""
-    same = same_key(context.dataset, "s", "l")
-    execute_format(connection, "DELETE FROM {} s USING {} l WHERE {}", stage, late_table, same)
-    _insert_rows(connection, stage, identifier(late_table), columns)
-
-
-def _require_unique_values(context: MoveContext, stage: str, late_table: str) -> None:
-    """Raise DuplicateRows if the table would have refused a late row, had it still had the unit's other rows."""
-    dataset, subject = context.dataset, str(context.unit)
-    with context.stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        indexes = list_unguarded_indexes(connection, dataset)
-    for index in indexes:
-        with context.stores.warm.transaction("check", subject, read_only=True) as connection:
-            count = count_repeated_values(connection, index, stage, late_table)
-        if count:
-            cause = f"late rows repeat {plural(count, 'value')} of the unique index {index.name} that moved rows have"
-            hint = (
-                "`tiering fsck --deep` shows examples. Delete the older or the newer rows, or keep both with "
-                "`tiering release --force`: see docs/runbooks/quarantine.md."
-            )
-            raise errors.DuplicateRows("merge", subject, cause, hint)
-
-
-def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: sql.Composable | None) -> None:
-    """Verify a merge without a key: the row counts add up, and each row is there as often as in its source."""
-    stage, late_rows = identifier(context.record.details.stage_table), identifier(context.record.source)
-    sources: list[tuple[sql.Composable, tuple[Column, ...]]] = [(late_rows, context.columns())]
+def _verify_appended_rows(context: MoveContext, old_rows: sql.Composable | None) -> None:
+    """Verify a merge without a key. Whole rows are hashed, because rows of the same time could swap values."""
+    columns = context.stored_columns()
+    expected = _hash_whole_rows(context, identifier(context.record.source), context.columns())
     if old_rows is not None:
-        sources.append((old_rows, context.stored_columns()))
-    count = sql.SQL("SELECT count(*) FROM {}")
-    digest = "sha256(textsend(ROW({0})::text))"  # EXCEPT keeps its rows in memory, whatever `work_mem` is
-    missing = sql.SQL(f"(SELECT {digest} FROM {{1}} EXCEPT ALL SELECT {digest} FROM {{2}}) missing")
-    with context.stores.warm.transaction("verify", str(context.unit), read_only=True) as connection:
-        expected_count = fetch_value(connection, count.format(late_rows))
-        expected_count += 0 if old_copy.tier is Tier.EXPIRED else old_copy.row_count
-        row_count, missing_count = fetch_value(connection, count.format(stage)), 0
-        for rows, columns in sources:
-            missing_rows = missing.format(column_list([column.name for column in columns]), rows, stage)
-            missing_count += fetch_value(connection, count.format(missing_rows))
-    if missing_count or row_count != expected_count:
-        cause = f"the merged unit has {row_count:,} of {plural(expected_count, 'row')}, and lacks {missing_count:,}"
-        raise errors.FingerprintMismatch("verify", str(context.unit), cause)
+        expected += _hash_whole_rows(context, old_rows, columns)
+    actual = _hash_whole_rows(context, identifier(context.record.details.stage_table), columns)
+    require_equal_fingerprints(str(context.unit), expected, actual)
 
 
-def fingerprint_by_keys(
+def _hash_whole_rows(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
+    """Hash the text of each row, in which the stored columns that are not among `columns` are NULL."""
+    names = {column.name for column in columns}
+    values = [sql.Identifier(c.name) if c.name in names else sql.NULL for c in context.stored_columns()]
+    statement = sql.SQL('SELECT count(*), coalesce(sum(hashtextextended(ROW({})::text COLLATE "C", 0)), 0) FROM {}')
+
+    def hash_piece(connection: Connection, piece: sql.Composable) -> Fingerprint:
+        prepare_session(connection)  # pooled sessions could otherwise print money differently
+        [(row_count, hash_sum)] = fetch(connection, statement.format(sql.SQL(", ").join(values), piece))
+        return Fingerprint(row_count, (ColumnPrint("*", row_count, int(hash_sum) % 2**64),))
+
+    return sum_piece_fingerprints(split_relation(context.stores.warm, relation, str(context.unit)), hash_piece)
+
+
+def _fingerprint_by_keys(
     context: MoveContext, relation: sql.Composable, late_table: str, columns: tuple[Column, ...], *, is_late: bool
 ) -> Fingerprint:
     """Fingerprint the rows of a relation whose key is (`is_late`) or is not among the late rows."""
-    same = same_key(context.dataset, "r", "l")
-    source = sql.SQL("{} r" if isinstance(relation, sql.Identifier) else "(SELECT * FROM {}) r").format(relation)
-    rows = sql.SQL("(SELECT {} FROM {} WHERE {} EXISTS (SELECT 1 FROM {} l WHERE {})) AS compared").format(
-        column_list([c.name for c in columns], "r"),
-        source,
-        sql.SQL("" if is_late else "NOT"),
-        identifier(late_table),
-        same,
-    )
-    return fingerprint_relation(context.stores.warm, rows, context.dataset, columns, str(context.unit))
+    dataset = context.dataset
+
+    def hash_piece(connection: Connection, piece: sql.Composable) -> Fingerprint:
+        rows = rows_by_keys(dataset, piece, late_table, are_listed=is_late)
+        return fingerprint(connection, rows, compared_columns(dataset, columns), dataset.key)
+
+    return sum_piece_fingerprints(split_relation(context.stores.warm, relation, str(context.unit)), hash_piece)

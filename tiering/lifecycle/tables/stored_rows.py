@@ -5,12 +5,10 @@ Units are streamed one at a time through a temporary table of the hot database, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from functools import partial
 
-import pyarrow as pa
-import pyarrow.compute as pc
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
@@ -21,19 +19,15 @@ from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.lifecycle.schema.columns import column_aligner, read_layout
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.lifecycle.tables.stored_unit import RowFilter, open_stored_unit
-from tiering.model import Column, Dataset, Kind, Tier
-from tiering.stores.arrow.times import row_times
+from tiering.model import Column, Dataset, Tier
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute_format, fetch, identifier
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.matching import read_row_filter
 from tiering.stores.postgres.times import as_timestamptz
 from tiering.stores.warm.rehydrate import list_copies
-
-VALUES_MAX = 1000
-"""Rows are filtered by a key column before they are copied, if the given rows have at most this many values in it."""
 
 _UNIT_TABLE = "pg_temp.tiering_unit_rows"
 
@@ -45,6 +39,13 @@ def same_key(dataset: Dataset, alias: str, other_alias: str) -> sql.Composable:
     return sql.SQL(" AND ").join(
         sql.SQL("{} = {}").format(sql.Identifier(alias, name), sql.Identifier(other_alias, name))
         for name in dataset.key
+    )
+
+
+def rows_by_keys(dataset: Dataset, relation: sql.Composable, table: str, *, are_listed: bool) -> sql.Composable:
+    """Return the rows of a relation whose keys a table has (`are_listed`), or lacks."""
+    return sql.SQL("(SELECT * FROM (SELECT * FROM {}) r WHERE {} EXISTS (SELECT FROM {} l WHERE {})) AS chosen").format(
+        relation, sql.SQL("" if are_listed else "NOT"), identifier(table), same_key(dataset, "r", "l")
     )
 
 
@@ -79,17 +80,17 @@ def find_stored_rows(
     if partitions.list_partitions(connection, dataset, sealed):
         insert_matches(column_aligner(connection, sealed, columns)(identifier(sealed)))
     records = _read_unit_records(stores, dataset)
-    ranges = _read_time_ranges(connection, dataset, input_table, UnitGrid.of(dataset.unit, records))
-    needed_units = [records[bounds] for bounds in ranges if bounds in records]
+    unit_bounds = _list_unit_bounds(connection, dataset, input_table, UnitGrid.of(dataset.unit, records))
+    needed_units = [records[bounds] for bounds in unit_bounds if bounds in records]
     skipped_units = [] if now else [record for record in needed_units if readable.is_deep_archived(record)]
     needed_units = [record for record in needed_units if record not in skipped_units]
     if now:
         readable.require_all_readable(stores, [r for r in needed_units if r.tier is Tier.COLD], now)
-    values = _key_values(connection, dataset, input_table, columns)
-    for record in needed_units:
-        bounds = record.unit.begin, record.unit.end
-        _copy_unit(stores, connection, dataset, record, columns, _build_key_filter(dataset, ranges[bounds], values))
-        insert_matches(identifier(_UNIT_TABLE))
+    if needed_units:
+        narrow = read_row_filter(connection, input_table, [column for column in columns if column.name in dataset.key])
+        for record in needed_units:
+            _copy_unit(stores, connection, dataset, record, columns, narrow)
+            insert_matches(identifier(_UNIT_TABLE))
     execute_format(connection, "ANALYZE {}", result_table)
     return skipped_units
 
@@ -113,59 +114,16 @@ def _read_unit_records(stores: Stores, dataset: Dataset, begin: datetime | None 
     return {(r.unit.begin, r.unit.end): copies.get(r.unit, r) for r in records if r.tier is not Tier.EXPIRED}
 
 
-def _read_time_ranges(
-    connection: Connection, dataset: Dataset, input_table: str, grid: UnitGrid
-) -> dict[Bounds, Bounds]:
-    """Return the first and the last time of the given rows in each unit."""
+def _list_unit_bounds(connection: Connection, dataset: Dataset, input_table: str, grid: UnitGrid) -> list[Bounds]:
+    """List the units to which the given rows belong."""
     time = sql.Identifier(dataset.time_column)
-    select = sql.SQL("SELECT min({0}), max({0}) FROM {1} WHERE {2} GROUP BY {3} ORDER BY 1").format(
+    select = sql.SQL("SELECT min({}) FROM {} WHERE {} GROUP BY {}").format(
         as_timestamptz(dataset, time),
         identifier(input_table),
         partitions.dated_condition(dataset),
         partitions.period_start(time, dataset, grid.odd_edges),
     )
-    ranges: dict[Bounds, Bounds] = {}
-    for first, last in fetch(connection, select):
-        bounds = grid.unit_at(first)
-        ranges[bounds] = ranges.get(bounds, (first, last))[0], last
-    return ranges
-
-
-def _key_values(
-    connection: Connection, dataset: Dataset, input_table: str, columns: Iterable[Column]
-) -> dict[str, list[str]]:
-    """Return the values of those text columns of the key that have few, and that are compared byte by byte."""
-    inexact_columns = fetch(
-        connection,
-        """SELECT attname FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation
-           WHERE attrelid = %s::regclass AND NOT collisdeterministic""",
-        (regclass(partitions.hot_parent(dataset)),),
-    )
-    values = {}
-    for name in (
-        c.name for c in columns if c.name in dataset.key and c.kind is Kind.TEXT and (c.name,) not in inexact_columns
-    ):
-        select = sql.SQL("SELECT DISTINCT {} FROM {} LIMIT {}")
-        rows = fetch(
-            connection, select.format(sql.Identifier(name), identifier(input_table), sql.Literal(VALUES_MAX + 1))
-        )
-        if len(rows) <= VALUES_MAX:
-            values[name] = [value for (value,) in rows]
-    return values
-
-
-def _build_key_filter(dataset: Dataset, times: Bounds, values: Mapping[str, list[str]]) -> RowFilter:
-    """Return a function that drops the rows of a batch which cannot have one of the given keys."""
-
-    def filter_batch(batch: pa.RecordBatch) -> pa.RecordBatch:
-        at = row_times(batch, dataset)
-        first, last = (pa.scalar(time, at.type) for time in times)
-        mask = pc.and_(pc.greater_equal(at, first), pc.less_equal(at, last))
-        for name, allowed in values.items():
-            mask = pc.and_(mask, pc.is_in(batch.column(name), pa.array(allowed, pa.string())))
-        return batch.filter(mask)
-
-    return filter_batch
+    return sorted({grid.unit_at(first) for (first,) in fetch(connection, select)})
 
 
 def _copy_unit(

@@ -19,6 +19,12 @@ def numeric_array(values: Any) -> pa.Array:
     return pa.Array.from_buffers(pa.from_numpy_dtype(values.dtype), values.size, [None, pa.py_buffer(values)])
 
 
+def boolean_array(flags: Any) -> pa.BooleanArray:
+    """Build a boolean array without nulls from one flag per value."""
+    bits = np.packbits(flags.astype(bool), bitorder="little")
+    return pa.Array.from_buffers(pa.bool_(), flags.size, [None, pa.py_buffer(bits)])
+
+
 def string_array(values: Sequence[str | None]) -> pa.Array:
     """Build a string array; None becomes null.
 

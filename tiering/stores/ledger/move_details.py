@@ -95,7 +95,11 @@ class MoveDetails(BaseModel):
     partition_objects: tuple[tuple[str, str, str], ...] = ()
     """That partition's own indexes, keys and grants, as `owner_partitions.list_local_objects` lists them."""
     stage_table: str = ""
-    """The table in which a merge builds the next generation."""
+    """The table in which a merge builds the next generation of a warm unit."""
+    kept_fingerprint: FingerprintJson | None = None
+    """Of the older rows in the file that a merge has written, until it is verified."""
+    written_columns: tuple[str, ...] = ()
+    """The columns to which `kept_fingerprint` applies."""
     late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""
     """A merge's late rows in the warm database. Releases up to 0.3.0 also stored `true` here, for late documents."""
     compressed_fingerprint: FingerprintJson | None = None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from tiering.model import Column, Dataset, Kind
 from tiering.model.migration import ChangeKind, Conversion, ValueChange
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
+from tiering.stores.postgres.matching import POSITION, mentions_name
 from tiering.stores.postgres.rows.sealed import allow_writes
 
 LOADED_TABLE = "pg_temp.tiering_unconverted"
@@ -69,13 +71,29 @@ class RowConverter:
             columns.append(column)
         return tuple(columns)
 
-    def create_loaded_table(self, connection: Connection) -> None:
-        """Create `LOADED_TABLE` for this transaction."""
+    def changes_any(self, names: Collection[str]) -> bool:
+        """Return whether a lake file's values change in one of these columns."""
+        return any(c in self.targets or c.field_id in self.text_changes for c in self.columns if c.name in names)
+
+    def with_needed_columns(self, key: Collection[str]) -> RowConverter:
+        """Keep only the key, the columns that change, and those that the expressions may read."""
+        expressions = " ".join(self.conversion.expressions.values())
+        # The key seeds the hash of every column, and `moved` is the whole row.
+        if self.changes_any(key) or mentions_name(expressions, "moved"):
+            return self
+        needed_ids = {c.field_id for c in self.columns if c.name in key or mentions_name(expressions, c.name)}
+        needed_ids.update(self.conversion.expressions, self.text_changes)
+        needed_ids.update(self.conversion.retyped.keys(), self.conversion.retyped.values())
+        return replace(self, columns=[column for column in self.columns if column.field_id in needed_ids])
+
+    def create_loaded_table(self, connection: Connection, on_commit: str = "DROP") -> None:
+        """Create `LOADED_TABLE`, for the rows of a lake file."""
         parts = (
             sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
-            for c in self.with_text(self.text_changes)
+            for c in (*self.with_text(self.text_changes), POSITION)
         )
-        execute_format(connection, "CREATE TEMP TABLE {} ({}) ON COMMIT DROP", LOADED_TABLE, sql.SQL(", ").join(parts))
+        statement = "CREATE TEMP TABLE {} ({}) ON COMMIT {}"
+        execute_format(connection, statement, LOADED_TABLE, sql.SQL(", ").join(parts), sql.SQL(on_commit))
 
     def validate(self, connection: Connection, dataset_name: str) -> None:
         """Have PostgreSQL check the expressions. As in any UPDATE, it refuses aggregates and sets."""
@@ -101,11 +119,13 @@ class RowConverter:
             self._inputs(text_ids),
             relation,
         )
-        try:
+        with map_value_errors(stage):
             return execute(connection, statement)
-        except (psycopg2.DataError, psycopg2.IntegrityError) as exc:
-            hint = "Run `tiering convert` with a --set that handles this value. Finished units stay as they are."
-            raise errors.PermanentError("convert rows for", stage, str(exc.diag.message_primary), hint) from exc
+
+    def select_outer_row(self, columns: Sequence[Column], text_ids: Collection[int]) -> sql.Composed:
+        """Return a subquery for the converted values of the enclosing statement's current row."""
+        outputs = sql.SQL(", ").join(map(self._output, columns))
+        return sql.SQL("SELECT {} FROM (SELECT {}) moved").format(outputs, self._inputs(text_ids))
 
     def preview(
         self,
@@ -139,10 +159,6 @@ class RowConverter:
                 raise errors.BadArgument("convert", dataset.name, str(exc.diag.message_primary), hint) from exc
         return values
 
-    def discard_stage(self, connection: Connection, stage: str) -> None:
-        """Drop the table from which a verified lake file was written."""
-        partitions.drop(connection, stage)
-
     def update_once(self, connection: Connection, table: str) -> None:
         """Convert a sealed table or a child's late table in place. Its comment records that this was done."""
         comment = f"tiering conversion {self.conversion.number}"
@@ -155,14 +171,9 @@ class RowConverter:
         if self.conversion.discards_rows:
             execute_format(connection, "DELETE FROM {}", table)
         elif self.targets:
-            execute_format(
-                connection,
-                "UPDATE {} SET ({}) = (SELECT {} FROM (SELECT {}) moved)",
-                table,
-                column_list([column.name for column in self.targets]),
-                sql.SQL(", ").join(map(self._output, self.targets)),
-                self._inputs(()),
-            )
+            names = column_list([column.name for column in self.targets])
+            values = self.select_outer_row(self.targets, ())
+            execute_format(connection, "UPDATE {} SET ({}) = ({})", table, names, values)
         if is_fenced:
             partitions.block_writes(connection, table)
         execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(comment))
@@ -188,6 +199,16 @@ class RowConverter:
         pg_type = "text" if column.kind is Kind.TEXT else column.pg_type
         # In mere parentheses, `1, b = 2` would be a row, which has a cast to text.
         return sql.SQL("CAST({} AS {})").format(value, sql.SQL(pg_type))
+
+
+@contextmanager
+def map_value_errors(subject: str) -> Iterator[None]:
+    """Explain a value that an expression cannot convert, or whose result violates a constraint."""
+    try:
+        yield
+    except (psycopg2.DataError, psycopg2.IntegrityError) as exc:
+        hint = "Run `tiering convert` with a --set that handles this value. Finished units stay as they are."
+        raise errors.PermanentError("convert rows for", subject, str(exc.diag.message_primary), hint) from exc
 
 
 def _corrected_text(column: Column, change: ValueChange) -> sql.Composed:

@@ -242,6 +242,18 @@ def fingerprint_batches(
     return Fingerprint(row_count, prints, version)
 
 
+def hash_keys(batch: pa.RecordBatch, key: Sequence[Column]) -> Any:
+    """Return the hash of each row's key, as in a fingerprint."""
+    matrix = ColumnMatrix(batch, key)
+    kinds = np.array([_KERNEL[column.kind] for column in key], np.int64)
+    scales = np.array([column.scale for column in key], np.int64)
+    key_layout = np.arange(len(key), dtype=np.int64), np.ones(len(key), np.bool_)
+    unused_totals = np.zeros(len(key), np.int64), np.zeros(len(key), np.uint64)
+    return hash_kernels.hash_rows(
+        FINGERPRINT_VERSION, kinds, scales, *key_layout, matrix.values, matrix.extra, matrix.state, *unused_totals
+    )
+
+
 def _key_columns(columns: Sequence[Column], key: Sequence[str]) -> list[Column]:
     by_name = {c.name: c for c in columns}
     missing = [name for name in key if name not in by_name]

@@ -56,12 +56,21 @@ def list_unguarded_indexes(connection: Connection, dataset: Dataset) -> list[Uni
     return indexes
 
 
-def count_repeated_values(connection: Connection, index: UniqueIndex, table: str, new_table: str) -> int:
-    """Count the values of `new_table` that `table` has more than once. Warns if the index cannot be evaluated here."""
-    statement = sql.SQL(
-        """SELECT count(*) FROM (SELECT {0} FROM {2} WHERE {1} GROUP BY {0} HAVING count(*) > 1
-                                 INTERSECT SELECT {0} FROM {3} WHERE {1}) repeated"""
-    ).format(sql.SQL(index.values), sql.SQL(index.condition), identifier(table), identifier(new_table))
+def count_repeated_values(connection: Connection, index: UniqueIndex, table: str) -> int:
+    """Count the values that a table has more than once."""
+    return _count_values(connection, index, "SELECT FROM {2} WHERE {1} GROUP BY {0} HAVING count(*) > 1", table)
+
+
+def count_shared_values(connection: Connection, index: UniqueIndex, relation: sql.Composable, table: str) -> int:
+    """Count the values that both a relation and a table have."""
+    template = "SELECT {0} FROM {2} WHERE {1} INTERSECT SELECT {0} FROM {3} WHERE {1}"
+    return _count_values(connection, index, template, table, relation)
+
+
+def _count_values(connection: Connection, index: UniqueIndex, template: str, table: str, *more: sql.Composable) -> int:
+    """Count the rows of a query over an index's values. Warns if the index cannot be evaluated here."""
+    values = sql.SQL(template).format(sql.SQL(index.values), sql.SQL(index.condition), identifier(table), *more)
+    statement = sql.SQL("SELECT count(*) FROM ({}) counted").format(values)
     execute(connection, "SAVEPOINT count_values")
     try:
         return int(fetch_value(connection, statement))

@@ -158,7 +158,7 @@ def _hash_signs(values, extra, state, hashes):
 
 @compiled_allocating
 def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts, sums):
-    """Add a matrix's rows to the counts and hash sums of its columns."""
+    """Add a matrix's rows to the counts and hash sums of its columns, and return the hashes of their keys."""
     digits, packed = np.zeros(DIGITS_SIZE, np.int64), np.zeros(GROUPS_MAX, np.int16)
     rows = values.shape[1]
     lengths, words = np.zeros(rows, np.int32), np.zeros((3, rows), np.uint32)
@@ -188,3 +188,4 @@ def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts
                 total += hashes[row]
         counts[c] += count
         sums[c] += total
+    return seeds

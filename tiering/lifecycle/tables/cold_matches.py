@@ -1,0 +1,63 @@
+"""Find the rows of a cold unit that have the keys, or the unique values, of the rows of a table.
+
+The functions take a connection of their own, on which they commit and roll back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.lake.rewrite import FileRewrite, RowSelector
+from tiering.lifecycle.tables.stored_rows import rows_by_keys, same_key
+from tiering.model import Column
+from tiering.stores.arrow.bit_set import BitSet
+from tiering.stores.postgres.connection import fetch_value, identifier
+from tiering.stores.postgres.matching import POSITION, load_chunks, mentions_name, read_row_filter, with_positions
+from tiering.stores.postgres.unique_indexes import UniqueIndex, count_shared_values
+
+
+def find_positions(connection: Connection, rewrite: FileRewrite, table: str) -> BitSet:
+    """Return the positions of the file's rows whose key a row of the table has."""
+    dataset = rewrite.dataset
+    positions = BitSet(rewrite.row_count)
+    if dataset.append_only:
+        return positions
+    key = [column for column in rewrite.columns if column.name in dataset.key]
+    for chunk in _load_candidates(connection, rewrite, table, key, key):
+        select = sql.SQL("SELECT ARRAY(SELECT {} FROM {} s WHERE EXISTS (SELECT FROM {} l WHERE {}))").format(
+            sql.Identifier(POSITION.name), identifier(chunk), identifier(table), same_key(dataset, "s", "l")
+        )
+        positions.add(np.array(fetch_value(connection, select), np.int64))
+    return positions
+
+
+def select_positions(positions: BitSet) -> RowSelector:
+    """Select the rows at these positions."""
+    return lambda batch, first: positions.mask(np.arange(first, first + batch.num_rows))
+
+
+def count_conflicts(connection: Connection, rewrite: FileRewrite, table: str, index: UniqueIndex) -> int:
+    """Count the values of a unique index that the table shares with rows of the file that it does not replace."""
+    dataset = rewrite.dataset
+    definition = f"{index.values} {index.condition}"
+    columns = [c for c in rewrite.columns if c.name in dataset.key or mentions_name(definition, c.name)]
+    indexed_columns = [column for column in columns if column.name in index.parts]
+    count = 0
+    for chunk in _load_candidates(connection, rewrite, table, columns, indexed_columns):
+        kept_rows = rows_by_keys(dataset, identifier(chunk), table, are_listed=False)
+        count += count_shared_values(connection, index, kept_rows, table)
+    return count
+
+
+def _load_candidates(
+    connection: Connection, rewrite: FileRewrite, table: str, columns: Sequence[Column], equal_columns: Sequence[Column]
+) -> Iterator[str]:
+    """Load `columns` of the rows that may equal a row of the table in `equal_columns`."""
+    narrow = read_row_filter(connection, table, equal_columns)
+    connection.commit()  # no transaction stays open while the file is read
+    batches = (narrow(with_positions(batch, position)) for batch, position in rewrite.read(columns, "search"))
+    return load_chunks(connection, table, columns, batches)

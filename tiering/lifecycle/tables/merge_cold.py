@@ -1,0 +1,80 @@
+"""MERGE into a cold unit: its next file has the late rows, and the old file's rows that they do not replace."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from itertools import chain
+
+from tiering import errors
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.lake.rewrite import add_partial_fingerprint, open_rewrite, verify_new_file, with_all_columns
+from tiering.lifecycle.move_context import MoveContext, compared_columns, fingerprint_relation
+from tiering.lifecycle.tables.cold_matches import count_conflicts, find_positions, select_positions
+from tiering.lifecycle.tables.unique_values import require_unique_values
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.postgres.connection import identifier, map_errors
+from tiering.stores.postgres.copy import read_parallel
+from tiering.stores.postgres.unique_indexes import has_repeated_key
+
+
+def write_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
+    """Write and upload the next file, and record the fingerprint that its older rows must have."""
+    stores = context.stores
+    subject = str(context.unit)
+    late_table = context.record.source
+    columns = context.stored_columns()
+    _require_unique_key(context)
+    with open_rewrite(context, old_copy, columns) as rewrite:
+        with closing(stores.hot.connect(f"merge {subject}")) as connection, map_errors("merge", subject):
+            require_unique_values(context, lambda index: count_conflicts(connection, rewrite, late_table, index))
+            replaced_positions = find_positions(connection, rewrite, late_table)
+
+        def build_details() -> MoveDetails:
+            kept_fingerprint = fingerprint_to_json(rewrite.expected)
+            return MoveDetails(kept_fingerprint=kept_fingerprint, written_columns=_describe_columns(context))
+
+        kept_rows = rewrite.without_rows(select_positions(replaced_positions))
+        late_rows = read_parallel(
+            stores.hot, identifier(late_table), context.columns(), subject, readers=1, scratch=stores.scratch_dir
+        )
+        with closing(late_rows):
+            rows = chain(kept_rows, with_all_columns(stores, late_rows, context.columns(), columns))
+            return lake_file.write_batches(context, rows, columns, build_details, expected_rows=rewrite.row_count)
+
+
+def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
+    """Read the file back, and compare it with the older rows plus the late rows as the hot database hashes them."""
+    if context.record.details.written_columns != _describe_columns(context):
+        # A migration has come between the two steps, or an earlier release has made the copy.
+        context = context.with_record(write_merged_file(context, old_copy))
+    kept_rows = fingerprint_from_json(context.record.details.kept_fingerprint)
+    assert kept_rows is not None, "recorded with the written columns"
+    late_rows = fingerprint_relation(
+        context.stores.hot, identifier(context.record.source), context.dataset, context.columns(), str(context.unit)
+    )
+    expected = add_partial_fingerprint(kept_rows, late_rows)
+    new_copy = lake_file.written_record(context)
+    fingerprint = verify_new_file(context.stores, context.dataset, new_copy, context.stored_columns(), expected)
+    details = MoveDetails(fingerprint=fingerprint_to_json(fingerprint), kept_fingerprint=None, written_columns=())
+    return context.mark_verified(details=details)
+
+
+def _describe_columns(context: MoveContext) -> tuple[str, ...]:
+    """Describe all that the file's fingerprint depends on, besides the rows."""
+    columns = context.stored_columns()
+    live_ids = {column.field_id for column in context.columns()}
+    hashed_ids = {column.field_id for column in compared_columns(context.dataset, columns)}
+    return tuple(
+        f"{c.field_id} {c.name} {c.pg_type} live={c.field_id in live_ids} hashed={c.field_id in hashed_ids}"
+        for c in columns
+    )
+
+
+def _require_unique_key(context: MoveContext) -> None:
+    """Refuse forced late rows that share a key, as the warm table's primary key would. The driver adds the remedy."""
+    if not context.record.forced_because:
+        return
+    with context.stores.hot.transaction("check", str(context.unit), read_only=True) as connection:
+        if has_repeated_key(connection, context.dataset, context.record.source):
+            raise errors.PermanentError("merge", str(context.unit), "late rows share a key")

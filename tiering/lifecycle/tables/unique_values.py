@@ -1,0 +1,32 @@
+"""Enforce, during a merge, the unique indexes that the hot table cannot apply to rows that have left it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tiering import errors
+from tiering.lifecycle.move_context import MoveContext
+from tiering.model.text import plural
+from tiering.stores.postgres.unique_indexes import UniqueIndex, count_repeated_values, list_unguarded_indexes
+
+
+def require_unique_values(context: MoveContext, count_conflicts: Callable[[UniqueIndex], int]) -> None:
+    """Raise DuplicateRows if the table would have refused a late row, had it still had the unit's other rows.
+
+    `count_conflicts` counts the values that late rows share with the older rows that they do not replace.
+    """
+    if context.record.forced_because:
+        return
+    subject = str(context.unit)
+    with context.stores.hot.transaction("check", subject, read_only=True) as connection:
+        indexes = list_unguarded_indexes(connection, context.dataset)
+        # Late rows leave an ordinary table in batches, so the index has not seen all of them together.
+        late_counts = {index: count_repeated_values(connection, index, context.record.source) for index in indexes}
+    for index, late_count in late_counts.items():
+        if count := count_conflicts(index) or late_count:
+            cause = f"late rows repeat {plural(count, 'value')} of the unique index {index.name} that moved rows have"
+            hint = (
+                "`tiering fsck --deep` shows examples. Delete the older or the newer rows, or keep both with "
+                "`tiering release --force`: see docs/runbooks/quarantine.md."
+            )
+            raise errors.DuplicateRows("merge", subject, cause, hint)
