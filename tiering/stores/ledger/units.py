@@ -30,7 +30,18 @@ from tiering.stores.ledger.records import (
     fingerprint_from_json,
     fingerprint_to_json,
 )
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, map_errors
+from tiering.stores.postgres.connection import (
+    Postgres,
+    execute,
+    fetch,
+    fetch_one,
+    fetch_value,
+    map_errors,
+    take_advisory_lock,
+)
+
+STEP_GATE = "tiering.steps"
+"""No step of a move begins while somebody holds this advisory lock."""
 
 LEASE_SPACE = 0x7 << 28
 """The first of our two advisory lock keys, chosen to avoid collisions with applications' locks."""
@@ -150,6 +161,7 @@ class Ledger:
         try:
             with map_errors("lease move", subject):
                 connection.autocommit = True
+                take_advisory_lock(connection, STEP_GATE, shared=True)  # only waits: it is released at once
                 leases = _acquire_leases(connection, move_ids, owner)
             yield leases
         finally:

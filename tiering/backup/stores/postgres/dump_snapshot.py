@@ -8,6 +8,7 @@ Source: https://www.postgresql.org/docs/18/mvcc-caveats.html
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -16,10 +17,13 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.backup.plan.dumps import DumpedDatabase, DumpedExtension
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
+from tiering.stores.ledger.units import STEP_GATE
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, take_advisory_lock
 
 LOCK_WAIT_SECONDS = 60
 ATTEMPTS = 10
+PAUSE_SECONDS = 0.5
+"""Each attempt waits this much longer than the last for the steps that are under way."""
 _OWN_SCHEMAS = ("hot", "warm", "tiering", "tiering_stage", "tier_trash")
 
 _IS_USER_RELATION = """n.nspname !~ '^pg_' AND n.nspname <> 'information_schema' AND NOT EXISTS (
@@ -103,17 +107,23 @@ def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
     Raises:
         CommitConflict: tables or moves kept changing, or a table stayed locked.
     """
-    for _ in range(ATTEMPTS):
-        with ExitStack() as transactions:
-            with databases[-1].transaction("back up", databases[-1].name, read_only=True) as connection:
-                ledger_state = _read_ledger_state(connection) if len(databases) > 1 else None
-            try:
-                connections = [transactions.enter_context(_lock_and_snapshot(database)) for database in databases]
-            except errors.NotFound:
-                continue
-            if ledger_state is None or ledger_state == _read_ledger_state(connections[-1]):
-                yield connections
-                return
+    ledger = databases[-1]
+    with ExitStack() as gate:
+        for attempt in range(ATTEMPTS):
+            if attempt == 1:  # a backlog renames tables for days, so its moves must wait until we have the snapshots
+                take_advisory_lock(gate.enter_context(ledger.transaction("back up", ledger.name)), STEP_GATE)
+            time.sleep(attempt * PAUSE_SECONDS)
+            with ExitStack() as transactions:
+                with ledger.transaction("back up", ledger.name, read_only=True) as connection:
+                    ledger_state = _read_ledger_state(connection) if len(databases) > 1 else None
+                try:
+                    connections = [transactions.enter_context(_lock_and_snapshot(database)) for database in databases]
+                except errors.NotFound:
+                    continue
+                if ledger_state is None or ledger_state == _read_ledger_state(connections[-1]):
+                    gate.close()
+                    yield connections
+                    return
     cause = f"tables or moves changed during each of {ATTEMPTS} attempts to take a snapshot"
     raise errors.CommitConflict("back up", databases[0].name, cause, "Repeat it when fewer moves are running.")
 
