@@ -7,7 +7,8 @@ tiering/lifecycle/runs/run.py decides that order, also for `tiering run`.
 A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
 as **Quarantined**, a completed state, while a unit of its datasets is in quarantine and needs an operator. Otherwise
 it ends as Completed. Units that another run has leased are reported and skipped. So are those that wait for a
-budget of disk space or WAL, but a wait that needs a person fails the run.
+budget of disk space or WAL, but a wait that needs a person fails the run. A deployment's run moves a backlog only up
+to `sweep.run_budget`, and queues another run for the rest.
 """
 
 from __future__ import annotations

@@ -40,14 +40,14 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
-def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
+def prepare_dataset(dataset: str, now: datetime, owner: str, forces_search: bool = False) -> None:
     """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
     from tiering.lifecycle.install import install_schemas
     from tiering.lifecycle.runs import in_place
 
     with open_task_stores() as stores:
         install_schemas(stores)  # a command asks for `tiering install`, but nobody is there to answer a schedule
-        if warning := in_place.prepare_dataset(stores, dataset, now, owner):
+        if warning := in_place.prepare_dataset(stores, dataset, now, owner, forces_search=forces_search):
             get_run_logger().warning("%s", warning)
 
 
@@ -62,7 +62,8 @@ def plan_moves(
     with open_task_stores() as stores:
         if warns:
             marks.warn_if_diverged(stores)
-        return lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, dataset), now, transitions, late_rows)
+        definition = lifecycle.require_dataset(stores, dataset)
+        return lifecycle.plan_dataset(stores, definition, now, transitions, late_rows, is_routine=True)
 
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)

@@ -171,7 +171,7 @@ def _task_steps(name: str, now: datetime, move_steps: Sequence[Task[..., Any]]) 
             on_end(_run_steps(move_steps, group))
 
     owner = f"{runtime.flow_run.name or runtime.task_run.name} ({runtime.flow_run.id or runtime.task_run.id})"
-    return TaskSteps(name, now, owner, moved_at=lambda: now, move_groups=move_groups)
+    return TaskSteps(name, now, owner, moved_at=lambda: now, move_groups=move_groups, forces_search=True)
 
 
 def _move_due_units(

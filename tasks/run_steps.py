@@ -6,13 +6,14 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
 from prefect import State, get_run_logger
 
 from tasks import artifacts, lifecycle, report
+from tasks.backlog import can_hand_over, continue_backlog
 from tasks.logs import is_self_explanatory
 from tiering.context import load_policies, reuse_stores, select_families
 from tiering.lifecycle.plan.moves import FLOW_TRANSITIONS, LateRows
@@ -36,6 +37,7 @@ class TaskSteps:
         move_groups: runs the steps of the groups as tasks, like `RunSteps.move`.
         lanes: returns how many groups `move_groups` runs in parallel.
         wait_seconds: how long the run waited for a worker.
+        forces_search: find every due row of a table without a B-tree on its time, even if that takes a scan.
     """
 
     name: str
@@ -46,12 +48,13 @@ class TaskSteps:
     lanes: Callable[[], int] = lambda: 1
     dry_run: bool = False
     wait_seconds: float = 0.0
+    forces_search: bool = False
     _prepared: dict[str, list[State[Any]]] = field(default_factory=dict)
     _seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
 
     def prepare(self, dataset: str) -> None:
         """Prepare a dataset. Its plans get an edge from this task."""
-        state = lifecycle.prepare_dataset(dataset, self.now, self.owner, return_state=True)
+        state = lifecycle.prepare_dataset(dataset, self.now, self.owner, self.forces_search, return_state=True)
         state.result()  # raises its error
         self._prepared[dataset] = [state]
 
@@ -120,9 +123,13 @@ class TaskSteps:
 
 def run_moves(steps: TaskSteps, transition: Transition, dataset_names: Sequence[str]) -> MoveResult:
     """Run what the flow of a transition does for the families of these datasets."""
-    datasets = select_families(load_policies(load_settings().policies), dataset_names)
+    policies = load_policies(load_settings().policies)
+    run = MoveRun(steps, dry_run=steps.dry_run, pass_bytes=policies.run_budget_bytes, hands_over=can_hand_over())
     with reuse_stores():
-        run_report = MoveRun(steps, dry_run=steps.dry_run).run(datasets, FLOW_TRANSITIONS[transition])
+        run_report = run.run(select_families(policies, dataset_names), FLOW_TRANSITIONS[transition])
     for unit, reason in run_report.leased.items():
         get_run_logger().info("%s is leased by another run: %s", unit, reason)
-    return run_report.to_result()
+    result = run_report.to_result()
+    if result.backlog:
+        return replace(result, summary=f"{result.summary}; {continue_backlog()}")
+    return result

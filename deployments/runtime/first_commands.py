@@ -57,7 +57,7 @@ def _may_have_data(datasets: Sequence[Dataset]) -> bool:
         with open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
             for dataset in datasets:
                 with suppress(NotFound):  # not installed yet
-                    units, newest = survey_dataset(stores, dataset)
+                    units, newest = survey_dataset(stores, dataset, is_routine=True)
                     if newest is not None or any(unit.tier is not Tier.HOT for unit in units):
                         return True
     except TieringError:

@@ -119,7 +119,12 @@ class AppliedPlan:
 
 
 def make_plans(
-    stores: Stores, datasets: Iterable[Dataset], now: datetime, transitions: Collection[Transition] | None = None
+    stores: Stores,
+    datasets: Iterable[Dataset],
+    now: datetime,
+    transitions: Collection[Transition] | None = None,
+    *,
+    is_routine: bool = True,
 ) -> EstimatedPlans:
     """Plan the datasets at `now` and estimate every move. Read-only; warns if the stores have diverged."""
     marks.warn_if_diverged(stores)
@@ -128,7 +133,7 @@ def make_plans(
         # Read before the survey, so that a move recorded meanwhile counts as newer than the plan.
         position = records.latest_move_id(connection)
         past_moves = records.past_moves(connection, SAMPLE_MOVES_MAX)
-    surveys = [(dataset, *survey_dataset(stores, dataset)) for dataset in datasets]
+    surveys = [(dataset, *survey_dataset(stores, dataset, is_routine=is_routine)) for dataset in datasets]
     pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
     seconds = time.perf_counter() - started_at
     surveyed, waits, costs = [], [], dict[Move, SpaceCost]()

@@ -389,6 +389,7 @@ class Policies:
     restore_window: Span = Span()
     backup_window: timedelta = timedelta()
     budget: SpaceBudget = SpaceBudget()
+    run_budget_bytes: int | None = None
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

@@ -34,12 +34,14 @@ class MoveResult(FlowResult):
         receipts: one for each move that the run worked on.
         quarantined: the units of the run's datasets that wait for `tiering release`.
         waiting: why due units were left to a later run.
+        backlog: how many due units were beyond `sweep.run_budget`. Only a deployment's own run leaves any.
     """
 
     due: tuple[Move, ...] = ()
     receipts: tuple[Receipt, ...] = ()
     quarantined: tuple[str, ...] = ()
     waiting: tuple[BudgetWait, ...] = ()
+    backlog: int = 0
 
 
 @dataclass(frozen=True)

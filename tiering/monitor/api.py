@@ -41,6 +41,7 @@ from tiering.monitor.outbox import MESSAGES_MAX, Outbox
 from tiering.monitor.pages.site import MonitorSite
 from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan import alerts, notices
+from tiering.monitor.plan.freshness import FreshnessTracker
 from tiering.monitor.plan.replicas import ReplicaTracker
 from tiering.monitor.plan.state import MonitorState
 from tiering.monitor.polling import ANSWER_SECONDS, PolledStore, Poller
@@ -100,7 +101,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
         collectors["disks"] = partial(collect_disks, directories)
         targets = [PolledStore(name, collect, every_seconds) for name, collect in collectors.items()]
         checks: list[Check] = [
-            ("the datasets", partial(_collect_data, settings, stores), DATA_POLLS),
+            ("the datasets", partial(_collect_data, settings, stores, FreshnessTracker()), DATA_POLLS),
             ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
             ("the lake's objects", partial(collect_damage, stores), DATA_POLLS),
             ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),
@@ -139,8 +140,8 @@ def _targets_of(checks: list[Check], every_seconds: float) -> list[PolledStore]:
     ]
 
 
-def _collect_data(settings: Settings, stores: Stores) -> Sample:
-    return collect_data(stores, datetime.now(UTC), backed_up_stores(settings))
+def _collect_data(settings: Settings, stores: Stores, tracker: FreshnessTracker) -> Sample:
+    return collect_data(stores, datetime.now(UTC), backed_up_stores(settings), tracker)
 
 
 def _collect_gateway(settings: Settings, stores: Stores, server: UpstreamServer) -> Sample:

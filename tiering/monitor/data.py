@@ -14,7 +14,9 @@ from tiering.model.trading import (
     PLATFORM_MARKET,
 )
 from tiering.model.watched import Sample, Series
-from tiering.monitor.hot_tiers import hot_tier_of
+from tiering.monitor.hot_tiers import HotTier, hot_tier_of
+from tiering.monitor.plan.alerts import BAR_AGE_MAX
+from tiering.monitor.plan.freshness import FreshnessTracker, NewestRow
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger.catalogue import newest_backup_times
@@ -25,7 +27,12 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch
 
 
-def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tuple(StoreName)) -> Sample:
+def collect_data(
+    stores: Stores,
+    now: datetime,
+    backed_up: Collection[str] = tuple(StoreName),
+    tracker: FreshnessTracker | None = None,
+) -> Sample:
     """Query the ledger and the hot tier. The age of backups is reported only for the stores in `backed_up`.
 
     Raises:
@@ -44,15 +51,24 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
         can_follow = fetch(connection, "SELECT to_regclass('tiering.adopted')")[0][0]
     if until := can_follow and followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
+    tracker = tracker or FreshnessTracker()
     for dataset in stores.policies.datasets:
         hot_tier = hot_tier_of(stores, dataset)
         if dataset.is_tiered and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
-            values[Series("data_freshness", dataset.name)] = _row_age_seconds(*newest, now)
-            if until and dataset.name == PLATFORM_BARS:  # a daily bar is dated at the start of its day
-                values[Series("platform_bar_age")] = _row_age_seconds(
-                    min(newest[0] + timedelta(days=1), now), PLATFORM_MARKET, now
-                )
+            if newest_at := tracker.newest_at(dataset.name, newest, now):
+                values[Series("data_freshness", dataset.name)] = _row_age_seconds(newest_at, newest.market, now)
+            if until and dataset.name == PLATFORM_BARS:
+                values[Series("platform_bar_age")] = _bar_age_seconds(hot_tier, newest, now)
     return Sample(values)
+
+
+def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> float:
+    """Return the age of a daily bar, which is dated at the start of its day. No alert fires on an estimate."""
+    seconds = _row_age_seconds(min(newest.at + timedelta(days=1), now), PLATFORM_MARKET, now)
+    is_estimate = newest.insert_count is not None
+    if is_estimate and seconds >= BAR_AGE_MAX and (exact_row := hot_tier.newest_row(may_scan=True)):
+        return _bar_age_seconds(hot_tier, exact_row, now)
+    return seconds
 
 
 def collect_quarantines(stores: Stores) -> Sample:

@@ -14,7 +14,7 @@ from typing_extensions import override
 from tiering.lifecycle import files
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.planning.survey import survey_hot_table
-from tiering.lifecycle.stores.table_space import list_leaf_tables
+from tiering.lifecycle.stores.table_space import list_leaf_tables, read_row_estimate
 from tiering.model import Dataset, Form, Residence, Tier
 from tiering.model.document_time import time_field
 from tiering.model.table_time import off_clock, time_of
@@ -23,10 +23,12 @@ from tiering.model.trading import (
     has_trading_hours,
 )
 from tiering.monitor.plan.data_map import UnitTotal
+from tiering.monitor.plan.freshness import NewestRow
 from tiering.stores.ledger.survey import estimate_row_counts, tables_with_pages
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import fetch_one, identifier
+from tiering.stores.postgres import partitions, time_survey
+from tiering.stores.postgres.connection import fetch_one, fetch_value, identifier
+from tiering.stores.postgres.rows.catalog import count_pages
 
 
 @dataclass(frozen=True)
@@ -45,21 +47,21 @@ class HotTier(ABC):
     def survey(self) -> tuple[list[Residence], datetime | None]:
         """Return the units in the store, and the time of the newest row."""
 
-    def newest_row(self) -> tuple[datetime, str] | None:
-        """Return the time and the market of the newest row, if there is one."""
+    def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
+        """Return the newest row, if there is one. Unless it `may_scan`, that of a large table can be an estimate."""
         return None
 
 
 class _HotTableTier(HotTier):
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        hot, waiting, newest = survey_hot_table(self.stores, self.dataset)
+        hot, waiting, newest = survey_hot_table(self.stores, self.dataset, is_routine=True)
         return [*hot, *(Residence(unit, Tier.HOT, "", row_count=count) for unit, count in waiting)], newest
 
     @override
-    def newest_row(self) -> tuple[datetime, str] | None:
+    def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
         root = self.dataset.root  # a child's rows have their parent's time
-        newest: tuple[datetime, str] | None = None
+        rows: list[NewestRow] = []
         with self.stores.hot.transaction("inspect", root.name, read_only=True) as connection:
             attached = [part.name for part in partitions.list_partitions(connection, root, partitions.hot_parent(root))]
             tables = (
@@ -69,11 +71,13 @@ class _HotTableTier(HotTier):
             )
             for table in reversed(tables):
                 is_late = table == partitions.late_partition(connection, root)
-                last_row = _last_row(connection, table, root)
-                newest = max(filter(None, (newest, last_row)), default=None)
+                last_row = None if may_scan else _estimate_last_row(connection, table, root)
+                last_row = last_row or _last_row(connection, table, root)
+                if last_row:
+                    rows.append(last_row)
                 if last_row and not is_late:
                     break
-        return newest
+        return max(rows, key=lambda row: row.at, default=None)
 
 
 class _HotDocumentTier(HotTier):
@@ -83,12 +87,12 @@ class _HotDocumentTier(HotTier):
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return locations.list_hot_units(self.stores, self.dataset)
+        return locations.list_hot_units(self.stores, self.dataset, is_routine=True)
 
     @override
-    def newest_row(self) -> tuple[datetime, str] | None:
+    def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
         newest_at = self.stores.hot_documents.newest_time(self.dataset.hot_collection, time_field(self.dataset))
-        return (newest_at, "") if newest_at else None
+        return NewestRow(newest_at) if newest_at else None
 
 
 class _HotFileTier(HotTier):
@@ -115,11 +119,35 @@ def measure_child_table(stores: Stores, child: Dataset) -> UnitTotal:
     """Estimate the rows and bytes in a child's own table. A survey has only those whose parent row has left."""
     with stores.hot.transaction("measure", child.name, read_only=True) as connection:
         tables = list_leaf_tables(connection, child.table)
-        rows = sum(estimate_row_counts(connection, tables).values())
+        is_large = count_pages(connection, child.table) > time_survey.SMALL_PAGES_MAX
+        rows = round(read_row_estimate(connection, child.table)) if is_large else 0
+        rows = rows or sum(estimate_row_counts(connection, tables).values())
         return UnitTotal(rows=rows, size_bytes=sum(partitions.size_bytes(connection, table) for table in tables))
 
 
-def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[datetime, str] | None:
+def _estimate_last_row(connection: Connection, name: str, dataset: Dataset) -> NewestRow | None:
+    estimate = time_survey.estimate_newest(connection, name, dataset)
+    if estimate is None:
+        return None
+    newest, table = estimate
+    market = None
+    if has_trading_hours(dataset):
+        heap = table.heaps[-1]
+        statement = sql.SQL("SELECT {}::text FROM {} WHERE {} ORDER BY {} DESC LIMIT 1").format(
+            sql.Identifier(MARKET_COLUMN),
+            identifier(heap.name),
+            time_survey.last_rows_condition(connection, heap),
+            sql.Identifier(dataset.time_column),
+        )
+        market = fetch_value(connection, statement)
+    if table.page_count <= time_survey.SMALL_PAGES_MAX:
+        return NewestRow(off_clock(dataset, newest), market or "")
+    insert_count = sum(heap.insert_count for heap in table.heaps)
+    has_free_space = any(heap.change_count for heap in table.heaps)
+    return NewestRow(off_clock(dataset, newest), market or "", insert_count, has_free_space)
+
+
+def _last_row(connection: Connection, table: str, dataset: Dataset) -> NewestRow | None:
     row = fetch_one(
         connection,
         sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {dated} ORDER BY {ts} DESC LIMIT 1").format(
@@ -129,4 +157,4 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[dat
             dated=partitions.dated_condition(dataset),
         ),
     )
-    return (off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None
+    return NewestRow(off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None

@@ -142,7 +142,7 @@ def _find_dataset_stalls(
             recent[transition] = RecentRuns(_due_at(last_runs[0]), have_failed)
     if not recent:
         return []
-    residences, newest = survey_dataset(stores, dataset)
+    residences, newest = survey_dataset(stores, dataset, is_routine=True)
     family = [member.name for member in stores.policies.datasets if member.root.name == dataset.root.name]
     # A family expires as a whole, so the hold of one member keeps them all.
     if holds := {hold.begin: hold.reason for hold in stores.ledger.holds() if hold.dataset in family}:

@@ -1,4 +1,4 @@
-"""The keys of the section `sweep` that limit the disk space of moves."""
+"""The keys of the section `sweep` that limit the disk space of moves, and the size of a run."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tiering.model.space import SpaceBudget
 from tiering.policy.reader import PolicyKey
 
 BUDGET_KEYS = {"disk_budget": "disk_bytes", "wal_budget": "wal_bytes"}
+RUN_BUDGET_KEY = "run_budget"
 _UNITS = {"kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
 _SIZE = re.compile(rf"([0-9]{{1,6}}(?:\.[0-9]{{1,3}})?) ?({'|'.join(_UNITS)})")
 
@@ -18,6 +19,11 @@ def read_budget(section: Mapping[str, object], at: PolicyKey) -> SpaceBudget:
     """Read the budgets that the section sets."""
     sizes = {field: _read_size(section[key], at / key) for key, field in BUDGET_KEYS.items() if key in section}
     return SpaceBudget(**sizes)
+
+
+def read_run_budget(section: Mapping[str, object], at: PolicyKey) -> int | None:
+    """Read how many bytes of a dataset one pass through a backlog moves."""
+    return _read_size(section.get(RUN_BUDGET_KEY, "32GB"), at / RUN_BUDGET_KEY)
 
 
 def _read_size(value: object, at: PolicyKey) -> int | None:

@@ -31,7 +31,7 @@ from tiering.model import (
 from tiering.model.originals import is_originals
 from tiering.model.trading import INDEX_DEFAULT
 from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
-from tiering.policy.budgets import BUDGET_KEYS, read_budget
+from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
 from tiering.policy.field_kinds import FIELD_KINDS
@@ -91,7 +91,7 @@ def parse_policies(text: str, file: str) -> Policies:
         if section in document:
             read(document[section], at / section)
     region_policy = regions.read_regions(document["regions"], at / "regions") if "regions" in document else None
-    sweep = (at / "sweep").read_mapping(document.get("sweep") or {}, [*SWEEP_DEFAULTS, *BUDGET_KEYS])
+    sweep = (at / "sweep").read_mapping(document.get("sweep") or {}, [*SWEEP_DEFAULTS, *BUDGET_KEYS, RUN_BUDGET_KEY])
     windows = {
         name: (at / "sweep" / name).read_span(sweep.get(name, default)) for name, default in SWEEP_DEFAULTS.items()
     }
@@ -110,6 +110,7 @@ def parse_policies(text: str, file: str) -> Policies:
         restore_window=windows["restore_window"],
         backup_window=backups.read_backup_window(document, at),
         budget=read_budget(sweep, at / "sweep"),
+        run_budget_bytes=read_run_budget(sweep, at / "sweep"),
     )
     check_sources(policies.datasets, at / "datasets")
     return replace(policies, version=_hash_policies(policies))

@@ -121,3 +121,11 @@ def test_late_rows_that_arrive_during_every_merge_do_not_hold_a_unit_back(open_s
     shop.move("orders", "expire")  # the order that arrived during the last merge
     expire_january_in_twin(shop)
     shop.assert_same_answer(*PARENT_AND_CHILD)
+
+
+def test_children_keep_up_with_each_pass_through_a_backlog(open_shop):
+    shop = open_shop(("orders", "items"), "", ("grace: 1d", "grace: 1d, run_budget: 1kB"), months=2)
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    moves = shop.sql("SELECT dataset, to_char(begin_at + '1 d', 'Mon') FROM tiering.move ORDER BY move_id")
+    assert moves == [("orders", "Jan"), ("items", "Jan"), ("orders", "Feb"), ("items", "Feb")] * 2
+    shop.assert_same_answer("orders", "items")

@@ -71,9 +71,10 @@ def run(
             actor(),
             fan_out=settings.fan_out,
             checks_conflicts=transition is Transition.MERGE,
+            forces_search=transition is Transition.MERGE,
             progress_bar=output.progress,
         )
-        report = MoveRun(steps).run(targets, [transition])
+        report = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes).run(targets, [transition])
         moved_names = {receipt.unit.dataset for receipt in report.receipts}
         usages = {target.name: read_usage(stores, target) for target in targets if target.name in moved_names}
     output.notes([*steps.conflict_warnings, *report.leased.values()])

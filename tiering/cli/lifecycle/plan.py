@@ -74,7 +74,8 @@ def plan(
         _apply_saved_plan(apply_file, now, yes, as_json)
         return
     with open_current_stores() as stores:
-        plans = saved_plans.make_plans(stores, select_datasets(stores.policies, dataset, data_class), now)
+        datasets = select_datasets(stores.policies, dataset, data_class)
+        plans = saved_plans.make_plans(stores, datasets, now, is_routine=not out_file)  # a saved plan must be exact
         version = stores.policies.version
         notes = {
             survey.dataset.name: reasons

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from tiering.model import Dataset, Residence, Tier, Unit
+from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_evenly
+from tiering.model import Dataset, Residence, Tier, TimeFormat, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.policy.spans import LATEST, unit_bounds
 from tiering.stores.ledger.superseded import list_superseded
@@ -24,6 +25,12 @@ if TYPE_CHECKING:
 
 COUNT_QUERY_RANGE = timedelta(days=10)
 """The range of one count query. One query per unit would mean thousands; a single one would be an unbounded scan."""
+
+SMALL_DOCUMENTS_MAX = 20_000
+"""A routine survey counts all documents of a collection up to this size."""
+
+DUE_COUNTED_MAX = 200_000
+"""In a larger one it counts the due units, oldest first, until they have this many documents."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,23 +80,49 @@ def warm_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
     return DatasetCollection(stores.warm_documents, f"warm_{dataset.name}", time_field(dataset))
 
 
-def list_hot_units(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
+def list_hot_units(stores: Stores, dataset: Dataset, *, is_routine: bool) -> tuple[list[Residence], datetime | None]:
     """Return the units with hot documents, and the newest timestamp. Sizes follow from the mean document size."""
     place = hot_collection(stores, dataset)
     if (newest := place.documents.newest_time(place.collection, place.time_field)) is None:
         return [], None
-    mean_bytes, counts = place.documents.size_bytes(place.collection, 1), count_by_unit(place, dataset).items()
+    mean_bytes = place.documents.size_bytes(place.collection, 1)
+    # Text sorts only to within its offset, so finding each unit's first document would read more than counting does.
+    may_estimate = is_routine and place.time_field.format is not TimeFormat.ISO
+    if may_estimate and (total := place.documents.estimated_count(place.collection)) > SMALL_DOCUMENTS_MAX:
+        counts = _estimate_by_unit(place, dataset, total, newest)
+    else:
+        counts = count_by_unit(place, dataset)
     return [
-        Residence(unit, Tier.HOT, place.collection, False, count, count * mean_bytes) for unit, count in counts
+        Residence(unit, Tier.HOT, place.collection, False, count, count * mean_bytes) for unit, count in counts.items()
     ], newest
 
 
-def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
+def _estimate_by_unit(place: DatasetCollection, dataset: Dataset, total: int, newest: datetime) -> dict[Unit, int]:
+    """Find each non-empty unit with one index lookup. Those that are not counted share the rest of the `total`."""
+    cutoff = hot_cutoff(dataset, newest, datetime.now(UTC))  # it decides only which numbers are exact
+    counts: dict[Unit, int] = {}
+    counted = 0
+    first_times = {}
+    at = place.documents.first_at_or_after(place.collection, place.time_field, None)
+    while at is not None:
+        unit = Unit(dataset.name, *unit_bounds(at, dataset.unit))
+        if unit.end <= cutoff and counted < DUE_COUNTED_MAX:
+            counts[unit] = place.count(unit)
+            counted += counts[unit]
+        else:
+            first_times[unit] = at
+        at = place.documents.first_at_or_after(place.collection, place.time_field, unit.end)
+    return counts | spread_evenly(total - counted, first_times, newest)
+
+
+def survey_hot(
+    stores: Stores, dataset: Dataset, *, is_routine: bool
+) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
     """Return the units with hot documents, the number of documents waiting per unit, and the newest timestamp.
 
     For a cold unit, documents still in the warm collection also count as waiting: they changed during the export.
     """
-    residences, newest = list_hot_units(stores, dataset)
+    residences, newest = list_hot_units(stores, dataset, is_routine=is_routine)
     waiting_counts = Counter({residence.unit: residence.row_count for residence in residences})
     records = stores.ledger.units(dataset.name, fingerprints=False)
     cold_ends = {record.unit.begin: record.unit.end for record in records if record.tier is Tier.COLD}

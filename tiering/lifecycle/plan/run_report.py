@@ -32,6 +32,7 @@ class RunReport:
         blocked: why a unit cannot move, by unit name.
         found_quarantined: the units that were in quarantine when they were planned.
         waits: the moves that a budget held back.
+        backlog: how many due units were left to the next run, because its pass was full.
     """
 
     is_dry_run: bool = False
@@ -43,10 +44,12 @@ class RunReport:
     blocked: dict[str, str] = field(default_factory=dict)
     found_quarantined: list[Unit] = field(default_factory=list)
     waits: list[BudgetWait] = field(default_factory=list)
+    backlog: int = 0
 
     def add_plan(self, plan: Plan) -> None:
         """Note a plan's moves, and the units that it cannot move. A unit's latest plan counts."""
-        self.due += plan.moves
+        known_moves = {(move.unit, move.transition) for move in self.due}
+        self.due += [move for move in plan.moves if (move.unit, move.transition) not in known_moves]
         for move in plan.moves:
             self.blocked.pop(move.unit.name, None)
         for stay in plan.stays:
@@ -85,6 +88,8 @@ class RunReport:
             clauses.append(f"{len(self.leased)} left to another run")
         if not problems:  # otherwise the message is for their causes
             clauses += _describe_moves(finished)
+        if self.backlog:
+            clauses.append(f"{plural(self.backlog, 'unit')} left to the next run by `sweep.run_budget`")
         return MoveResult(
             summary="; ".join(clauses),
             count=len(finished),
@@ -93,6 +98,7 @@ class RunReport:
             receipts=tuple(self.receipts),
             quarantined=quarantined,
             waiting=tuple(self.waits),
+            backlog=self.backlog,
         )
 
 

@@ -60,7 +60,7 @@ def score_dataset(
     stores: Stores, heat: HeatCounters, dataset: Dataset, now: datetime, surveyed: Survey | None = None
 ) -> PlacementOutcome:
     """Score a dataset, its units and its symbols. Read-only. Pass `surveyed` to reuse a survey."""
-    residences, newest = surveyed or survey_dataset(stores, dataset)
+    residences, newest = surveyed or survey_dataset(stores, dataset, is_routine=True)
     dataset_heat = read_heat(heat, dataset.name, now)
     pins = placement.list_pins(stores.warm, dataset.name)
     return plan_placement(dataset, stores.policies.placement, residences, newest, dataset_heat, pins, now)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.grid import UnitGrid
+from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.model.table_time import time_of
 from tiering.stores.ledger.records import OPEN_STATES
@@ -20,6 +20,9 @@ from tiering.stores.postgres.rows import catalog, links
 
 COUNTED_MAX = 20_000
 """A unit with more rows gets the planner's estimate."""
+
+ESTIMATED_MIN = 100
+"""A lower estimate may only mean that the unit's rows were loaded after the last ANALYZE."""
 
 
 def movable_rows_condition(dataset: Dataset, unit: Unit) -> sql.Composed:
@@ -41,7 +44,8 @@ def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dic
     if dataset.parent and not partitions.relation_exists(connection, partitions.sealed_parent(dataset.root.name)):
         return {}
     if catalog.has_index(connection, table, [dataset.time_column]):
-        return {unit: count for unit, count in _count_by_index(connection, dataset, table, grid) if count}
+        units = _iter_units(connection, dataset, table, grid)
+        return +Counter({unit: count_rows(connection, table, movable_rows_condition(dataset, unit)) for unit in units})
     counts = Counter[Unit]()
     for at, count in (
         partitions.late_counts(connection, dataset, grid.odd_edges)
@@ -50,6 +54,32 @@ def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dic
     ):
         counts[Unit(dataset.name, *grid.unit_at(at))] += count
     return counts
+
+
+def estimate_units(
+    connection: Connection, dataset: Dataset, table: str, grid: UnitGrid, moved_ranges: Collection[Bounds]
+) -> dict[Unit, int]:
+    """Find each unit of an analysed table in its B-tree, and estimate its rows. Late rows are counted."""
+    counts = {}
+    for unit in _iter_units(connection, dataset, table, grid):
+        where = times.unit_condition(unit, dataset)
+        counts[unit] = 0 if (unit.begin, unit.end) in moved_ranges else _estimate_rows(connection, table, where)
+        if counts[unit] < ESTIMATED_MIN:
+            counts[unit] = count_rows(connection, table, where)
+    return counts
+
+
+def count_rows(connection: Connection, table: str, where: sql.Composable) -> int:
+    """Count the matching rows up to COUNTED_MAX, through an index if there is one, and estimate a higher number."""
+    statement = sql.SQL("SET LOCAL enable_seqscan = off; SELECT count(*) FROM (SELECT FROM {} WHERE {} LIMIT {}) r")
+    count: int = fetch_value(connection, statement.format(identifier(table), where, sql.Literal(COUNTED_MAX)))
+    return max(count, _estimate_rows(connection, table, where)) if count == COUNTED_MAX else count
+
+
+def _estimate_rows(connection: Connection, table: str, where: sql.Composable) -> int:
+    statement = sql.SQL("EXPLAIN (FORMAT JSON) SELECT FROM {} WHERE {}").format(identifier(table), where)
+    [query_plan] = fetch_value(connection, statement)
+    return int(query_plan["Plan"]["Plan Rows"])
 
 
 def without_tied_rows(
@@ -84,17 +114,12 @@ def add_unsealed_rows(
     return [residence for _, residence in sorted(residences.items())]
 
 
-def _count_by_index(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[tuple[Unit, int]]:
+def _iter_units(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[Unit]:
     """Skip through the index from one unit's end to the next row."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
     min_query = sql.SQL("SELECT min({}) FROM {} WHERE ").format(sql.Identifier(dataset.time_column), identifier(table))
     remaining_range = Unit(dataset.name, *times.DATED_RANGE)
     while at := time_of(dataset, fetch_value(connection, min_query + times.unit_condition(remaining_range, dataset))):
         unit = Unit(dataset.name, *grid.unit_at(at))
-        rows = sql.SQL("SELECT FROM {} WHERE {}").format(identifier(table), movable_rows_condition(dataset, unit))
-        count_query = sql.SQL("SELECT count(*) FROM ({} LIMIT {}) some_rows").format(rows, sql.Literal(COUNTED_MAX))
-        if (count := fetch_value(connection, count_query)) == COUNTED_MAX:
-            [query_plan] = fetch_value(connection, sql.SQL("EXPLAIN (FORMAT JSON) ") + rows)
-            count = max(count, int(query_plan["Plan"]["Plan Rows"]))
-        yield unit, count
+        yield unit
         remaining_range = Unit(dataset.name, unit.end, remaining_range.end)

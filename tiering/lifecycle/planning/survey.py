@@ -22,7 +22,14 @@ from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.plan.grid import UnitGrid, find_overlaps
 from tiering.lifecycle.plan.moves import LateRows, hold_back_expiries, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
-from tiering.lifecycle.planning.row_survey import add_unsealed_rows, count_units, without_tied_rows
+from tiering.lifecycle.planning.row_survey import (
+    add_unsealed_rows,
+    count_rows,
+    count_units,
+    estimate_units,
+    without_tied_rows,
+)
+from tiering.lifecycle.planning.table_search import read_estimate
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
 from tiering.model.text import plural
@@ -32,7 +39,6 @@ from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.placement import list_pins
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
 from tiering.stores.ledger.survey import (
-    count_undated_rows,
     estimate_row_counts,
     lease_owners,
     list_unit_records,
@@ -43,6 +49,8 @@ from tiering.stores.ledger.survey import (
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.time_survey import estimate_newest, find_large_table
+from tiering.stores.postgres.times import undated_condition
 
 T = TypeVar("T")
 HotSurvey = tuple[list[Residence], list[tuple[Unit, int]], datetime | None]
@@ -62,12 +70,16 @@ def require_dataset(stores: Stores, name: str) -> Dataset:
     return dataset
 
 
-def survey_dataset(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
+def survey_dataset(
+    stores: Stores, dataset: Dataset, *, is_routine: bool = False
+) -> tuple[list[Residence], datetime | None]:
     """Return the current location of every unit of a dataset, and the time of its newest row.
 
     The hot tier is read before the ledger, so a unit that moves in between is found at its new location, never missed.
+    A survey that `is_routine` scans no large table. It estimates row counts, and without a B-tree on the time also the
+    newest row and which units there are (table_search.py).
     """
-    return surveyor_of(stores, dataset).locate_units()
+    return surveyor_of(stores, dataset).locate_units(is_routine)
 
 
 def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
@@ -83,7 +95,7 @@ class DatasetSurveyor:
     stores: Stores
     dataset: Dataset
 
-    def locate_units(self) -> tuple[list[Residence], datetime | None]:
+    def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
         """Return the location of every unit, and the time of the newest row."""
         return files.survey_files(self.stores, self.dataset)
 
@@ -101,9 +113,10 @@ class DatasetSurveyor:
 
 
 class _TableSurveyor(DatasetSurveyor):
-    def locate_units(self) -> tuple[list[Residence], datetime | None]:
+    def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
-        return _join_ledger(self.stores, self.dataset, survey_hot_table(self.stores, self.dataset), finds_doubled=True)
+        hot_survey = survey_hot_table(self.stores, self.dataset, is_routine=is_routine)
+        return _join_ledger(self.stores, self.dataset, hot_survey, finds_doubled=True)
 
     def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
         with self.stores.hot.transaction("survey", self.dataset.name, read_only=True) as connection:
@@ -125,7 +138,11 @@ class _TableSurveyor(DatasetSurveyor):
 
     def explain_undated(self) -> tuple[Reason, ...]:
         with self.stores.hot.transaction("count", self.dataset.name, read_only=True) as connection:
-            count = count_undated_rows(connection, tables.late_partition(connection, self.dataset), self.dataset)
+            if estimate := read_estimate(self.stores, connection, self.dataset):
+                count = estimate.record.undated_count if estimate.record else 0
+            else:
+                late = tables.late_partition(connection, self.dataset)
+                count = count_rows(connection, late, undated_condition(self.dataset))
         text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
         text += " or without a time" if self.dataset.table else ""
         return (Reason("undated", text + _STAYS_HOT),) if count else ()
@@ -136,9 +153,10 @@ class _TableSurveyor(DatasetSurveyor):
 
 
 class _DocumentSurveyor(DatasetSurveyor):
-    def locate_units(self) -> tuple[list[Residence], datetime | None]:
+    def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
-        return _join_ledger(self.stores, self.dataset, locations.survey_hot(self.stores, self.dataset))
+        hot_survey = locations.survey_hot(self.stores, self.dataset, is_routine=is_routine)
+        return _join_ledger(self.stores, self.dataset, hot_survey)
 
     def explain_undated(self) -> tuple[Reason, ...]:
         hot = locations.hot_collection(self.stores, self.dataset)
@@ -239,18 +257,22 @@ def _first_overlap(unit: Unit, taken_units: Sequence[Unit]) -> str:
     )
 
 
-def survey_hot_table(stores: Stores, dataset: Dataset) -> HotSurvey:
+def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> HotSurvey:
     """Return the hot units, the late row count per unit, and the time of the newest row."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
-        late = tables.late_partition(connection, dataset.root)
-        if is_by_rows := moves_by_rows(connection, dataset):
-            counts = count_units(connection, dataset, read_grid(stores, dataset, parts))
-            waiting_counts = without_tied_rows(stores, connection, dataset, counts)
+        is_by_rows = moves_by_rows(connection, dataset)
+        estimate = read_estimate(stores, connection, dataset.root) if is_routine else None
+        if estimate and not dataset.parent:
+            grid = read_grid(stores, dataset, parts)
+            counts = estimate.count_units(grid, set(stores.ledger.unit_bounds(dataset.name)))
         else:
-            has_late = tables.has_rows(connection, late)
-            waiting_counts = count_late_rows(connection, dataset, read_grid(stores, dataset, parts)) if has_late else []
-        newest = newest_row_time(connection, late, dataset.root)
+            counts = _count_waiting_rows(stores, connection, dataset, parts, is_by_rows, is_routine)
+        waiting_counts = without_tied_rows(stores, connection, dataset, counts) if is_by_rows else list(counts.items())
+        if estimate:
+            newest = estimate.newest
+        else:
+            newest = newest_row_time(connection, tables.late_partition(connection, dataset.root), dataset.root)
         owner_tables = (
             set(tables.child_tables(connection, dataset.table)) if dataset.table and not is_by_rows else set()
         )
@@ -262,14 +284,42 @@ def survey_hot_table(stores: Stores, dataset: Dataset) -> HotSurvey:
         for h in hot
         if h.location in owner_tables and (h.unit.begin, h.unit.end) in moved_ranges
     ]
+    read_newest = _estimate_newest_time if is_routine else newest_row_time
     for residence in reversed(hot):
         last_time = _query_existing_tables(
-            stores, [residence.location], lambda c, names: newest_row_time(c, names[0], dataset)
+            stores, [residence.location], lambda c, names: read_newest(c, names[0], dataset)
         )
         if last_time:
             newest = max(newest or last_time, last_time)
             break
     return add_unsealed_rows(stores, dataset, hot, waiting_counts) if is_by_rows else hot, waiting_counts, newest
+
+
+def _count_waiting_rows(
+    stores: Stores,
+    connection: Connection,
+    dataset: Dataset,
+    parts: Sequence[tables.Partition],
+    is_by_rows: bool,
+    is_routine: bool,
+) -> dict[Unit, int]:
+    """Count the rows of an ordinary table or a late partition by unit."""
+    late = tables.late_partition(connection, dataset)
+    large = find_large_table(connection, late, dataset) if is_routine and not dataset.parent else None
+    if not (is_by_rows or large or tables.has_rows(connection, late)):
+        return {}
+    grid = read_grid(stores, dataset, parts)
+    if large and large.has_btree and large.is_analyzed:
+        return estimate_units(connection, dataset, late, grid, set(stores.ledger.unit_bounds(dataset.name)))
+    if is_by_rows or large:
+        return count_units(connection, dataset, grid)
+    return dict(count_late_rows(connection, dataset, grid))
+
+
+def _estimate_newest_time(connection: Connection, partition: str, dataset: Dataset) -> datetime | None:
+    """Return the time of a partition's newest row, or of a slightly older one if finding it would take a scan."""
+    estimate = estimate_newest(connection, partition, dataset)
+    return estimate[0] if estimate else newest_row_time(connection, partition, dataset)
 
 
 def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition] | None = None) -> UnitGrid:
@@ -348,9 +398,11 @@ def plan_dataset(
     now: datetime,
     transitions: Collection[Transition] | None = None,
     late_rows: LateRows = LateRows.WAIT,
+    *,
+    is_routine: bool = False,
 ) -> Plan:
-    """Plan a dataset's moves at `now`, limited to `transitions` if any are given."""
-    residences, newest = survey_dataset(stores, dataset)
+    """Plan a dataset's moves at `now`, limited to `transitions` if any are given. See `survey_dataset`."""
+    residences, newest = survey_dataset(stores, dataset, is_routine=is_routine)
     pins = read_active_pins(stores, dataset, now)
     plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
     return align_with_family(stores, plan, residences, is_preview=late_rows is LateRows.ASSUME_MERGED)
@@ -368,7 +420,7 @@ def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence
     late_rows = LateRows.ASSUME_MERGED if is_preview else LateRows.WAIT
     relative_plans = []
     for relative in list_relatives(stores, plan.dataset):
-        relative_residences, _ = survey_dataset(stores, relative)
+        relative_residences, _ = survey_dataset(stores, relative, is_routine=True)
         # One clock for all: without hot rows, each member would measure ages against its own newest unit.
         relative_plan = plan_moves(
             relative, relative_residences, plan.reference, plan.now, [Transition.EXPIRE], late_rows=late_rows

@@ -13,6 +13,8 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveGroup, group_moves
+from tiering.lifecycle.planning import table_search
+from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.retention.expire import find_family_expiries
 from tiering.lifecycle.space.budget import begin_wave, record_wait
@@ -22,16 +24,24 @@ from tiering.model.space import BudgetWait
 from tiering.stores.opening import Stores
 
 
-def prepare_dataset(stores: Stores, name: str, now: datetime, owner: str, *, checks_conflicts: bool = False) -> str:
+def prepare_dataset(
+    stores: Stores, name: str, now: datetime, owner: str, *, checks_conflicts: bool = False, forces_search: bool = False
+) -> str:
     """Create the dataset's supporting tables, and finish what a crashed run left incomplete. Return a warning, or "".
 
-    A collection is checked for conflicts once a day, or now with `checks_conflicts`.
+    A collection is checked for conflicts once a day, or now with `checks_conflicts`. A large table without a B-tree on
+    its time is searched for due rows when planning/table_search.py says so, or now with `forces_search`.
     """
     dataset = lifecycle.require_dataset(stores, name)
     install.install_dataset(stores, dataset)
     install.prepare_units(stores, dataset, now)
     unusual_expiry.record_retention(stores, dataset)
     lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
+    if dataset.table:
+        with stores.hot.transaction("survey", name, read_only=True) as connection:
+            estimate = table_search.read_estimate(stores, connection, dataset)
+        if estimate:
+            table_search.search_if_due(stores, estimate, read_grid(stores, dataset), now, is_forced=forces_search)
     return lifecycle.check_conflicts(stores, dataset, now, owner, is_forced=checks_conflicts)
 
 
@@ -64,20 +74,28 @@ class InPlaceSteps:
     owner: str
     fan_out: int = 1
     checks_conflicts: bool = False
+    forces_search: bool = False
     progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]] | None = None
     conflict_warnings: list[str] = field(default_factory=list)
     expiry_warnings: list[str] = field(default_factory=list)
 
     def prepare(self, dataset: str) -> None:
         """Prepare a dataset."""
-        warning = prepare_dataset(self.stores, dataset, self.now, self.owner, checks_conflicts=self.checks_conflicts)
+        warning = prepare_dataset(
+            self.stores,
+            dataset,
+            self.now,
+            self.owner,
+            checks_conflicts=self.checks_conflicts,
+            forces_search=self.forces_search,
+        )
         if warning:
             self.conflict_warnings.append(warning)
 
     def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
         """Plan a dataset."""
         definition = lifecycle.require_dataset(self.stores, dataset)
-        return lifecycle.plan_dataset(self.stores, definition, self.now, transitions, late_rows)
+        return lifecycle.plan_dataset(self.stores, definition, self.now, transitions, late_rows, is_routine=True)
 
     def begin(self, plan: Plan) -> list[MoveGroup]:
         """Begin the next wave."""

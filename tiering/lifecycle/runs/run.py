@@ -1,13 +1,20 @@
-"""The order of a run: for each family, prepare every member, and then plan and move them round by round."""
+"""The order of a run: for each family, prepare every member, and then plan and move them round by round.
+
+A backlog takes several passes through the rounds, oldest units first. A deployment's run makes one, and leaves the rest
+to another run, so that other flows get its worker in between.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from datetime import datetime
+from functools import partial
 from typing import Protocol
 
 from tiering import errors
+from tiering.lifecycle.plan.backlog import PassBudget
 from tiering.lifecycle.plan.moves import LEAVING_HOT, LateRows, plan_rounds
 from tiering.lifecycle.plan.run_report import RunReport, is_finished
 from tiering.lifecycle.plan.steps import MoveGroup
@@ -46,11 +53,25 @@ class RunSteps(Protocol):
 
 
 class MoveRun:
-    """One run of moves, for the units that `includes` accepts. `report` collects what it did."""
+    """One run of moves, for the units that `includes` accepts. `report` collects what it did.
 
-    def __init__(self, steps: RunSteps, *, includes: UnitFilter = lambda _: True, dry_run: bool = False) -> None:
+    `pass_bytes` is the policy's `sweep.run_budget`. With `hands_over`, the run makes one pass through each family.
+    """
+
+    def __init__(
+        self,
+        steps: RunSteps,
+        *,
+        includes: UnitFilter = lambda _: True,
+        dry_run: bool = False,
+        pass_bytes: int | None = None,
+        hands_over: bool = False,
+    ) -> None:
         self._steps = steps
         self._includes = includes
+        self._pass_bytes = pass_bytes
+        self._hands_over = hands_over
+        self._postponed: set[Unit] = set()
         self.report = RunReport(is_dry_run=dry_run)
 
     def run(self, datasets: Iterable[Dataset], transitions: Sequence[Transition]) -> RunReport:
@@ -79,12 +100,23 @@ class MoveRun:
         # All of them before the first move, so that no parent leaves whose child cannot follow.
         for member in members:
             self._steps.prepare(member.name)
-        for transitions in rounds:
-            self._run_round(members, transitions)
+        includes = self._includes
+        while True:
+            self._postponed = set()
+            for transitions in rounds:
+                self._run_round(members, transitions, includes)
+            if self._hands_over or not self._postponed:
+                break
+            # Earlier units have had their turn, also those that failed.
+            includes = partial(self._includes_from, min(unit.begin for unit in self._postponed))
+        self.report.backlog += len(self._postponed)
 
-    def _run_round(self, members: Sequence[Dataset], transitions: Sequence[Transition]) -> None:
+    def _includes_from(self, begin: datetime, unit: Unit) -> bool:
+        return unit.begin >= begin and self._includes(unit)
+
+    def _run_round(self, members: Sequence[Dataset], transitions: Sequence[Transition], includes: UnitFilter) -> None:
         """Move the due units. Those with late rows are merged first, but only once: more may never stop arriving."""
-        receipts = self._move_members(members, transitions, LateRows.MERGE_FIRST, self._includes)
+        receipts = self._move_members(members, transitions, LateRows.MERGE_FIRST, includes)
         if set(transitions) <= set(LEAVING_HOT):
             return
         merged_begins = {
@@ -104,7 +136,11 @@ class MoveRun:
             moves = _without_stopped_units(plan.moves, stopped_units)
             stopped_units += [stay.unit for stay in plan.stays if stay.reasons[0].code == "quarantined"]
             if moves:
-                member_receipts = self._move_plan(replace(plan, moves=moves, stays=()))
+                # Children follow their parent, and a unit that was just merged goes on before it has late rows again.
+                is_limited = not member.parent and late_rows is not LateRows.LEAVE
+                budget = PassBudget(self._pass_bytes if is_limited else None)
+                member_receipts = self._move_plan(replace(plan, moves=moves, stays=()), budget)
+                stopped_units += self._postponed
                 stopped_units += [receipt.unit for receipt in member_receipts if not is_finished(receipt)]
                 receipts += member_receipts
         return receipts
@@ -119,7 +155,7 @@ class MoveRun:
         self.report.add_plan(plan)
         return plan
 
-    def _move_plan(self, plan: Plan) -> list[Receipt]:
+    def _move_plan(self, plan: Plan, budget: PassBudget) -> list[Receipt]:
         """Move a plan in waves. Each is begun when the one before has ended, and its use of the budgets is known."""
         move_ids: list[int] = []
         with self._steps.track_progress(plan) as advance:
@@ -129,19 +165,35 @@ class MoveRun:
                 self.report.leased |= group.leased
                 advance(group.size)
 
-            while plan.moves and (groups := self._steps.begin(plan)):
+            while groups := self._begin_wave(plan, budget):
                 begun_units: set[Unit] = set()
                 for group in groups:
                     move_ids += group.units.keys()
                     begun_units.update(group.units.values())
                 self._steps.move(groups, on_group_end)
+                # Only progress counts. Units that fail in every run neither block the others nor start further runs.
+                stopped_names = self.report.problems.keys() | self.report.leased.keys()
+                for move in plan.moves:
+                    if move.unit in begun_units and str(move.unit) not in stopped_names:
+                        budget = budget.after(move)
                 plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit not in begun_units))
-        if plan.moves:
+        if budget.take(plan.moves):
             self.report.waits.append(self._steps.defer(plan))
+        else:
+            self._postponed.update(move.unit for move in plan.moves)
         receipts = self._steps.take_receipts(plan.dataset, move_ids, self.report.problems)
         self.report.move_ids.update(move_ids)
         self.report.receipts += receipts
         return receipts
+
+    def _begin_wave(self, plan: Plan, budget: PassBudget) -> list[MoveGroup]:
+        moves = budget.take(plan.moves)
+        if not moves:
+            return []
+        if moves == plan.moves:
+            return self._steps.begin(plan)
+        # The first units may exceed the disk budget, or wait for the space of a later one whose move has begun.
+        return self._steps.begin(replace(plan, moves=moves)) or self._steps.begin(plan)
 
 
 def _without_stopped_units(moves: Sequence[Move], stopped_units: Sequence[Unit]) -> tuple[Move, ...]:

@@ -35,7 +35,7 @@ from tiering.stores.postgres.rows.sealed import create_companions
 TableProblem = tuple[str, str]
 """A cause and its remedy."""
 
-COUNTED_MAX = 1_000_000
+COUNTED_MAX = 20_000
 """A report gives the planner's estimate for a table with more rows, instead of counting them."""
 
 

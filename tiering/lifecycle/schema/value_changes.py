@@ -15,7 +15,13 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.plan.value_changes import TableComparison, find_predecessor, find_text_change, spans_days
+from tiering.lifecycle.plan.value_changes import (
+    BULK_ROWS_MIN,
+    TableComparison,
+    find_predecessor,
+    find_text_change,
+    spans_days,
+)
 from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_layout, record_layout, warm_columns
 from tiering.model import Column, Dataset, Tier
 from tiering.model.migration import ChangeKind, MigrationState, SampledRow, ValueChange
@@ -24,7 +30,9 @@ from tiering.stores.ledger.columns import relabel_initial_default, table_identit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, table_facts
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch, identifier
+from tiering.stores.postgres.rows.catalog import count_pages
 from tiering.stores.postgres.rows.children import hot_columns
+from tiering.stores.postgres.time_survey import SMALL_PAGES_MAX
 
 log = logging.getLogger(__name__)
 
@@ -82,10 +90,20 @@ def inspect_table(
         sampler = table_facts.RowSampler(connection, dataset, columns, uses_time)
         has_moved_rows = bool(tiers or list_waiting_tables(connection, dataset))
         new_sample = []
+        pairs = []
         if not sampler.is_allowed():
             sample = []
         elif horizon or has_moved_rows:
-            new_sample = sampler.draw(horizon)
+            # Every run comes here. Unless it was altered, a large table keeps its sample, and is not searched for
+            # written rows that are too few to be evidence.
+            is_unaltered = (facts.signature, identity) == (state.facts.signature, state.facts.identity)
+            is_routine = is_unaltered and count_pages(connection, dataset.hot_table) > SMALL_PAGES_MAX
+            if has_moved_rows or is_routine:
+                finder = replace(sampler, uses_time=uses_time and not was_retyped)
+                pairs = finder.find(sample, BULK_ROWS_MIN if is_routine else 1)
+            new_sample = [row for _, row in pairs]
+            if not (is_routine and horizon == state.horizon and _is_representative(dataset, new_sample)):
+                new_sample = sampler.draw(horizon)
         if not has_moved_rows:
             discarded = frozenset(column.field_id for column in layout.retired)
             state = replace(state, facts=facts, horizon=horizon, changes=(), discarded=discarded)
@@ -98,13 +116,17 @@ def inspect_table(
             retyped={column.field_id for column in layout.retyped},
             key=dataset.key,
             sample_size=len(sample),
-            pairs=replace(sampler, uses_time=uses_time and not was_retyped).find(sample),
+            pairs=pairs,
             default_hashes={c.field_id: table_facts.hash_initial_default(connection, c) for c in new_columns},
             watches_updates=bool(dataset.table) and spans_days(dataset.root, sample),
             referring_columns=table_facts.read_referring_columns(connection, dataset),
         )
     state = _next_state(stores, dataset, comparison, has_lake_files=Tier.COLD in tiers)
     return TableEvidence(version, replace(state, horizon=horizon), new_sample)
+
+
+def _is_representative(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
+    return len(sample) > table_facts.SAMPLE_ROWS * 3 / 4 and spans_days(dataset.root, sample)
 
 
 def _next_state(

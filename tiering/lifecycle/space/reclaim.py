@@ -15,14 +15,19 @@ from tiering.stores.ledger import space as ledger
 from tiering.stores.ledger.survey import lease_owners
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.stores.postgres.rows import catalog
+from tiering.stores.postgres.time_survey import SMALL_PAGES_MAX
 
 log = logging.getLogger(__name__)
 
 
-def read_usage(stores: Stores, dataset: Dataset) -> SpaceUsage | None:
+def read_usage(stores: Stores, dataset: Dataset, *, is_routine: bool = False) -> SpaceUsage | None:
     """Measure a dataset's space. None if a store does not answer, which must not fail the report that it is part of."""
     try:
-        reusable_bytes = space_of(stores, dataset).measure_reusable()
+        reusable_bytes = _estimate_reusable(stores, dataset) if is_routine and dataset.table else None
+        if reusable_bytes is None:
+            reusable_bytes = space_of(stores, dataset).measure_reusable()
         with stores.warm.transaction("measure", dataset.name, read_only=True) as connection:
             trash_bytes = ledger.sum_trash_bytes(connection, dataset.name)
             if reusable_bytes is None:
@@ -32,6 +37,17 @@ def read_usage(stores: Stores, dataset: Dataset) -> SpaceUsage | None:
     except errors.TieringError as exc:
         log.info("disk space is unknown dataset=%s cause=%s", dataset.name, exc.cause)
         return None
+
+
+def _estimate_reusable(stores: Stores, dataset: Dataset) -> int | None:
+    """Use the statistics of a large ordinary table: an open page would sample it twice a minute."""
+    with stores.hot.transaction("measure", dataset.name, read_only=True, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        if (
+            catalog.moves_by_rows(connection, dataset)
+            and catalog.count_pages(connection, dataset.table) > SMALL_PAGES_MAX
+        ):
+            return catalog.estimate_reusable_bytes(connection, dataset.table)
+    return None
 
 
 def vacuum_tables(stores: Stores) -> None:

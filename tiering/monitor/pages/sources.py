@@ -125,7 +125,7 @@ class PageSources:
         stores = self._stores()
         maps = collect_maps(stores)
         datasets = [data_map.dataset for data_map in maps if data_map.span and not data_map.problem]
-        space = {dataset.name: usage for dataset in datasets if (usage := read_usage(stores, dataset))}
+        space = {dataset.name: usage for dataset in datasets if (usage := read_usage(stores, dataset, is_routine=True))}
         return PricedDataMap(maps, stores.policies.prices, space)
 
     def _collect_schedules(self, now: datetime) -> ScheduleFindings:
@@ -134,7 +134,7 @@ class PageSources:
     def _collect_units(self, name: str, now: datetime) -> list[UnitRow]:
         stores = self._stores()
         dataset = require_dataset(stores, name)
-        residences, newest = survey_dataset(stores, dataset)
+        residences, newest = survey_dataset(stores, dataset, is_routine=True)
         plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
         moves, stays = {move.unit.begin: move for move in plan.moves}, {stay.unit.begin: stay for stay in plan.stays}
         results = validation_results.newest_by_unit(stores.warm, name)

@@ -16,6 +16,7 @@ GAP_SECONDS = 300.0
 """The same as the lookback delta of Prometheus."""
 
 HOUR, DAY, WEEK = 3600.0, 86_400.0, 7 * 86_400.0
+BAR_AGE_MAX = 6 * HOUR
 
 
 class AlertSeverity(StrEnum):
@@ -138,7 +139,7 @@ ALERTS = (
     AlertRule("FollowLags", "follow_lag", HOUR, 0, AlertSeverity.WARNING,
           "What TradingAgents-CN wrote in the last hour or more has not been copied.",
           "`tiering adopt follow --once` shows why a round fails.", repeat_seconds=DAY),
-    AlertRule("BarsStale", "platform_bar_age", 6 * HOUR, 0, AlertSeverity.WARNING,
+    AlertRule("BarsStale", "platform_bar_age", BAR_AGE_MAX, 0, AlertSeverity.WARNING,
           "The daily bars of TradingAgents-CN lack the previous trading day.",
           "Check the platform's sync job and its vendor's token, unless FollowLags fires too.", repeat_seconds=DAY),
     AlertRule("StorageFills", "storage_utilization", 0.8, 600, AlertSeverity.WARNING,

@@ -17,7 +17,6 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import LEASE_SPACE, unit_from_row
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.partitions import dated_condition, regclass
-from tiering.stores.postgres.times import undated_condition
 
 PROBES_MAX = 100
 """Tables probed per statement. Longer statements cost more in planning than they save in round trips."""
@@ -88,12 +87,6 @@ def newest_row_time(connection: Connection, table: str, dataset: Dataset) -> dat
         connection, statement.format(sql.Identifier(dataset.time_column), identifier(table), dated_condition(dataset))
     )
     return time_of(dataset, row[0]) if row else None
-
-
-def count_undated_rows(connection: Connection, table: str, dataset: Dataset) -> int:
-    """Count the rows whose time is outside the supported range of years. They belong to no unit and never move."""
-    statement = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(table), undated_condition(dataset))
-    return int(fetch_value(connection, statement))
 
 
 def list_unit_records(

@@ -123,14 +123,19 @@ class RowSampler:
                 return self._without_shared_keys(rows)
         return self._without_shared_keys(self._select(condition))
 
-    def find(self, sample: Sequence[SampledRow]) -> list[tuple[SampledRow, SampledRow]]:
-        """Pair sampled rows with their present versions. Only those that were written since are searched by key."""
+    def find(self, sample: Sequence[SampledRow], written_min: int = 1) -> list[tuple[SampledRow, SampledRow]]:
+        """Pair sampled rows with their present versions.
+
+        Those that were written since are searched by key, which can take a scan, if there are `written_min` of them.
+        """
         if not sample:
             return []
         ctids = sql.SQL(" AND {} = ANY({}::tid[])").format(self._own("ctid"), sql.Literal([r.ctid for r in sample]))
         in_place = {(row.key_hash, row.ctid, row.xmin): row for row in self._select(self._matches(sample) + ctids)}
         written = [row for row in sample if (row.key_hash, row.ctid, row.xmin) not in in_place]
-        by_key = {row.key_hash: row for row in self._select(self._matches(written))} if written else {}
+        by_key = {}
+        if len(written) >= written_min:
+            by_key = {row.key_hash: row for row in self._select(self._matches(written))}
         pairs = ((row, in_place.get((row.key_hash, row.ctid, row.xmin)) or by_key.get(row.key_hash)) for row in sample)
         return [(old, new) for old, new in pairs if new]
 

@@ -77,6 +77,34 @@ def has_index(connection: Connection, table: str, columns: Sequence[str]) -> boo
     return bool(fetch(connection, statement, (regclass(table), list(columns))))
 
 
+def has_brin(connection: Connection, table: str, column: str) -> bool:
+    """Return whether a BRIN index of all rows has this column."""
+    statement = """SELECT FROM pg_index x JOIN pg_class c ON c.oid = indexrelid JOIN pg_am m ON m.oid = relam
+                   JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
+                   WHERE indrelid = to_regclass(%s) AND attname = %s AND amname = 'brin' AND indisvalid
+                     AND indpred IS NULL"""
+    return bool(fetch(connection, statement, (regclass(table), column)))
+
+
+def count_pages(connection: Connection, table: str) -> int:
+    """Count the heap pages of a table with its partitions or chunks; 0 if it does not exist."""
+    statement = f"{TREE} SELECT sum(pg_relation_size(id))::bigint / current_setting('block_size')::integer FROM tree"
+    return int(fetch_value(connection, statement, {"table": regclass(table)}) or 0)
+
+
+def estimate_reusable_bytes(connection: Connection, table: str) -> int | None:
+    """Estimate the free space in a table's files as of its last VACUUM or ANALYZE; None without statistics."""
+    # A row has about 34 bytes of header and padding, and a page leaves half a row unused.
+    statement = f"""{TREE} SELECT sum(pg_total_relation_size(c.oid) * greatest(0,
+                        1 - reltuples * width / relpages / (current_setting('block_size')::int - width / 2)))::bigint
+                    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace,
+                         LATERAL (SELECT 34 + sum(avg_width * (1 - null_frac)) FROM pg_stats
+                                  WHERE (schemaname, tablename) = (nspname, c.relname) AND NOT inherited) mean (width)
+                    WHERE c.oid = ANY (ARRAY(TABLE tree)) AND relkind = 'r' AND relpages > 0 AND width IS NOT NULL"""
+    size: int | None = fetch_value(connection, statement, {"table": regclass(table)})
+    return size
+
+
 def schema_signature(connection: Connection, names: Sequence[str]) -> str:
     """Return a text that changes with the tables' files, columns, triggers, rules, publications and foreign keys."""
     statement = """SELECT string_agg(concat(c.oid, '/', relfilenode, relhasrules,

@@ -139,7 +139,10 @@ def _listener_obstacles(connection: Connection, table: str) -> Iterator[Obstacle
 def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
     table, time_column = dataset.table, dataset.time_column
     if not dataset.parent and not catalog.has_index(connection, table, [time_column]):
-        cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
+        cause = f"no index of {table} begins with {time_column}, so each unit's move scans the table"
+        if catalog.has_brin(connection, table, time_column):
+            cause = f"{table} has only BRIN on {time_column}, so moves read more of it as its free space is reused"
+        cause += ", and once it is large, a late row can wait nine days for its merge"
         yield Obstacle(cause, _create_index_hint(table, [time_column]), False)
     key = [name for name in dataset.key if name not in dataset.inherited]
     if dataset.append_only or partitions.unique_key_covers(connection, table, key):

@@ -1,0 +1,42 @@
+"""Hand the rest of a backlog to another run of the same deployment."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from prefect import get_client, runtime, task
+
+from tasks.options import BOUNDED
+
+
+def can_hand_over() -> bool:
+    """Return whether this is a deployment's run that no parent flow waits for."""
+    return bool(runtime.deployment.id) and not runtime.flow_run.parent_flow_run_id
+
+
+@task(name="continue backlog", **BOUNDED)
+def continue_backlog() -> str:
+    """Queue a run with this run's parameters, unless one is waiting or a person has paused them. Say which it was."""
+    with get_client(sync_client=True) as client:
+        run = client.read_flow_run(runtime.flow_run.id)
+        path_params = {"id": run.deployment_id}
+        deployment = client.request("GET", "/deployments/{id}", path_params=path_params).json()
+        schedules = deployment["schedules"]
+        if deployment["paused"] or (schedules and not any(schedule["active"] for schedule in schedules)):
+            return "no run follows while the deployment or its schedule is paused"
+        # Otherwise each scheduled run would start a chain of its own.
+        filters = {
+            "deployment_id": {"any_": [deployment["id"]]},
+            "state": {"type": {"any_": ["SCHEDULED"]}},
+            "expected_start_time": {"before_": datetime.now(UTC).isoformat()},
+        }
+        waiting_runs = client.request("POST", "/flow_runs/filter", json={"flow_runs": filters}).json()
+        if all(waiting["parameters"] != run.parameters for waiting in waiting_runs):
+            body = {
+                "state": {"type": "SCHEDULED", "message": f"Continues {run.name}."},
+                "parameters": run.parameters,
+                "job_variables": run.job_variables,
+                "work_queue_name": run.work_queue_name,
+            }
+            client.request("POST", "/deployments/{id}/create_flow_run", path_params=path_params, json=body)
+    return "that run is queued"

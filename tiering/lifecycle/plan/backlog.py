@@ -1,0 +1,36 @@
+"""Divide a backlog into passes, so that the tasks, memory and duration of a flow run do not grow with it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tiering.model import Move, Transition
+
+PASS_UNITS_MAX = 1000
+
+_UNCOUNTED = (Transition.MERGE, Transition.EXPIRE)
+"""Late rows may never stop arriving, and would use up every pass. An expiry copies nothing, and is reviewed whole."""
+
+
+@dataclass(frozen=True, slots=True)
+class PassBudget:
+    """What a pass may still move of one plan. Without `size_bytes` it has no limit."""
+
+    size_bytes: int | None
+    unit_count: int = PASS_UNITS_MAX
+
+    def after(self, move: Move) -> PassBudget:
+        """Return what a move leaves."""
+        if self.size_bytes is None or move.transition in _UNCOUNTED:
+            return self
+        return PassBudget(self.size_bytes - move.size_bytes, self.unit_count - 1)
+
+    def take(self, moves: Sequence[Move]) -> tuple[Move, ...]:
+        """Return the first moves, up to the one that uses the budget up. So no unit is too large for a pass."""
+        budget = self
+        for count, move in enumerate(moves):
+            if budget.size_bytes is not None and min(budget.size_bytes, budget.unit_count) <= 0:
+                return tuple(moves[:count])
+            budget = budget.after(move)
+        return tuple(moves)

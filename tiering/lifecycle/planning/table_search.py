@@ -1,0 +1,199 @@
+"""Find the units of a large table that has no B-tree on its time, without reading it for every plan.
+
+Young units are estimated from statistics. Old ones come from the last *search*, which counted their rows exactly and is
+recorded in the ledger. A run searches when the estimate has a due unit that the record lacks. Statistics miss single
+rows, so it also searches a changed table as often as READ_SHARE_PER_HOUR allows.
+
+BRIN makes a search cheap, but cannot replace the record: its summaries never shrink, so each page that rows have left
+matches old times for good.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.plan.grid import Bounds, UnitGrid
+from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_histogram
+from tiering.model import Dataset, Unit
+from tiering.stores.ledger import searches
+from tiering.stores.ledger.searches import SearchRecord
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions, time_survey
+from tiering.stores.postgres.time_survey import HeapTimes, LargeTable, PeriodCount
+from tiering.stores.postgres.times import DATED_RANGE
+
+log = logging.getLogger(__name__)
+
+READ_SHARE_PER_HOUR = 0.005
+"""Of the table, on average. A search that reads all of it is repeated after eight days and eight hours."""
+
+PIECE_PAGES = 16_384
+"""Without a useful index, a search reads 128 MB per transaction."""
+
+
+@dataclass(frozen=True, slots=True)
+class TableEstimate:
+    """What is known of a table without reading it.
+
+    Attributes:
+        record: its last search, without the units that have moved since; None if there is none, or it `is_outdated`.
+    """
+
+    dataset: Dataset
+    table: LargeTable
+    heap_times: Sequence[HeapTimes]
+    record: SearchRecord | None
+    is_outdated: bool
+
+    @property
+    def newest(self) -> datetime | None:
+        """The newest time that a row is known to have had."""
+        candidates = (time_survey.newest_time(self.heap_times), self.record.newest if self.record else None)
+        return max(filter(None, candidates), default=None)
+
+    def count_units(self, grid: UnitGrid, moved_ranges: Collection[Bounds]) -> dict[Unit, int]:
+        """Estimate the rows of each unit, oldest first."""
+        searched_before = self.record.before if self.record else DATED_RANGE[0]
+        counts = Counter[Bounds]()
+        for bounds, rows in self._spread_statistics(grid).items():
+            if bounds[1] > searched_before and bounds not in moved_ranges:  # statistics outlast the rows
+                counts[bounds] = max(1, round(rows))
+        if self.record:
+            for begin, count in self.record.row_counts.items():
+                counts[grid.unit_at(begin)] += count
+        for heap in self.heap_times:
+            counts |= Counter(map(grid.unit_at, heap.last_times))
+        return {Unit(self.dataset.name, *bounds): count for bounds, count in sorted(counts.items())}
+
+    def _spread_statistics(self, grid: UnitGrid) -> dict[Bounds, float]:
+        rows: dict[Bounds, float] = defaultdict(float)
+        for heap in self.heap_times:
+            if newest := time_survey.newest_time([heap]):
+                for bounds, count in spread_histogram(heap.bounds, heap.bucket_rows, newest, grid).items():
+                    rows[bounds] += count
+            for at, count in heap.common.items():
+                rows[grid.unit_at(at)] += count
+        return rows
+
+
+def read_estimate(stores: Stores, connection: Connection, dataset: Dataset) -> TableEstimate | None:
+    """Estimate an owner's ordinary table or default partition; None if it is small or has a B-tree on its time.
+
+    Our own late partitions are always counted. They hold only rows that the next run takes.
+    """
+    if not dataset.table or dataset.parent:
+        return None
+    table = time_survey.find_large_table(connection, partitions.late_partition(connection, dataset), dataset)
+    if table is None or not table.is_unordered:
+        return None
+    heap_times = time_survey.read_times(connection, table, dataset)
+    with stores.warm.transaction("survey", dataset.name, read_only=True) as ledger:
+        record = searches.read_search(ledger, dataset.name)
+        if record is None:
+            return TableEstimate(dataset, table, heap_times, None, is_outdated=False)
+        if record.signature != _signature(dataset, table) or searches.is_outdated(
+            ledger, dataset.name, record.audit_id
+        ):
+            return TableEstimate(dataset, table, heap_times, None, is_outdated=True)
+        taken_begins = searches.list_taken_units(ledger, dataset.name, record.audit_id)
+    row_counts = {begin: count for begin, count in record.row_counts.items() if begin not in taken_begins}
+    return TableEstimate(dataset, table, heap_times, replace(record, row_counts=row_counts), is_outdated=False)
+
+
+def search_if_due(stores: Stores, estimate: TableEstimate, grid: UnitGrid, now: datetime, *, is_forced: bool) -> None:
+    """Count and record the rows that are old enough to move, unless the record is still good enough."""
+    dataset = estimate.dataset
+    moved_ranges = set(stores.ledger.unit_bounds(dataset.name))
+    before, _ = grid.unit_at(max(DATED_RANGE[0], hot_cutoff(dataset, estimate.newest, now)))
+    before = max([before, *(end for _, end in moved_ranges)])
+    due_begins = {unit.begin for unit in estimate.count_units(grid, moved_ranges) if unit.end <= before}
+    is_due = is_forced or _is_search_due(estimate, due_begins, before, now)
+    if estimate.record and not is_due:
+        return
+    with stores.warm.transaction("search", dataset.name, read_only=True) as ledger:
+        audit_id = searches.latest_audit_id(ledger)
+    # Without a search, this record only starts the wait for the first one.
+    record = SearchRecord(
+        signature=_signature(dataset, estimate.table),
+        at=now,
+        audit_id=audit_id,
+        write_count=_count_writes(estimate.table),
+        read_share=1.0,
+        before=DATED_RANGE[0],
+        row_counts={},
+    )
+    if is_due:
+        record = _search(stores, estimate, grid, replace(record, before=before))
+    with stores.warm.transaction("search", dataset.name) as ledger:
+        searches.put_search(ledger, dataset.name, record)
+
+
+def _is_search_due(estimate: TableEstimate, due_begins: set[datetime], before: datetime, now: datetime) -> bool:
+    record = estimate.record
+    if record is None:
+        return bool(due_begins) or estimate.is_outdated or estimate.table.has_brin
+    if not due_begins <= record.row_counts.keys():
+        return True
+    # A count of zero proves nothing: a crash resets it, and `track_counts` may be off.
+    if 0 < record.write_count == _count_writes(estimate.table) and before <= record.before:
+        return False
+    return abs(now - record.at) >= timedelta(hours=record.read_share / READ_SHARE_PER_HOUR)
+
+
+def _search(stores: Stores, estimate: TableEstimate, grid: UnitGrid, record: SearchRecord) -> SearchRecord:
+    """Complete a record with the rows before its cutoff, the newest row, and the undated ones."""
+    table = estimate.table
+    known_newest = time_survey.newest_time(estimate.heap_times) or DATED_RANGE[0]
+    where = time_survey.outside_condition(estimate.dataset, record.before, known_newest)
+    periods, read_pages = _count_periods(stores, estimate, grid.odd_edges, where)
+    log.info("searched table=%s before=%s pages=%d of %d", table.name, record.before, read_pages, table.page_count)
+    row_counts = Counter[datetime]()
+    for period in periods:
+        if period.begin and period.begin < record.before:
+            row_counts[grid.unit_at(period.begin)[0]] += period.row_count
+    return replace(
+        record,
+        read_share=min(1.0, read_pages / table.page_count),
+        row_counts=dict(row_counts),
+        newest=max((period.newest for period in periods if period.newest), default=None),
+        undated_count=sum(period.row_count for period in periods if period.begin is None),
+    )
+
+
+def _count_periods(
+    stores: Stores, estimate: TableEstimate, edges: Sequence[datetime], where: sql.Composable
+) -> tuple[list[PeriodCount], int]:
+    """Count through BRIN if that is quick, and otherwise in short pieces. Also return the pages read."""
+    table = estimate.table
+    if table.has_brin:
+        with stores.hot.transaction("search", table.name, read_only=True) as connection:
+            if result := time_survey.count_periods_by_brin(connection, table, estimate.dataset, edges, where):
+                return result
+    totals: dict[datetime | None, PeriodCount] = {}
+    for heap in table.heaps:
+        for page in range(0, heap.page_count, PIECE_PAGES):
+            # IS TRUE hides the condition from BRIN, which would read its matches once for each piece.
+            piece = sql.SQL("{} AND {} IS TRUE").format(time_survey.pages_condition(page, page + PIECE_PAGES), where)
+            with stores.hot.transaction("search", heap.name, read_only=True) as connection:
+                periods = time_survey.count_periods(connection, heap.name, estimate.dataset, edges, piece)
+            for period in periods:
+                total = totals.get(period.begin, replace(period, row_count=0))
+                newest = max(filter(None, (total.newest, period.newest)), default=None)
+                totals[period.begin] = PeriodCount(period.begin, total.row_count + period.row_count, newest)
+    return list(totals.values()), table.page_count
+
+
+def _signature(dataset: Dataset, table: LargeTable) -> str:
+    file_numbers = [heap.file_number for heap in table.heaps]
+    return f"{dataset.time_column} {dataset.time_format} {dataset.unit} {file_numbers}"
+
+
+def _count_writes(table: LargeTable) -> int:
+    return sum(heap.insert_count + heap.change_count for heap in table.heaps)

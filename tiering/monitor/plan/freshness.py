@@ -1,0 +1,42 @@
+"""Tell the age of a dataset's newest row also where that row cannot be looked up."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+
+@dataclass(frozen=True, slots=True)
+class NewestRow:
+    """The newest row that was found.
+
+    Attributes:
+        insert_count: the server's count of the table's inserts, if only its last page and its statistics were read.
+        has_free_space: whether such a table has lost rows, so that new ones need not be on its last page.
+    """
+
+    at: datetime
+    market: str = ""
+    insert_count: int | None = None
+    has_free_space: bool = False
+
+
+class FreshnessTracker:
+    """Takes inserts that no poll could see for new rows, so that an estimate never makes a live feed look stale."""
+
+    def __init__(self) -> None:
+        self._polls: dict[str, tuple[NewestRow, datetime]] = {}
+
+    def newest_at(self, dataset: str, row: NewestRow, now: datetime) -> datetime | None:
+        """Note a poll, and return the time to report; None if it takes a second poll to tell."""
+        if row.insert_count is None:
+            return row.at
+        if dataset not in self._polls:
+            self._polls[dataset] = row, now if row.has_free_space else row.at
+            return None if row.has_free_space else row.at
+        previous_row, newest = self._polls[dataset]
+        if row.insert_count > (previous_row.insert_count or 0) and row.at <= newest:
+            newest = now
+        newest = max(newest, row.at)
+        self._polls[dataset] = row, newest
+        return newest

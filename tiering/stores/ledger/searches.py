@@ -1,0 +1,78 @@
+"""The last search of each table without a B-tree on its time. Functions join the caller's transaction.
+
+Losing a record is safe: the search is repeated. They are among the named values of `tiering.adopted`, under a platform
+that no host can have.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cache
+
+from psycopg2.extensions import connection as Connection
+from pydantic import TypeAdapter
+
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+
+_PLATFORM = "table searches"
+_TAKING_ACTIONS = ["hot-to-warm", "merge", "expire"]
+_RETURNING_ACTIONS = ["undo", "untier", "resume-tiering", "cancel", "reconcile"]
+
+
+@dataclass(frozen=True, slots=True)
+class SearchRecord:
+    """What a search found.
+
+    Attributes:
+        signature: of the table's files and the dataset's units.
+        audit_id, write_count: the end of the audit trail, and the server's count of writes, when it began.
+        read_share: the share of the table's pages that it read.
+        row_counts: by their start, of all non-empty units that end by `before`.
+    """
+
+    signature: str
+    at: datetime
+    audit_id: int
+    write_count: int
+    read_share: float
+    before: datetime
+    row_counts: dict[datetime, int]
+    newest: datetime | None = None
+    undated_count: int = 0
+
+
+@cache
+def _codec() -> TypeAdapter[SearchRecord]:
+    return TypeAdapter(SearchRecord)
+
+
+def read_search(connection: Connection, dataset: str) -> SearchRecord | None:
+    """Return a dataset's last search, if it has one."""
+    statement = "SELECT value::text FROM tiering.adopted WHERE platform = %s AND name = %s"
+    text = fetch_value(connection, statement, (_PLATFORM, dataset))
+    return _codec().validate_json(text) if text else None
+
+
+def put_search(connection: Connection, dataset: str, record: SearchRecord) -> None:
+    """Replace a dataset's last search."""
+    statement = """INSERT INTO tiering.adopted (platform, name, value) VALUES (%s, %s, %s)
+                   ON CONFLICT (platform, name) DO UPDATE SET value = excluded.value"""
+    execute(connection, statement, (_PLATFORM, dataset, _codec().dump_json(record).decode()))
+
+
+def latest_audit_id(connection: Connection) -> int:
+    """Return the position of the audit trail's end."""
+    return int(fetch_value(connection, "SELECT coalesce(max(audit_id), 0) FROM tiering.audit"))
+
+
+def list_taken_units(connection: Connection, dataset: str, audit_id: int) -> set[datetime]:
+    """Return the start of each unit whose hot rows a move has taken since a position in the audit trail."""
+    statement = "SELECT begin_at FROM tiering.audit WHERE audit_id > %s AND dataset = %s AND action = ANY(%s)"
+    return {begin for (begin,) in fetch(connection, statement, (audit_id, dataset, _TAKING_ACTIONS))}
+
+
+def is_outdated(connection: Connection, dataset: str, audit_id: int) -> bool:
+    """Return whether rows may have returned since a position in the audit trail, or a move did not find its rows."""
+    statement = "SELECT FROM tiering.audit WHERE audit_id > %s AND dataset IN (%s, '') AND action = ANY(%s) LIMIT 1"
+    return bool(fetch(connection, statement, (audit_id, dataset, _RETURNING_ACTIONS)))

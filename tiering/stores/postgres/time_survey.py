@@ -1,0 +1,280 @@
+"""Read the times of a large table from its statistics, a few pages or BRIN, in the caller's read-only transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.model.table_time import on_clock, time_of
+from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
+from tiering.stores.postgres.rows import catalog
+
+SMALL_PAGES_MAX = 1024
+"""A table of up to 8 MB is simply read."""
+
+TINY_PAGES_MAX = 2
+LIVE_AGE_MAX = timedelta(minutes=1)
+"""No table is read to improve on a newest row that is this young."""
+
+LAST_ROWS, PAGE_ROWS_MAX = 8, 291
+
+EMPTY_TAIL_PAGES_MAX = 1024
+"""PostgreSQL extends a busy table by up to 512 empty pages at a time."""
+
+SAMPLE_PAGES = 32
+BRIN_SECONDS_MAX = 30
+
+_HEAPS = f"""{catalog.TREE}
+    SELECT nspname || '.' || relname, pages, relfilenode, reltuples,
+           reltuples > 0 AND pages <= 1.5 * relpages AND EXISTS (
+               SELECT FROM pg_stats s WHERE (schemaname, tablename, s.attname) = (nspname, c.relname, %(column)s)
+               OFFSET 0),
+           relkind = 'r' AND NOT relhassubclass AND has_table_privilege(c.oid, 'SELECT'),
+           pg_stat_get_tuples_inserted(c.oid), pg_stat_get_tuples_updated(c.oid) + pg_stat_get_tuples_deleted(c.oid),
+           pg_stat_get_mod_since_analyze(c.oid) > 0
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace,
+         coalesce(pg_relation_size(c.oid) / current_setting('block_size')::integer, 0) pages
+    WHERE c.oid = ANY (ARRAY(TABLE tree)) AND relkind <> 'p' ORDER BY c.oid"""
+
+
+@dataclass(frozen=True, slots=True)
+class Heap:
+    """A table without partitions, or one partition.
+
+    Attributes:
+        is_analyzed: whether it has statistics on the time, from when it had about its present size.
+        is_plain: whether we can read it by `ctid`, unlike a hypertable or a foreign table.
+        insert_count, change_count: the server's counters of inserted rows, and of updated and deleted ones.
+        is_modified: whether it was written since its last ANALYZE.
+    """
+
+    name: str
+    page_count: int
+    file_number: int
+    row_estimate: float
+    is_analyzed: bool
+    is_plain: bool
+    insert_count: int
+    change_count: int
+    is_modified: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LargeTable:
+    """A table that is too large to read routinely, and its indexes on the time."""
+
+    name: str
+    heaps: tuple[Heap, ...]
+    has_btree: bool
+    has_brin: bool
+
+    @property
+    def page_count(self) -> int:
+        """The pages of all its heaps."""
+        return sum(heap.page_count for heap in self.heaps)
+
+    @property
+    def is_analyzed(self) -> bool:
+        """Whether most of it has statistics."""
+        return 2 * sum(heap.page_count for heap in self.heaps if heap.is_analyzed) > self.page_count
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether its times must be estimated, because no index returns them in order."""
+        return not self.has_btree and all(heap.is_plain for heap in self.heaps)
+
+
+@dataclass(frozen=True, slots=True)
+class HeapTimes:
+    """The dated times of a heap: an equal-height histogram, the rows of its most common times, and its last rows."""
+
+    bounds: Sequence[datetime]
+    bucket_rows: float
+    common: Mapping[datetime, float]
+    last_times: Sequence[datetime]
+
+
+@dataclass(frozen=True, slots=True)
+class PeriodCount:
+    """The rows that a search found in an hour or day. Those of undated rows have no times."""
+
+    begin: datetime | None
+    row_count: int
+    newest: datetime | None
+
+
+def find_large_table(
+    connection: Connection, table: str, dataset: Dataset, small_pages_max: int = SMALL_PAGES_MAX
+) -> LargeTable | None:
+    """Describe a table from the catalog; None if it is small or does not exist."""
+    arguments = {"table": partitions.regclass(table), "column": dataset.time_column}
+    if catalog.count_pages(connection, table) <= small_pages_max:
+        return None
+    heaps = tuple(Heap(*row) for row in fetch(connection, _HEAPS, arguments))
+    has_btree = catalog.has_index(connection, table, [dataset.time_column])
+    return LargeTable(table, heaps, has_btree, catalog.has_brin(connection, table, dataset.time_column))
+
+
+def estimate_newest(connection: Connection, name: str, dataset: Dataset) -> tuple[datetime, LargeTable] | None:
+    """Estimate the time of a table's newest row; None if the table should be queried instead.
+
+    The newest partition of a large table is often small, and reading it at every poll adds up. So that of a small table
+    is estimated too, where the result is as good as exact.
+    """
+    table = find_large_table(connection, name, dataset, TINY_PAGES_MAX)
+    if table is None or not table.is_unordered:
+        return None
+    last_times: list[datetime] = []
+    for heap in table.heaps:
+        last_times += _read_page_times(connection, heap, dataset, last_rows_condition(connection, heap))
+    now = on_clock(dataset, fetch_value(connection, "SELECT now()"))
+    if last_times and abs(now - max(last_times)) <= LIVE_AGE_MAX:
+        return max(last_times), table
+    is_known = all(heap.is_analyzed and not heap.is_modified for heap in table.heaps)
+    if table.page_count <= SMALL_PAGES_MAX and not is_known:
+        return None
+    heap_times = [_describe_heap(connection, heap, dataset, last_times) for heap in table.heaps]
+    return (newest, table) if (newest := newest_time(heap_times)) else None
+
+
+def read_times(connection: Connection, table: LargeTable, dataset: Dataset) -> list[HeapTimes]:
+    """Describe the times of each heap. One that autovacuum has yet to analyse is sampled."""
+    results = []
+    for heap in table.heaps:
+        last_times = _read_page_times(connection, heap, dataset, last_rows_condition(connection, heap))
+        results.append(_describe_heap(connection, heap, dataset, last_times))
+    return results
+
+
+def _describe_heap(connection: Connection, heap: Heap, dataset: Dataset, last_times: list[datetime]) -> HeapTimes:
+    describe = _read_statistics if heap.is_analyzed else _sample_times
+    return describe(connection, heap, dataset, last_times)
+
+
+def newest_time(heap_times: Sequence[HeapTimes]) -> datetime | None:
+    """Return the newest of these times. A newer row may have been written into the middle of the table."""
+    known_times: list[datetime] = []
+    for heap in heap_times:
+        known_times += [*heap.bounds, *heap.common, *heap.last_times]
+    return max(known_times, default=None)
+
+
+def last_rows_condition(connection: Connection, heap: Heap) -> sql.Composable:
+    """Return the condition for the last few rows of a heap's file; for none if it ends in much free space."""
+    execute(connection, "SET LOCAL enable_seqscan = off")
+    # OFFSET 0 keeps it one TID range scan per candidate.
+    statement = sql.SQL(
+        """SELECT p.page, p.item FROM (SELECT {} OFFSET 0) p (page, item) WHERE EXISTS (
+               SELECT FROM {} t WHERE t.ctid >= concat('(', p.page, ',', p.item, ')')::tid
+                                  AND t.ctid < concat('(', p.page + 1, ',0)')::tid OFFSET 0) LIMIT 1"""
+    )
+    lowest_page = max(0, heap.page_count - EMPTY_TAIL_PAGES_MAX)
+    pages = sql.SQL("generate_series({}, {}, -1), 0").format(sql.Literal(heap.page_count), sql.Literal(lowest_page))
+    page = fetch_value(connection, statement.format(pages, identifier(heap.name)))
+    if page is None:
+        return sql.SQL("false")
+    items = sql.SQL("{}, generate_series({}, 0, -1)").format(sql.Literal(page), sql.Literal(PAGE_ROWS_MAX))
+    [(_, last_item)] = fetch(connection, statement.format(items, identifier(heap.name)))
+    return pages_condition(page, page + 1, max(0, last_item + 1 - LAST_ROWS))
+
+
+def pages_condition(begin: int, end: int, first_item: int = 0) -> sql.Composed:
+    """Return the condition for the rows in a range of pages."""
+    return sql.SQL("ctid >= {}::tid AND ctid < {}::tid").format(
+        sql.Literal(f"({begin},{first_item})"), sql.Literal(f"({end},0)")
+    )
+
+
+def _read_page_times(connection: Connection, heap: Heap, dataset: Dataset, pages: sql.Composable) -> list[datetime]:
+    statement = sql.SQL("SELECT {0} FROM (SELECT {0} FROM {1} WHERE {2} OFFSET 0) page WHERE {3}").format(
+        sql.Identifier(dataset.time_column), identifier(heap.name), pages, times.dated_condition(dataset)
+    )
+    return [at for (value,) in fetch(connection, statement) if (at := time_of(dataset, value))]
+
+
+def _sample_times(connection: Connection, heap: Heap, dataset: Dataset, last_times: list[datetime]) -> HeapTimes:
+    pages = range(0, heap.page_count, max(1, heap.page_count // SAMPLE_PAGES))
+    sample: list[datetime] = []
+    for page in pages:
+        sample += _read_page_times(connection, heap, dataset, pages_condition(page, page + 1))
+    row_count = len(sample) * heap.page_count / max(1, len(pages))
+    sample = sorted(sample + last_times)
+    bucket_count = SAMPLE_PAGES // 2  # the rows of one page tend to have nearly the same time
+    bounds = [sample[(len(sample) - 1) * number // bucket_count] for number in range(bucket_count + 1) if sample]
+    return HeapTimes(bounds, row_count / bucket_count, {}, last_times)
+
+
+def _read_statistics(connection: Connection, heap: Heap, dataset: Dataset, last_times: list[datetime]) -> HeapTimes:
+    pg_types = {name: pg_type for name, pg_type, _ in partitions.described_columns(connection, heap.name)}
+    statement = sql.SQL(
+        """WITH stats AS (SELECT * FROM pg_stats WHERE (schemaname, tablename, attname) = {names} AND NOT inherited)
+           SELECT * FROM (
+               SELECT unnest(most_common_vals::text::{type}[]), unnest(most_common_freqs), true FROM stats
+               UNION ALL
+               SELECT unnest(histogram_bounds::text::{type}[]),
+                      (1 - null_frac - (SELECT coalesce(sum(share), 0) FROM unnest(most_common_freqs) share))
+                      / (cardinality(histogram_bounds) - 1), false FROM stats
+           ) known ({time}, "share of rows", "is common") WHERE {dated} ORDER BY 1"""
+    ).format(
+        names=sql.Literal((*heap.name.split(".", 1), dataset.time_column)),
+        type=sql.SQL(pg_types[dataset.time_column]),  # as format_type() has spelled it
+        time=sql.Identifier(dataset.time_column),
+        dated=times.dated_condition(dataset),
+    )
+    bounds = []
+    bucket_rows = 0.0
+    common = {}
+    for value, share, is_common in fetch(connection, statement):
+        at = time_of(dataset, value)
+        if at and is_common:
+            common[at] = share * heap.row_estimate
+        elif at:
+            bounds.append(at)
+            bucket_rows = share * heap.row_estimate
+    return HeapTimes(bounds, bucket_rows, common, last_times)
+
+
+def outside_condition(dataset: Dataset, first: datetime, last: datetime) -> sql.Composed:
+    """Return the condition for the rows before or after two times, and those without one. BRIN can evaluate it."""
+    return sql.SQL("({0} < {1} OR {0} > {2} OR {0} IS NULL)").format(
+        sql.Identifier(dataset.time_column), times.bound_literal(dataset, first), times.bound_literal(dataset, last)
+    )
+
+
+def count_periods(
+    connection: Connection, table: str, dataset: Dataset, edges: Sequence[datetime], where: sql.Composable
+) -> list[PeriodCount]:
+    """Count the matching rows by `times.period_start`."""
+    execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL max_parallel_workers_per_gather = 0")
+    time = sql.Identifier(dataset.time_column)
+    statement = sql.SQL(
+        "SELECT CASE WHEN {0} THEN {1} END, count(*), max({2}) FILTER (WHERE {0}) FROM {3} WHERE {4} GROUP BY 1"
+    ).format(times.dated_condition(dataset), times.period_start(time, dataset, edges), time, identifier(table), where)
+    return [PeriodCount(at, count, time_of(dataset, newest)) for at, count, newest in fetch(connection, statement)]
+
+
+def count_periods_by_brin(
+    connection: Connection, table: LargeTable, dataset: Dataset, edges: Sequence[datetime], where: sql.Composable
+) -> tuple[list[PeriodCount], int] | None:
+    """Like `count_periods`, and also return the pages read. None if it would hold its snapshot for too long."""
+    fetched_query = f"""{catalog.TREE} SELECT sum(pg_stat_get_xact_blocks_fetched(id))::bigint FROM tree
+                        WHERE current_setting('track_counts')::boolean"""
+    arguments = {"table": partitions.regclass(table.name)}
+    fetched_before = fetch_value(connection, fetched_query, arguments)
+    execute(connection, "SET LOCAL enable_indexscan = off; SAVEPOINT by_brin")
+    execute(connection, "SET LOCAL statement_timeout = %s", (f"{BRIN_SECONDS_MAX}s",))
+    try:
+        periods = count_periods(connection, table.name, dataset, edges, where)
+    except psycopg2.errors.QueryCanceled:
+        execute(connection, "ROLLBACK TO SAVEPOINT by_brin")
+        return None
+    if fetched_before is None:
+        return periods, table.page_count
+    return periods, fetch_value(connection, fetched_query, arguments) - fetched_before
