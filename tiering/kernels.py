@@ -14,10 +14,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import numpy as np
 from numba import types
 
 from tiering.backup.stores.postgres import base_backup
 from tiering.backup.vault import chunking
+from tiering.erasure.stores.name_kernel import NameIndex
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.bson.typed import to_lake_batch
@@ -96,7 +98,12 @@ def warm_backup() -> None:
     _compile((base_backup.receive_payloads, (_VECTOR, _VECTOR, _BYTES)))
 
 
-PARTS = (warm_reading, warm_writing, warm_documents, warm_chunking, warm_backup)
+def warm_erasure() -> None:
+    """Compile the kernel that searches for names."""
+    NameIndex([b"x"]).find(np.zeros(1, np.uint8))
+
+
+PARTS = (warm_reading, warm_writing, warm_documents, warm_erasure, warm_chunking, warm_backup)
 """Slowest first."""
 
 

@@ -179,7 +179,9 @@ class _Draw:
     def erase(self):
         """A hold usually refuses an erasure, so most are preceded by lifting the holds."""
         lifted, self.holds = (self.holds, []) if self.dice.random() < 0.7 else ([], self.holds)
-        return [*(op.Lift(*hold) for hold in lifted), op.Erase(self.dice.choice(PERSONS))]
+        person = self.dice.choice(PERSONS)
+        others = (person - 1,) if person % 2 else ()
+        return [*(op.Lift(*hold) for hold in lifted), op.Erase(person, others)]
 
     def back_up(self):
         self.points.append(deepcopy(self.ahead))

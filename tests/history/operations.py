@@ -134,9 +134,10 @@ class Lift(Operation):
 
 @dataclass(frozen=True)
 class Erase(Operation):
-    """Erase a person. Later writes with this number belong to a new person."""
+    """Erase a person, and any `others` in the same run. Later writes with these numbers belong to new people."""
 
     person: int
+    others: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -213,16 +213,17 @@ class Simulator(ClientOperations):
             self.model.holds.remove((dataset, day))
         return True
 
-    def erase(self, person):
-        name = self.model.name_of(person)
-        is_held = any(key.person == name and self.model.is_held(key.dataset, key.day) for key in self.model.allowed)
-        words = "erase", "--user", name, "--reason", "a request", *self._at()
-        answer = self._command(*words, codes=(0, 1) if is_held else (0,))
-        if answer.get("complete"):
-            self.model.finish_erasure(name)
-            self._check_erased({name})
-        elif not answer.get("refused") and answer.get("error", {}).get("type") != "NotReconciled":
-            self.model.begin_erasure(name)
+    def erase(self, person, others):
+        names = [self.model.name_of(number) for number in (person, *others)]
+        is_held = any(key.person in names and self.model.is_held(key.dataset, key.day) for key in self.model.allowed)
+        words = "erase", *(f"--user={name}" for name in names), "--reason", "a request", *self._at()
+        document = self._command(*words, codes=(0, 1) if is_held else (0,))
+        for name, answer in zip(names, document.get("people", [document] * len(names)), strict=True):
+            if answer.get("complete"):
+                self.model.finish_erasure(name)
+                self._check_erased({name})
+            elif not answer.get("refused") and answer.get("error", {}).get("type") != "NotReconciled":
+                self.model.begin_erasure(name)
 
     # -- restores and regions -----------------------------------------------------------------------------------
 

@@ -53,6 +53,19 @@ def test_flows_back_up_move_expire_sweep_and_drill(check):
     assert (counts["units: warm-to-cold"], counts["units: expire"], counts["flows: dr-drill"]) == (2, 2, 1)
 
 
+@pytest.mark.slow
+def test_several_people_stay_erased_after_a_kill_and_a_restore(check):
+    steps = []
+    for dataset in op.DATASETS:
+        steps += [op.Write(dataset, -7, (0, 1, 2, 3)), op.Write(dataset, -6, (1, 2))]
+        steps += [op.Move(dataset, "hot-to-warm"), op.Move(dataset, "warm-to-cold"), op.Write(dataset, 0, (0, 2))]
+    erasure = op.Erase(1, others=(2, 4))
+    steps += [op.Backup(1), op.Kill(erasure, 30), erasure, op.Restore(1, (op.HOT_PG,)), op.Reconcile()]
+    counts = check(op.History("one-database", tuple(steps)))
+    assert counts["units: warm-to-cold"] == 4
+    assert not counts["skipped"]
+
+
 OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABLE, -7), op.NewCluster())
 
 

@@ -15,7 +15,7 @@ from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
-from tiering.erasure.api import erase_person
+from tiering.erasure.api import erase_person, verify_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
@@ -200,6 +200,16 @@ def people(fresh_settings: Settings, moto: Moto) -> Iterator[PersonalDatasets]:
 
 def archived(people: PersonalDatasets) -> list[UnitRecord]:
     return [u for u in people.stores.ledger.units("user_activity") if u.tier is Tier.COLD]
+
+
+def test_erasure_reports_archived_objects_that_it_need_not_restore(people: PersonalDatasets) -> None:
+    hits = verify_erasure(people.stores, DataSubject("user-none")).hits
+    assert [hit.text for hit in hits] == ["in deep archive, which cannot be scanned"] * 2
+    datasets = tuple(replace(dataset, subject="") for dataset in people.stores.policies.datasets)
+    stores = replace(people.stores, policies=replace(people.stores.policies, datasets=datasets))
+    certificate = erase_person(stores, DataSubject("user-none"), "request 1", "test", NOW)
+    assert certificate["complete"]
+    assert "2 objects in deep archive" in certificate["text"].partition("Not covered:")[2]
 
 
 def test_erasure_in_deep_archive_resumes_after_the_restore(people: PersonalDatasets) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -13,19 +15,36 @@ from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, actor, parse_time_option
 from tiering.context import backup_retention_days, open_current_stores
+from tiering.erasure.id_list import parse_id_list
+from tiering.erasure.plan import PEOPLE_MAX, SCAN_MEGABYTES_PER_SECOND, DataSubject, ErasureObstacle, ErasureRefused
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.erasure.api import ErasurePlan
-    from tiering.erasure.plan import DataSubject, ErasureObstacle
     from tiering.erasure.verification import ErasureProof
     from tiering.stores.opening import Stores
 
-User = Annotated[str, typer.Option("--user", help="The person's ID exactly as stored, or `-` to read it from stdin.")]
+Users = Annotated[
+    list[str] | None,
+    typer.Option("--user", help="A person's ID exactly as stored, or `-` to read it from stdin. Can be repeated."),
+]
+UsersFile = Annotated[Path | None, typer.Option("--users-from", help="A file with one ID per line, or `-` for stdin.")]
+ScanRate = Annotated[int, typer.Option("--scan-rate", min=0, help="The most MB per second to scan; 0 for no limit.")]
+
+
+@dataclass(frozen=True)
+class _PersonReport:
+    """The output for one person: a JSON document, and either tables or a text."""
+
+    document: Any
+    exit_code: int
+    tables: Sequence[output.Table] = ()
+    text: str = ""
 
 
 def erase(
-    user: User,
+    users: Users = None,
+    users_file: UsersFile = None,
     reason: Annotated[
         str, typer.Option("--reason", help="For the certificate and audit trail; must not name the person.")
     ] = "",
@@ -34,6 +53,7 @@ def erase(
         bool, typer.Option("--except-locked", help="Skip held or locked data, and certify until when.")
     ] = False,
     verify: Annotated[bool, typer.Option("--verify", help="Only scan all stores and list every trace.")] = False,
+    scan_rate: ScanRate = SCAN_MEGABYTES_PER_SECOND,
     at: At = None,
     as_json: Json = False,
 ) -> None:
@@ -44,74 +64,118 @@ def erase(
     Exits with 1 if the erasure is refused, and with 3 if traces were found or kept, or a region was not reached. See
     docs/runbooks/erasure.md.
 
+    Several people share one scan, and each gets a certificate. The output numbers them in the order given.
+
     Examples:
         tiering erase --user u-4711 --dry-run
         tiering erase --user u-4711 --reason "request of 3 March"
+        tiering erase --users-from ids.txt --reason "requests of March"
     """
     from tiering.erasure import api
-    from tiering.erasure.plan import DataSubject
 
-    person = DataSubject(sys.stdin.readline().strip() if user == "-" else user)
-    if not person.name:
-        raise typer.BadParameter("the ID is empty", param_hint="--user")
+    people = _read_people(users or [], users_file)
     if not (dry_run or verify or reason.strip()):
         raise typer.BadParameter("an erasure requires a reason", param_hint="--reason")
-    if person.is_mentioned_in(reason):
+    if any(person.is_mentioned_in(reason) for person in people):
         raise typer.BadParameter("it is stored permanently and must not name the person", param_hint="--reason")
+    distinct_people = list(dict.fromkeys(people))
     with open_current_stores() as stores:
         if verify:
-            _show_proof(api.verify_erasure(stores, person), as_json)
+            proofs = api.TraceSearch(stores, api.RowLocator(distinct_people, scan_rate)).run()
+            reports = [_report_proof(proofs[person]) for person in people]
+            output.notes(f"Not covered: {limit}." for limit in proofs[people[0]].limits)
         elif dry_run:
-            _show_plan(api.plan_erasure(stores, person), as_json)
+            plans = api.plan_erasures(stores, api.RowLocator(distinct_people, scan_rate))
+            reports = [_report_plan(plans[person]) for person in people]
         else:
-            _erase(stores, person, reason, parse_time_option(at), except_locked, as_json)
+            reports = _erase(stores, people, reason, parse_time_option(at), except_locked, scan_rate)
+    _show_reports(reports, as_json, is_list=users_file is not None or len(people) > 1)
+    if exit_code := max(report.exit_code for report in reports):
+        raise typer.Exit(exit_code)
 
 
-def _erase(stores: Stores, person: DataSubject, reason: str, now: datetime, except_locked: bool, as_json: bool) -> None:
+def _read_people(users: Sequence[str], users_file: Path | None) -> list[DataSubject]:
+    if "-" in users and users_file == Path("-"):
+        raise typer.BadParameter("only one of --user and --users-from can read stdin")
+    names = [sys.stdin.readline().strip() if user == "-" else user for user in users]
+    if not all(names):
+        raise typer.BadParameter("the ID is empty", param_hint="--user")
+    if users_file is not None:
+        try:
+            names += parse_id_list(sys.stdin.buffer.read() if users_file == Path("-") else users_file.read_bytes())
+        except (OSError, ValueError) as exc:
+            raise typer.BadParameter(str(exc), param_hint="--users-from") from None
+    if not names:
+        raise typer.BadParameter("give --user or --users-from")
+    if len(names) > PEOPLE_MAX:
+        raise typer.BadParameter(f"one run takes at most {PEOPLE_MAX:,} people, not {len(names):,}; split the list")
+    return [DataSubject(name) for name in names]
+
+
+def _show_reports(reports: Sequence[_PersonReport], as_json: bool, *, is_list: bool) -> None:
+    if as_json and is_list:
+        output.emit({"people": [report.document for report in reports]}, as_json)
+        return
+    for number, report in enumerate(reports, 1):
+        if is_list:
+            output.print_text(f"\nPerson {number} of {len(reports)}")
+        if report.text:
+            output.emit_text(report.document, as_json, report.text, wrap=True)
+        else:
+            output.emit(report.document, as_json, *report.tables)
+
+
+def _erase(
+    stores: Stores, people: Sequence[DataSubject], reason: str, now: datetime, except_locked: bool, scan_rate: int
+) -> list[_PersonReport]:
     from tiering.erasure import api
-    from tiering.erasure.plan import ErasureRefused
 
+    backup_days = backup_retention_days(Path(stores.policies.file))
     try:
-        certificate = api.erase_person(
+        certificates = api.erase_people(
             stores,
-            person,
+            people,
             reason,
             actor(),
             now,
             except_locked=except_locked,
-            backup_days=backup_retention_days(Path(stores.policies.file)),
+            backup_days=backup_days,
+            scan_rate=scan_rate,
         )
     except ErasureRefused as exc:
-        output.emit(
-            {"refused": True, "obstacles": exc.obstacles, "hint": exc.hint}, as_json, _obstacles_table(exc.obstacles)
-        )
-        output.note(exc.hint)
-        raise typer.Exit(output.FAILED) from exc
-    _erase_rejected_rows(stores, person)
-    output.emit_text(certificate, as_json, f"{certificate['text']}\nCertificate: {certificate['object']}", wrap=True)
-    if not certificate["complete"]:
-        raise typer.Exit(output.DIFFERENCES)
+        output.note(f"Nothing was erased. {exc.hint}")
+        return [_report_refusal(obstacles, exc.hint) for obstacles in exc.obstacles_by_person]
+    _erase_rejected_rows(stores, people)
+    return [_report_certificate(certificate) for certificate in certificates]
 
 
-def _erase_rejected_rows(stores: Stores, person: DataSubject) -> None:
+def _report_refusal(obstacles: tuple[ErasureObstacle, ...], hint: str) -> _PersonReport:
+    document = {"refused": True, "obstacles": obstacles, "hint": hint}
+    return _PersonReport(document, output.FAILED, [_obstacles_table(obstacles)])
+
+
+def _report_certificate(certificate: dict[str, Any]) -> _PersonReport:
+    text = f"{certificate['text']}\nCertificate: {certificate['object']}"
+    return _PersonReport(certificate, 0 if certificate["complete"] else output.DIFFERENCES, text=text)
+
+
+def _erase_rejected_rows(stores: Stores, people: Sequence[DataSubject]) -> None:
     """Erase from the clients' lists on this host. On other hosts, the clients do that themselves."""
     from tiering.access.write.rejected import erase_from_files
     from tiering.settings import load_settings
 
     try:
-        erase_from_files(load_settings().journal_dir, stores.policies, person.name)
+        erase_from_files(load_settings().journal_dir, stores.policies, *(person.name for person in people))
     except errors.StoreUnavailable as exc:
         output.note(f"The next client erases the person from its rejected rows: {exc}")
 
 
-def _show_plan(plan: ErasurePlan, as_json: bool) -> None:
+def _report_plan(plan: ErasurePlan) -> _PersonReport:
     rows = [(f.store, f.place, f.dataset, f.row_count) for f in plan.found]
     table = output.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
     places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
     document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}
-    output.emit(document, as_json, table, _obstacles_table(plan.obstacles))
-    if plan.obstacles:
-        raise typer.Exit(output.FAILED)
+    return _PersonReport(document, output.FAILED if plan.obstacles else 0, [table, _obstacles_table(plan.obstacles)])
 
 
 def _obstacles_table(obstacles: tuple[ErasureObstacle, ...]) -> output.Table:
@@ -119,7 +183,7 @@ def _obstacles_table(obstacles: tuple[ErasureObstacle, ...]) -> output.Table:
     return output.Table("holds and locks", ["dataset", "unit", "place", "rows", "reason", "erasable from"], rows)
 
 
-def _show_proof(proof: ErasureProof, as_json: bool) -> None:
+def _report_proof(proof: ErasureProof) -> _PersonReport:
     counts = {
         "object version": proof.objects,
         "table": proof.tables,
@@ -127,6 +191,5 @@ def _show_proof(proof: ErasureProof, as_json: bool) -> None:
         "key": proof.keys,
     }
     title = f"scanned {', '.join(plural(count, noun) for noun, count in counts.items())}; traces"
-    output.emit(proof, as_json, output.Table(title, ["place", "found"], [(hit.place, hit.text) for hit in proof.hits]))
-    if proof.hits:
-        raise typer.Exit(output.DIFFERENCES)
+    table = output.Table(title, ["place", "found"], [(hit.place, hit.text) for hit in proof.hits])
+    return _PersonReport(proof, output.DIFFERENCES if proof.hits else 0, [table])

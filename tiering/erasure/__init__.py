@@ -2,4 +2,5 @@
 
 Start with api.py, then rounds.py. tables.py, documents.py, lake.py and regions.py each erase from one kind of store.
 verification.py verifies, certificate.py records, and search.py finds erased people again by their hashes.
+locator.py keeps a run from scanning a table or a lake file for the same rows twice.
 """

@@ -10,18 +10,23 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict, replace
 from datetime import datetime
+from itertools import chain
 from typing import Any
 
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.effects import effects_of
-from tiering.erasure.plan import DataSubject, OutstandingPlace, refusal_error
+from tiering.erasure.locator import RowLocator as RowLocator
+from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, OutstandingPlace, refusal_error
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
+from tiering.erasure.rounds import ErasurePlans
 from tiering.erasure.rounds import plan_erasure as plan_erasure
+from tiering.erasure.rounds import plan_erasures as plan_erasures
 from tiering.erasure.search import subject_datasets as subject_datasets
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.stores.ledger import RunningErasure, RunningErasures
 from tiering.erasure.verification import ErasureProof
+from tiering.erasure.verification import TraceSearch as TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.ingest.platform.stores.ledger import lock_migration
 from tiering.lifecycle.compliance import erased
@@ -37,8 +42,15 @@ WAIT_SECONDS = 600.0
 
 
 def erase_person(
+    stores: Stores, person: DataSubject, reason: str, actor: str, now: datetime, **options: Any
+) -> dict[str, Any]:
+    """Erase one person and return the certificate; see `erase_people`."""
+    return erase_people(stores, [person], reason, actor, now, **options)[0]
+
+
+def erase_people(
     stores: Stores,
-    person: DataSubject,
+    people: Sequence[DataSubject],
     reason: str,
     actor: str,
     now: datetime,
@@ -46,14 +58,16 @@ def erase_person(
     except_locked: bool = False,
     wait_seconds: float = WAIT_SECONDS,
     backup_days: int = 0,
-) -> dict[str, Any]:
-    """Erase a person and return the certificate. After a crash, run it again to resume.
+    scan_rate: float = SCAN_MEGABYTES_PER_SECOND,
+) -> list[dict[str, Any]]:
+    """Erase people and return their certificates in the same order. After a crash, run it again to resume.
 
     Rows that are written concurrently may remain; a second run erases them.
 
     `except_locked` skips rows under a legal hold or object lock; the certificate lists them with their end dates.
     `wait_seconds` limits the wait for a move of a unit that contains the person's rows. `backup_days` is the longest
     retention of a backup, from which the certificate states when the last one with the person expires.
+    `scan_rate` limits the scans, in MB/s; 0 means no limit.
 
     Raises:
         NotReconciled: a store was restored, so the ledger may not know every copy. Nothing was changed.
@@ -66,43 +80,71 @@ def erase_person(
     with _lock_erasures(stores):
         marks.require_reconciled(stores, "erase")
         readable.require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
-        plan = plan_erasure(stores, person)
-        if plan.obstacles and not except_locked:
-            raise refusal_error(plan.obstacles)
+        locator = RowLocator(list(dict.fromkeys(people)), scan_rate)
+        plans = plan_erasures(stores, locator)
+        if any(plan.obstacles for plan in plans.values()) and not except_locked:
+            raise refusal_error([plans[person].obstacles for person in people])
         for dataset in subject_datasets(stores):
-            if any(item.dataset == dataset.name for item in plan.erasable):
-                effects_of(dataset).require_no_conflict(stores, dataset, person)
+            if affected_people := {item.person for item in rounds.erasable_places(plans, dataset)}:
+                effects_of(dataset).require_no_conflict(stores, dataset, list(affected_people))
         erased.synchronize_records(stores)
         old_registry = erased.read_registry(stores, is_synchronized=True)
         certificate.restore_erasure_rows(stores, old_registry, actor)
-        salt, until = certificate.salt_for(old_registry, person.name), min(now, server_time(stores.warm))
-        later_times = rounds.times_after(stores, plan, person, until)
-        request = ErasureRequest(
-            0, salt.hex(), keyed_hash(salt, person.name), reason, actor, until, until, later_times, backup_days
-        )
-        erasure = certificate.open_erasure(stores, request)
+        until = min(now, server_time(stores.warm))
+        later_times = rounds.times_after(stores, plans, locator, until)
+        salts = certificate.salts_for(old_registry, [person.name for person in plans])
+        erasures = {}
+        for person, salt in zip(plans, salts, strict=True):
+            later = tuple(sorted(later_times[person]))
+            subject_hash = keyed_hash(salt, person.name)
+            request = ErasureRequest(0, salt.hex(), subject_hash, reason, actor, until, until, later, backup_days)
+            erasures[person] = certificate.open_erasure(stores, request)
         _wait_for_migration(stores, wait_seconds)
-        plan = rounds.run_rounds(stores, plan, person, erasure, now, actor, wait_seconds)
-        registry = ErasureRegistry([*old_registry.requests, erasure.request])
-        purge_result = _purge_regions(stores, registry, erasure)
-        missing_places = lake.list_missing_objects(stores, subject_datasets(stores))
-        _record_clean_objects(
-            stores,
-            old_registry,
-            registry,
-            {item.place for item in plan.found} | {item.place for item in missing_places},
+        certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)
+        return [certificates[person] for person in people]
+
+
+def _erase_and_certify(
+    stores: Stores,
+    plans: ErasurePlans,
+    locator: RowLocator,
+    erasures: RunningErasures,
+    old_registry: ErasureRegistry,
+    now: datetime,
+    actor: str,
+    wait_seconds: float,
+) -> dict[DataSubject, dict[str, Any]]:
+    """Erase and search for traces. If these show something that can be erased, do both once more."""
+    registry = ErasureRegistry([*old_registry.requests, *(erasure.request for erasure in erasures.values())])
+    plans = rounds.run_rounds(stores, plans, locator, erasures, now, actor, wait_seconds)
+    purge_result = _purge_regions(stores, registry, erasures.values())
+    missing_places = lake.list_missing_objects(stores, subject_datasets(stores))
+    remaining_places = {(item.person, item.place) for item in rounds.all_places(plans)}
+    unclean_places = {place for _, place in remaining_places} | {item.place for item in missing_places}
+    _record_clean_objects(stores, old_registry, registry, unclean_places)
+    subject_hashes = {erasure.request.subject_hash for erasure in erasures.values()}
+    trace_search = TraceSearch(stores, locator, erasures.values())
+    proofs = trace_search.run(purge_result.unfinished_regions(subject_hashes))
+    has_new_rows = not trace_search.subject_tables <= remaining_places
+    stale_datasets = _datasets_with_manifest_hits(
+        stores, [proofs[person] for person in plans if not plans[person].found]
+    )
+    if has_new_rows:
+        locator.forget_positions()
+        plans = rounds.run_rounds(stores, plan_erasures(stores, locator), locator, erasures, now, actor, wait_seconds)
+    for dataset in stale_datasets:
+        lake.purge_old_objects(stores, dataset, [], erasures, actor)
+    if has_new_rows or stale_datasets:
+        purge_result = _purge_regions(stores, registry, erasures.values())
+        proofs = TraceSearch(stores, locator, erasures.values()).run(purge_result.unfinished_regions(subject_hashes))
+    certificates = {}
+    for person, erasure in erasures.items():
+        outstanding = [*missing_places, *purge_result.outstanding(erasure.request.subject_hash)]
+        certificates[person] = certificate.issue_certificate(
+            stores, erasure, asdict(proofs[person]), outstanding, now, actor, stays_open=bool(plans[person].erasable)
         )
-        proof = verify_erasure(stores, person, skipped_regions={item.place for item, _ in purge_result.left})
-        if not plan.found and (stale_datasets := _datasets_with_manifest_hits(stores, proof)):
-            for dataset in stale_datasets:
-                lake.purge_old_objects(stores, dataset, [], erasure, actor)
-            purge_result = _purge_regions(stores, registry, erasure)
-            proof = verify_erasure(stores, person, skipped_regions={item.place for item, _ in purge_result.left})
-        outstanding = [*missing_places, *purge_result.outstanding(request.subject_hash)]
-        stays_open = bool(plan.erasable)
-        return certificate.issue_certificate(
-            stores, erasure, asdict(proof), outstanding, now, actor, stays_open=stays_open
-        )
+    erasure_ledger.forget_scanned_pieces(stores.warm)
+    return certificates
 
 
 def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
@@ -120,6 +162,8 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
     if not registry.requests:
         return []
     with _lock_erasures(stores):
+        if not dry_run:  # a restore may have brought traces back to where an interrupted search found none
+            erasure_ledger.forget_scanned_pieces(stores.warm)
         messages = certificate.restore_erasure_rows(stores, registry, actor, dry_run=dry_run)
         erased_keys = erased.read_erased_objects(stores, is_synchronized=not dry_run)
         search_result = search.search_stores(stores, registry, erased_keys)
@@ -182,7 +226,8 @@ def _reapply_erasure(
     dry_run: bool,
 ) -> Iterator[str]:
     person, request = DataSubject(name, subject.until, subject.later), subject.first
-    plan = plan_erasure(stores, person, skipped_keys)
+    locator = RowLocator([person], scan_rate=0)  # a recovery waits for this
+    plan = plan_erasures(stores, locator, skipped_keys)[person]
     kept_places = erasure_ledger.kept_places(stores.warm, request.subject_hash)
     obstacles = [obstacle for obstacle in plan.obstacles if obstacle.place not in kept_places]
     if not plan.erasable and not obstacles:
@@ -191,8 +236,11 @@ def _reapply_erasure(
     text = f"Erasure {request.erasure_id} is applied again to {plural(rows, 'row')}"
     if not dry_run:
         erasure = certificate.open_erasure(stores, replace(request, until=subject.until, later=(), asked_by=actor))
-        plan = rounds.run_rounds(stores, plan, person, erasure, now, actor, WAIT_SECONDS, skipped_keys)
-        purge_result = _purge_regions(stores, erased.read_registry(stores, is_synchronized=True), erasure)
+        plans = rounds.run_rounds(
+            stores, {person: plan}, locator, {person: erasure}, now, actor, WAIT_SECONDS, skipped_keys
+        )
+        plan = plans[person]
+        purge_result = _purge_regions(stores, erased.read_registry(stores, is_synchronized=True), [erasure])
         proof, outstanding = (
             asdict(ErasureProof.from_search(plan.found)),
             [*missing_places, *purge_result.outstanding(request.subject_hash)],
@@ -205,9 +253,10 @@ def _reapply_erasure(
     yield from (f"Erasure {request.erasure_id} is outstanding in {obstacle}." for obstacle in obstacles)
 
 
-def _datasets_with_manifest_hits(stores: Stores, proof: ErasureProof) -> list[Dataset]:
+def _datasets_with_manifest_hits(stores: Stores, proofs: Sequence[ErasureProof]) -> list[Dataset]:
     """List the datasets with a trace in their Iceberg metadata: manifests keep the bounds of deleted files."""
-    places = [hit.place for hit in proof.hits if ".avro" in hit.place]
+    hits = chain.from_iterable(proof.hits for proof in proofs)
+    places = [hit.place for hit in hits if ".avro" in hit.place]
     return [
         dataset
         for dataset in subject_datasets(stores)
@@ -215,9 +264,12 @@ def _datasets_with_manifest_hits(stores: Stores, proof: ErasureProof) -> list[Da
     ]
 
 
-def _purge_regions(stores: Stores, registry: ErasureRegistry, erasure: RunningErasure) -> regions.PurgeResult:
+def _purge_regions(
+    stores: Stores, registry: ErasureRegistry, erasures: Collection[RunningErasure]
+) -> regions.PurgeResult:
     purge_result = regions.purge_regions(stores, registry, erased.read_erased_objects(stores, is_synchronized=True))
-    erasure_ledger.record_regions(stores.warm, erasure, purge_result.deleted)
+    for erasure in erasures:
+        erasure_ledger.record_regions(stores.warm, erasure, purge_result.deleted)
     return purge_result
 
 

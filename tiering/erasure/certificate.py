@@ -29,11 +29,10 @@ log = logging.getLogger(__name__)
 CERTIFICATE_PREFIX = "erasure/"
 
 
-def salt_for(registry: ErasureRegistry, name: str) -> bytes:
-    """Return the salt of a person's earlier erasure, or else the one that all new erasures share."""
-    if subject := registry.find(name):
-        return bytes.fromhex(subject.first.salt)
-    return bytes.fromhex(registry.requests[0].salt) if registry.requests else secrets.token_bytes(32)
+def salts_for(registry: ErasureRegistry, names: Sequence[str]) -> list[bytes]:
+    """Return the salt of each person's earlier erasure, or else the one that all new erasures share."""
+    shared_salt = registry.requests[0].salt if registry.requests else secrets.token_hex(32)
+    return [bytes.fromhex(subject.first.salt if subject else shared_salt) for subject in map(registry.find, names)]
 
 
 def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:

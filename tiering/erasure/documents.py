@@ -7,15 +7,16 @@ first, because that step reads the copy that the erasure destroys.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 
 from tiering import errors
-from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
+from tiering.erasure.locator import RowLocator
+from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, Subjects
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import mongo as erasure_mongo
-from tiering.erasure.stores.lake import erasure_mask
-from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.stores.lake import SubjectMatcher
+from tiering.erasure.stores.ledger import RunningErasures
 from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.plan.compliance import subject_path
@@ -35,50 +36,60 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 class DocumentErasure:
     """Erases from the hot and warm collections of a dataset."""
 
-    def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
-        """Find the collections of a dataset that contain the person's documents, and count them per unit."""
+    def find(self, stores: Stores, dataset: Dataset, locator: RowLocator) -> list[PersonRows]:
+        """Find the collections of a dataset that contain the people's documents, and count them per unit."""
         places = []
         for store, documents in list_servers(stores):
             for collection in _dataset_collections(stores, documents, dataset):
-                times = filter(person.covers, _document_times(documents, collection, dataset, person))
-                if counts := Counter(unit_bounds(instant, dataset.unit)[0] if instant else None for instant in times):
-                    places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
+                for person in erasure_mongo.find_candidates(
+                    documents, collection, subject_path(dataset), locator.people
+                ):
+                    times = filter(person.covers, _document_times(documents, collection, dataset, person))
+                    if counts := Counter(at and unit_bounds(at, dataset.unit)[0] for at in times):
+                        places.append(
+                            PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts), person)
+                        )
         return places
 
-    def require_no_conflict(self, stores: Stores, dataset: Dataset, person: DataSubject) -> None:
-        """Refuse if an upsert without the subject field has missed one of the person's moved documents."""
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
+        """Refuse if an upsert without the subject field has missed one of the people's moved documents."""
         finder, count = ConflictFinder(stores, dataset), 0
         for pair in filter(finder.is_open, finder.find_all_pairs({subject_path(dataset): {"$exists": False}})):
             moved, _ = to_lake_batch(RawBatch.from_documents([pair.moved]), dataset)
-            count += erasure_mask(moved, dataset, person).true_count
+            count += SubjectMatcher(dataset, people).mask(moved).true_count
         if count:
             cause = f"{plural(count, 'hot document')} of the person would stay, as an upsert left out {dataset.subject}"
             hint = f"Nothing was erased. Combine the versions with `{CONFLICTS_COMMAND} {dataset.name}` first."
             raise errors.DocumentConflict("erase from", dataset.name, cause, hint)
 
-    def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
-        """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""
+    def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
+        """Return the names that `match` chooses from the subject values of a dataset's collections."""
+        names: set[str] = set()
         for _, documents in list_servers(stores):
             for collection in _dataset_collections(stores, documents, dataset):
-                yield from erasure_mongo.iter_subjects(
-                    documents, collection, subject_path(dataset), time_field(dataset)
+                names |= match(
+                    erasure_mongo.iter_subjects(documents, collection, subject_path(dataset), time_field(dataset))
                 )
+        return names
 
     def times_after(
-        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
-    ) -> Iterator[datetime]:
-        """Yield the times of the person's documents in these places that are dated after `until`."""
+        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+    ) -> Iterator[tuple[DataSubject, datetime]]:
+        """Yield the times of the people's documents in these places that are dated after `until`."""
         by_store = dict(list_servers(stores))
-        for store, collection in (item.place.split(":", 1) for item in places if item.store == "documents"):
-            yield from (at for at in _document_times(by_store[store], collection, dataset, person) if at and at > until)
+        for item in places:
+            if item.store == "documents":
+                store, collection = item.place.split(":", 1)
+                times = _document_times(by_store[store], collection, dataset, item.person)
+                yield from ((item.person, at) for at in times if at and at > until)
 
     def erase(
         self,
         stores: Stores,
         dataset: Dataset,
         places: Sequence[PersonRows],
-        person: DataSubject,
-        erasure: RunningErasure,
+        locator: RowLocator,
+        erasures: RunningErasures,
         spared_ranges: SparedRanges,
         actor: str,
     ) -> None:
@@ -100,12 +111,12 @@ class DocumentErasure:
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
                 removed_count = erasure_mongo.remove_documents(
-                    by_store[store], collection, subject_path(dataset), person, time_field(dataset), spared_ranges
+                    by_store[store], collection, subject_path(dataset), item.person, time_field(dataset), spared_ranges
                 )
                 if collection == f"warm_{dataset.name}":
                     _recount_warm_units(stores, dataset, by_store[store], collection, begins)
                 erasure_ledger.recount_rehydrated(ledger, collection, removed_count)
-                erasure_ledger.record_outcome(ledger, erasure, item.place, {"removed": removed_count})
+                erasure_ledger.record_outcome(ledger, erasures[item.person], item.place, {"removed": removed_count})
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Do nothing: MongoDB keeps no record of units."""

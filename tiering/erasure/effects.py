@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Protocol
 
 from tiering.erasure.documents import DocumentErasure
-from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
-from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.locator import RowLocator
+from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, Subjects
+from tiering.erasure.stores.ledger import RunningErasures
 from tiering.erasure.tables import TableErasure
 from tiering.model import Dataset, Form, Unit
 from tiering.stores.opening import Stores
@@ -17,31 +18,31 @@ from tiering.stores.opening import Stores
 class ErasureEffects(Protocol):
     """Finds and erases a person in the hot and warm stores."""
 
-    def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
-        """Find the places that contain the person's rows, and count them per unit."""
+    def find(self, stores: Stores, dataset: Dataset, locator: RowLocator) -> list[PersonRows]:
+        """Find the places that contain the people's rows, and count them per unit."""
 
-    def require_no_conflict(self, stores: Stores, dataset: Dataset, person: DataSubject) -> None:
-        """Refuse if a part of one of the person's rows would stay, because it does not name them."""
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
+        """Refuse if a part of one of the people's rows would stay, because it does not name them."""
 
-    def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
-        """Yield the subject values of each place, with the earliest time of their rows."""
+    def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
+        """Pass all subject values to `match`, some at a time, and return the names that it has chosen."""
 
     def times_after(
-        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
-    ) -> Iterator[datetime]:
-        """Yield the times of the person's rows in these places that are dated after `until`."""
+        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+    ) -> Iterator[tuple[DataSubject, datetime]]:
+        """Yield the times of the people's rows in these places that are dated after `until`."""
 
     def erase(
         self,
         stores: Stores,
         dataset: Dataset,
         places: Sequence[PersonRows],
-        person: DataSubject,
-        erasure: RunningErasure,
+        locator: RowLocator,
+        erasures: RunningErasures,
         spared: SparedRanges,
         actor: str,
     ) -> None:
-        """Erase the person from these places, except in the spared time ranges."""
+        """Erase the people from these places, except in the spared time ranges."""
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Tell the hot store that a unit without rows has left the ledger."""

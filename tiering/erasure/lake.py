@@ -1,28 +1,32 @@
 """Erase a person's rows from the lake: rewrite the files, verify and swap them in, and purge the old state.
 
-Row counts and fingerprints are sums, so each new file is verified to equal the old one minus the person's rows. Files
+Row counts and fingerprints are sums, so each new file is verified to equal the old one minus the people's rows. Files
 are swapped in batches, with Iceberg and the ledger in one transaction. The old snapshots, manifests (whose column
 bounds contain values) and object versions are then deleted. There is no undo window.
 """
 
 from __future__ import annotations
 
+import io
 import tempfile
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import IO
+from typing import IO, cast
 
 import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure.effects import effects_of
-from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, parse_unit_begin, subtract_fingerprint
+from tiering.erasure.locator import RowLocator
+from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores import ledger as erasure_ledger
-from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.stores.lake import SubjectMatcher
+from tiering.erasure.stores.ledger import RunningErasures
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.documents.collections import fingerprint_file
 from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, swap_cold, write_lake_file
@@ -42,6 +46,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
 from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute
+from tiering.stores.progress import Progress
 
 PARALLEL_READS = 8
 PARALLEL_REWRITES = 2
@@ -53,7 +58,7 @@ FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class RewrittenFile:
-    """A unit's file before and after the rewrite. `new` is None if it contained only the person's rows."""
+    """A unit's file before and after the rewrite. `new` is None if it contained only the people's rows."""
 
     old: UnitRecord
     new: UnitRecord | None
@@ -70,7 +75,9 @@ def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[byt
     """Open an object or, if a delete marker hides it, its newest version. Raise NotFound if it has none."""
     with ExitStack() as stack:
         try:
-            file: IO[bytes] = stack.enter_context(objects.open(key))
+            # Without the read-ahead, which would download the columns between those that are wanted.
+            buffered = cast(io.BufferedReader, stack.enter_context(objects.open(key)))
+            file = cast(IO[bytes], buffered.raw)
         except errors.NotFound:
             version = next((v for v in objects.versions_of(key) if not v.is_delete_marker), None)
             if version is None:
@@ -81,9 +88,9 @@ def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[byt
 
 
 def find_person_rows(
-    stores: Stores, dataset: Dataset, person: DataSubject, skipped_keys: Collection[str] = ()
+    stores: Stores, dataset: Dataset, locator: RowLocator, skipped_keys: Collection[str] = ()
 ) -> list[PersonRows]:
-    """Find the objects of a dataset that contain the person's rows, including superseded and unknown ones.
+    """Find the objects of a dataset that contain the people's rows, including superseded and unknown ones.
 
     A damaged superseded object cannot be shown to lack them. It counts as having one such row, and so is deleted.
 
@@ -94,27 +101,39 @@ def find_person_rows(
     missing_keys = {stores.key(record.location) for record in _units_without_object(stores, dataset)} if keys else set()
     trash_locations = {item.location for item in stores.ledger.trash(dataset.name)} if keys else set()
 
-    def count_rows(key: str) -> int:
+    matcher = SubjectMatcher(dataset, locator.people)
+
+    def count_rows(key: str) -> Counter[DataSubject]:
         location = stores.location(key)
+        if key in missing_keys:
+            return Counter()
+        if key in locator.lake_counts:
+            return locator.lake_counts[key]
         try:
             with open_object(stores, stores.objects, key) as file:
-                row_count = 0 if key in missing_keys else erasure_lake.count_person_rows(file, dataset, person)
-            return row_count or int(location in trash_locations and _is_damaged(stores.objects, key))
+                counts = matcher.count_rows(file)
+            if not counts and location in trash_locations and _is_damaged(stores.objects, key):
+                return Counter(locator.people)
+            locator.lake_counts[key] = counts
+            return counts
         except errors.NotFound:  # swept meanwhile
-            return 0
+            return Counter()
         except errors.CorruptCopy as exc:
             if location in trash_locations:
-                return 1
+                return Counter(locator.people)
             hint = f"Run `tiering scrub --object {location}`, then erase again."
             raise errors.CorruptCopy("search", location, exc.cause, hint) from exc
 
+    places = []
+    progress = Progress("find rows in the lake of", dataset.name, len(keys), "object")
     with ThreadPoolExecutor(PARALLEL_READS, "erase-find") as pool:
-        counts = dict(zip(keys, pool.map(count_rows, keys), strict=True))
-    return [
-        PersonRows("lake", stores.location(key), dataset.name, {parse_unit_begin(key): count})
-        for key, count in counts.items()
-        if count
-    ]
+        for key, counts in zip(keys, pool.map(count_rows, keys), strict=True):
+            progress.advance(1)
+            for person, count in counts.items():
+                places.append(
+                    PersonRows("lake", stores.location(key), dataset.name, {parse_unit_begin(key): count}, person)
+                )
+    return places
 
 
 def _is_damaged(objects: S3Objects, key: str) -> bool:
@@ -123,12 +142,13 @@ def _is_damaged(objects: S3Objects, key: str) -> bool:
 
 
 def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
-) -> Iterator[datetime]:
-    """Yield the times of the person's rows in these places that are dated after `until`."""
-    for key in (stores.key(item.place) for item in places if item.store == "lake"):
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+) -> Iterator[tuple[DataSubject, datetime]]:
+    """Yield the times of the people's rows in these places that are dated after `until`."""
+    matcher = SubjectMatcher(dataset, locator.people)
+    for key in {stores.key(item.place) for item in places if item.store == "lake"}:
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
-            yield from erasure_lake.times_after(file, dataset, person, until)
+            yield from matcher.times_after(file, until)
 
 
 def list_missing_objects(
@@ -160,30 +180,37 @@ def erase_from_lake(
     stores: Stores,
     dataset: Dataset,
     places: Sequence[PersonRows],
-    person: DataSubject,
-    erasure: RunningErasure,
-    now: datetime,
+    erasures: RunningErasures,
     actor: str,
 ) -> None:
-    """Rewrite the objects found without the person's rows, and purge the old objects."""
+    """Rewrite the objects found without the people's rows, and purge the old objects."""
     cold_records = {record.location: record for record in stores.ledger.units(dataset.name) if record.tier is Tier.COLD}
-    records = [cold_records[item.place] for item in places if item.place in cold_records]
+    by_location = _group_by_location(places)
+    records = [cold_records[location] for location in by_location if location in cold_records]
+    matcher = SubjectMatcher(dataset, list(erasures))
     for start in range(0, len(records), UNITS_PER_SWAP):
         batch = records[start : start + UNITS_PER_SWAP]
         with ThreadPoolExecutor(PARALLEL_REWRITES, "erase-rewrite") as pool:
-            rewrites = list(pool.map(lambda record: _rewrite_file(stores, dataset, record, person), batch))
-        _swap_files(stores, dataset, rewrites, erasure, actor)
-    purge_old_objects(stores, dataset, places, erasure, actor)
+            rewrites = list(pool.map(lambda record: _rewrite_file(stores, dataset, record, matcher), batch))
+        _swap_files(stores, dataset, rewrites, by_location, erasures, actor)
+    purge_old_objects(stores, dataset, places, erasures, actor)
 
 
-def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject) -> RewrittenFile:
+def _group_by_location(places: Sequence[PersonRows]) -> dict[str, list[PersonRows]]:
+    by_location = defaultdict(list)
+    for item in places:
+        by_location[item.place].append(item)
+    return by_location
+
+
+def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, matcher: SubjectMatcher) -> RewrittenFile:
     with open_lake_file(stores, record) as old_file:
         columns = erasure_lake.columns_of(old_file)
 
         def read_rows(*, keep: bool) -> Iterator[pa.RecordBatch]:
             old_file.seek(0)
             batches = read_parquet_batches(old_file, columns)
-            return erasure_lake.filter_batches(batches, dataset, person, keep=keep)
+            return erasure_lake.filter_batches(batches, matcher, keep=keep)
 
         hashed_columns = _fingerprint_columns(record, columns)
 
@@ -199,7 +226,7 @@ def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, person: 
             old_fingerprint = None
         old_fingerprint = old_fingerprint or hash_old(FINGERPRINT_VERSION)
         erased_part = fingerprint_file(dataset, read_rows(keep=False), hashed_columns)
-        expected = subtract_fingerprint(old_fingerprint, erased_part)
+        expected = old_fingerprint - erased_part
         if expected.row_count == 0:
             return RewrittenFile(record, None, erased_part.row_count)
         old_file.seek(0)
@@ -227,7 +254,12 @@ def _fingerprint_columns(record: UnitRecord, columns: tuple[Column, ...]) -> tup
 
 
 def _swap_files(
-    stores: Stores, dataset: Dataset, rewrites: Sequence[RewrittenFile], erasure: RunningErasure, actor: str
+    stores: Stores,
+    dataset: Dataset,
+    rewrites: Sequence[RewrittenFile],
+    places: Mapping[str, Sequence[PersonRows]],
+    erasures: RunningErasures,
+    actor: str,
 ) -> None:
     """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
@@ -242,6 +274,7 @@ def _swap_files(
             return
         new_records = [item.new for item in swaps if item.new]
         swap_cold(stores, connection, dataset, [item.old for item in swaps], new_records)
+        row_counts = defaultdict(list)
         for item in swaps:
             if not item.new:
                 # Remove an empty unit, so that later rows are ordinary hot rows and move as usual.
@@ -249,9 +282,12 @@ def _swap_files(
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
-            erasure_ledger.record_outcome(connection, erasure, item.old.location, details, "FOUND")
-        details = {"erasure": erasure.erasure_id, "files": len(swaps), "rows": sum(r.row_count for r in swaps)}
-        append_audit(connection, actor, "erase-rewrite", dataset.name, None, details)
+            for place in places[item.old.location]:
+                erasure_ledger.record_outcome(connection, erasures[place.person], place.place, details, "FOUND")
+                row_counts[place.person].append(place.row_count)
+        for person, counts in row_counts.items():
+            details = {"erasure": erasures[person].erasure_id, "files": len(counts), "rows": sum(counts)}
+            append_audit(connection, actor, "erase-rewrite", dataset.name, None, details)
     for item in swaps:
         if not item.new:
             with suppress(errors.CommitConflict):  # the old files must still be purged; the guard only stays stricter
@@ -259,7 +295,7 @@ def _swap_files(
 
 
 def purge_old_objects(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: RunningErasure, actor: str
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasures: RunningErasures, actor: str
 ) -> None:
     """Delete what still refers to the person: all versions of the old files, snapshots and unreferenced manifests.
 
@@ -276,32 +312,29 @@ def purge_old_objects(
         referenced = _expire_snapshots(stores, dataset)
         records = {record.unit.begin: record for record in read_units(connection, dataset.name, fingerprints=False)}
         referenced |= {record.location for record in records.values()}
-        old_locations = [item.place for item in places if item.place not in referenced]
+        old_places = [item for item in places if item.place not in referenced]
+        old_locations = _group_by_location(old_places)
         manifests = _unreferenced_manifests(stores, dataset, referenced)
         successors = {
-            stores.key(item.place): _successor_key(stores, item, records)
-            for item in places
-            if item.place in old_locations
+            stores.key(location): _successor_key(stores, items, records) for location, items in old_locations.items()
         }
         successors |= {key: None for key, _ in manifests if stores.location(key) not in referenced}
         if successors:  # before the deletion, so that no mirror copies them back
+            request = next(iter(erasures.values())).request  # the record protects everybody, whoever it names
             compliance_records.add_records(
-                stores, [ErasedObjects(erasure.request.subject_hash, successors)], requires_lake=True
+                stores, [ErasedObjects(request.subject_hash, successors)], requires_lake=True
             )
         stores.objects.delete([stores.key(place) for place in old_locations])
         stores.objects.delete_versions(manifests)
         for place in old_locations:
             set_reclaimed(connection, "lake", place, is_gone=True)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
-            erasure_ledger.record_outcome(connection, erasure, place, {})
-        append_audit(
-            connection,
-            actor,
-            "erase-purge",
-            dataset.name,
-            None,
-            {"erasure": erasure.erasure_id, "files": len(old_locations)},
-        )
+        for item in old_places:
+            erasure_ledger.record_outcome(connection, erasures[item.person], item.place, {})
+        file_counts = Counter(item.person for item in old_places)
+        for person, erasure in erasures.items():
+            details = {"erasure": erasure.erasure_id, "files": file_counts[person]}
+            append_audit(connection, actor, "erase-purge", dataset.name, None, details)
 
 
 def purge_manifests(
@@ -337,14 +370,14 @@ def _expire_snapshots(stores: Stores, dataset: Dataset) -> set[str]:
     return set(stores.lake.snapshot_files(dataset.name))
 
 
-def _successor_key(stores: Stores, place: PersonRows, records: Mapping[datetime, UnitRecord]) -> str | None:
-    key = stores.key(place.place)
+def _successor_key(stores: Stores, places: Sequence[PersonRows], records: Mapping[datetime, UnitRecord]) -> str | None:
+    key = stores.key(places[0].place)
     begin = parse_unit_begin(key)
     if begin is None:
         return None
     if begin not in records:  # emptied, unless it has other rows too: the superseded object of a unit that is hot again
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
-            return "" if read_footer(file)[1] == sum(place.counts.values()) else None
+            return "" if read_footer(file)[1] == sum(item.row_count for item in places) else None
         return None
     return stores.key(records[begin].location) if records[begin].tier is Tier.COLD else None
 

@@ -6,20 +6,26 @@ Anything that is stored identifies the person only by a keyed hash.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import chain
 from mmap import mmap
 from typing import Any
 
 from tiering.errors import PermanentError
-from tiering.model import ColumnPrint, Fingerprint
 from tiering.model.text import one_line, plural
 
 SHORT_NAME_BYTES_MAX = 5
 """Names up to this length occur by chance: five bytes in a few gigabytes of compressed data, `12` in any JSON."""
 
+PEOPLE_MAX = 1000
+"""The most people in one run. Their names are sent with each transaction, and their plans are in memory."""
+
+SCAN_MEGABYTES_PER_SECOND = 200
+
 OUT_OF_REACH = (
+    "rows that were written, updated or moved after the erasure began: the stores are not read in one snapshot",
     "backups and archived WAL and oplog, until their retention ends; after a restore, `tiering reconcile` erases again",
     "the database servers' current WAL and oplog, and replicas until they have replayed it",
     "free space in pages and on disks, until it is overwritten",
@@ -33,6 +39,9 @@ OUT_OF_REACH = (
 )
 
 _UNIT_KEY = re.compile(r"/(\d{8})(?:t(\d\d))?-g\d+-[0-9a-f]+\.parquet$")
+
+Subjects = Iterable[tuple[str, datetime | None]]
+"""Subject values, each with the earliest time of its rows."""
 
 SparedRanges = Sequence[tuple[datetime, datetime]]
 """The `[begin, end)` ranges of the units that an obstacle protects."""
@@ -86,6 +95,7 @@ class PersonRows:
     place: str
     dataset: str
     counts: Mapping[datetime | None, int]
+    person: DataSubject
 
     @property
     def row_count(self) -> int:
@@ -135,30 +145,26 @@ def parse_unit_begin(key: str) -> datetime | None:
 
 
 class ErasureRefused(PermanentError):
-    """A legal hold or object lock blocks the erasure, and nothing was changed. `obstacles` has the details."""
+    """A legal hold or object lock blocks the erasure, and nothing was changed.
+
+    Attributes:
+        obstacles: those of all people.
+        obstacles_by_person: the same, for each person of the run in order.
+    """
 
     obstacles: tuple[ErasureObstacle, ...] = ()
+    obstacles_by_person: Sequence[tuple[ErasureObstacle, ...]] = ()
 
 
-def refusal_error(obstacles: Sequence[ErasureObstacle]) -> ErasureRefused:
+def refusal_error(obstacles_by_person: Sequence[tuple[ErasureObstacle, ...]]) -> ErasureRefused:
     """Create the error that lists every obstacle."""
     hint = "Lift the holds, wait for the locks to expire, or erase everything else now with --except-locked."
-    error = ErasureRefused("erase", "the person", "; ".join(map(str, obstacles)), hint)
-    error.obstacles = tuple(obstacles)
+    obstacles = tuple(chain.from_iterable(obstacles_by_person))
+    subject = "the person" if len(obstacles_by_person) == 1 else "the people"
+    error = ErasureRefused("erase", subject, "; ".join(map(str, obstacles)), hint)
+    error.obstacles = obstacles
+    error.obstacles_by_person = obstacles_by_person
     return error
-
-
-def subtract_fingerprint(whole: Fingerprint, part: Fingerprint) -> Fingerprint:
-    """Subtract some rows' fingerprint from the whole, column by column, modulo 2**64."""
-    assert whole.version == part.version, "the part is hashed in the version of the whole"
-    parts = {column.name: column for column in part.columns}
-    columns = tuple(
-        ColumnPrint(
-            c.name, c.value_count - parts[c.name].value_count, (c.hash_sum - parts[c.name].hash_sum) % (1 << 64)
-        )
-        for c in whole.columns
-    )
-    return Fingerprint(whole.row_count - part.row_count, columns, whole.version)
 
 
 def certificate_text(certificate: Mapping[str, Any]) -> str:
@@ -182,6 +188,7 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         *(f"  {hit['place']}: {hit['text']}" for hit in proof["hits"]),
         "",
         "Not covered:",
+        *(f"  {text}" for text in proof.get("limits", ())),
         *(f"  {text}" for text in certificate["out_of_reach"]),
     ]
     if until := certificate.get("backups_until"):

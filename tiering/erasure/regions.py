@@ -37,6 +37,10 @@ class PurgeResult:
     deleted: dict[str, int] = field(default_factory=dict)
     left: list[tuple[OutstandingPlace, set[str] | None]] = field(default_factory=list)
 
+    def unfinished_regions(self, subject_hashes: set[str]) -> set[str]:
+        """Return the regions that are outstanding for all of these people, and so need no search for traces."""
+        return {item.place for item, hashes in self.left if hashes is None or subject_hashes <= hashes}
+
     def outstanding(self, subject_hash: str) -> list[OutstandingPlace]:
         """List what is left of one person."""
         return [place for place, hashes in self.left if hashes is None or subject_hash in hashes]

@@ -1,14 +1,17 @@
-"""Find a person's rows and their obstacles, and delete them tier by tier, in rounds.
+"""Find people's rows and their obstacles, and delete them tier by tier, in rounds.
 
-Each round searches from scratch, so a rerun completes a killed run, and rows that a concurrent move has relocated are
-found at their new place. Every location is recorded in the ledger before it is modified.
+Each round lists all tables and objects again, so a rerun completes a killed run, and rows that a concurrent move has
+relocated are found at their new place. Every location is recorded in the ledger before it is modified.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import defaultdict
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import cache
+from itertools import chain
 
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
@@ -16,11 +19,12 @@ from tiering import errors
 from tiering.access.plan.sessions import all_user_keys
 from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
+from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows
 from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.stores.ledger import RunningErasure, RunningErasures
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
@@ -51,35 +55,54 @@ class ErasurePlan:
         )
         return [item for item in remaining_places if item.counts]
 
+    def blocked_units(self, dataset: Dataset) -> frozenset[datetime]:
+        """Return the starts of a dataset's units that an obstacle blocks."""
+        return frozenset(o.begin for o in self.obstacles if o.dataset == dataset.name and o.begin is not None)
 
-def plan_erasure(stores: Stores, person: DataSubject, skipped_keys: Collection[str] = ()) -> ErasurePlan:
-    """Find a person's rows in every store, except in the lake objects `skipped_keys`, and every obstacle. Read-only."""
+
+ErasurePlans = Mapping[DataSubject, ErasurePlan]
+
+
+def plan_erasure(stores: Stores, person: DataSubject) -> ErasurePlan:
+    """Find a person's rows in every store, and every obstacle. Read-only."""
+    return plan_erasures(stores, RowLocator([person]))[person]
+
+
+def plan_erasures(stores: Stores, locator: RowLocator, skipped_keys: Collection[str] = ()) -> ErasurePlans:
+    """Like `plan_erasure` for several people, with one search. The lake objects `skipped_keys` are not read."""
     for dataset in subject_datasets(stores):
         require_definition(stores, dataset)
-    places = [
-        item
-        for dataset in subject_datasets(stores)
-        for item in _find_person_rows(stores, dataset, person, skipped_keys)
-    ]
-    keys = erasure_redis.count_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
-    places += [PersonRows("redis", f"redis {kind}", "", {None: count}) for kind, count in sorted(keys.items())]
-    return ErasurePlan(tuple(places), tuple(o for item in places for o in _find_obstacles(stores, item)))
+    places = defaultdict(list)
+    obstacles = defaultdict(list)
+    read_lock_end = cache(lambda location: lake.object_lock_end(stores.objects, stores.key(location)))
+    for dataset in subject_datasets(stores):
+        dataset_places = effects_of(dataset).find(stores, dataset, locator)
+        dataset_places += lake.find_person_rows(stores, dataset, locator, skipped_keys)
+        holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
+        for item in dataset_places:
+            lock = read_lock_end(item.place) if item.store == "lake" else None
+            places[item.person].append(item)
+            obstacles[item.person].extend(_find_obstacles(dataset, item, holds, lock))
+    for (person, kind), count in erasure_redis.count_keys(stores.heat, locator.finder).items():
+        places[person].append(PersonRows("redis", f"redis {kind}", "", {None: count}, person))
+    return {person: ErasurePlan(tuple(places[person]), tuple(obstacles[person])) for person in locator.people}
 
 
-def _find_person_rows(
-    stores: Stores, dataset: Dataset, person: DataSubject, skipped_keys: Collection[str]
-) -> list[PersonRows]:
-    places = effects_of(dataset).find(stores, dataset, person)
-    return [*places, *lake.find_person_rows(stores, dataset, person, skipped_keys)]
+def all_places(plans: ErasurePlans) -> list[PersonRows]:
+    """List what was found of everybody."""
+    return list(chain.from_iterable(plan.found for plan in plans.values()))
 
 
-def _find_obstacles(stores: Stores, item: PersonRows) -> list[ErasureObstacle]:
+def erasable_places(plans: ErasurePlans, dataset: Dataset) -> list[PersonRows]:
+    """List everybody's erasable rows in one dataset."""
+    places = chain.from_iterable(plan.erasable for plan in plans.values())
+    return [item for item in places if item.dataset == dataset.name]
+
+
+def _find_obstacles(
+    dataset: Dataset, item: PersonRows, holds: Mapping[datetime | None, str], lock: datetime | None
+) -> list[ErasureObstacle]:
     """List the legal holds and object locks that cover these rows, per unit."""
-    dataset = stores.policies.dataset(item.dataset)
-    if dataset is None:
-        return []
-    holds = {hold.begin: hold.reason for hold in stores.ledger.holds(item.dataset)}
-    lock = lake.object_lock_end(stores.objects, stores.key(item.place)) if item.store == "lake" else None
     obstacles = []
     for begin, count in item.counts.items():
         reason = holds.get(begin) or holds.get(None)
@@ -101,38 +124,42 @@ def _policy_lock_end(dataset: Dataset, item: PersonRows, begin: datetime | None)
     return due_time(unit_bounds(begin, dataset.unit)[1], dataset.policy.retention)
 
 
-def times_after(stores: Stores, plan: ErasurePlan, person: DataSubject, until: datetime) -> tuple[datetime, ...]:
-    """List the times of the person's rows that are dated after `until`."""
-    times: set[datetime] = set()
+def times_after(
+    stores: Stores, plans: ErasurePlans, locator: RowLocator, until: datetime
+) -> dict[DataSubject, set[datetime]]:
+    """List the times of each person's rows that are dated after `until`."""
+    times: dict[DataSubject, set[datetime]] = {person: set() for person in plans}
     for dataset in subject_datasets(stores):
-        dataset_places = [item for item in plan.found if item.dataset == dataset.name]
+        dataset_places = [item for item in all_places(plans) if item.dataset == dataset.name]
         current_begin = read_grid(stores, dataset).unit_at(on_clock(dataset, until))[0] if dataset_places else until
         places = [
             item for item in dataset_places if any(begin is None or begin >= current_begin for begin in item.counts)
         ]
         if places:
-            times.update(effects_of(dataset).times_after(stores, dataset, places, person, until))
-            times.update(lake.times_after(stores, dataset, places, person, until))
-    return tuple(sorted(times))
+            in_databases = effects_of(dataset).times_after(stores, dataset, places, locator, until)
+            for person, at in chain(in_databases, lake.times_after(stores, dataset, places, locator, until)):
+                times[person].add(at)
+    return times
 
 
 def run_rounds(
     stores: Stores,
-    plan: ErasurePlan,
-    person: DataSubject,
-    erasure: RunningErasure,
+    plans: ErasurePlans,
+    locator: RowLocator,
+    erasures: RunningErasures,
     now: datetime,
     actor: str,
     wait_seconds: float,
     skipped_keys: Collection[str] = (),
-) -> ErasurePlan:
-    """Erase what the plan found until a new search finds nothing erasable, and return that search.
+) -> ErasurePlans:
+    """Erase what the plans found until a new search finds nothing erasable, and return that search.
 
     A high-water mark is written before and after, so that a restore of any store to an earlier point is noticed.
     """
     marks.advance_marks(stores)
     for _ in range(ROUNDS_MAX):
-        _record_found_places(stores, erasure, plan)
+        for person, erasure in erasures.items():
+            _record_found_places(stores, erasure, plans[person])
         retrying = Retrying(
             retry=retry_if_exception_type((errors.LeaseHeld, errors.CommitConflict)),
             wait=wait_random_exponential(multiplier=0.1, max=5.0),
@@ -141,21 +168,22 @@ def run_rounds(
         )
         for attempt in retrying:
             with attempt:
-                _run_round(stores, plan, person, erasure, now, actor)
-                plan = plan_erasure(stores, person, skipped_keys)
-        if not plan.erasable:
+                _run_round(stores, plans, locator, erasures, now, actor)
+                if locator.people[0].until:  # when an erasure is applied again, this search is its only proof
+                    locator.forget_positions()
+                plans = plan_erasures(stores, locator, skipped_keys)
+        if not any(plan.erasable for plan in plans.values()):
             break
-    samples.erase_samples(stores, erasure)
+    samples.erase_samples(stores, erasures.values())
     invalidate_cache(stores)  # also results that do not name the person, and reads that were in progress
     marks.advance_marks(stores)
-    _record_outcomes(stores, erasure, plan)
-    changed_tables = [
-        p["place"]
-        for p in erasure_ledger.list_places(stores.warm, erasure)
-        if p["store"] in ("hot", "warm", samples.STORE)
-    ]
-    tables.refresh_statistics(stores, person, changed_tables)
-    return plan
+    changed_tables: set[str] = set()
+    for person, erasure in erasures.items():
+        _record_outcomes(stores, erasure, plans[person])
+        places = erasure_ledger.list_places(stores.warm, erasure)
+        changed_tables.update(place["place"] for place in places if place["store"] in ("hot", "warm", samples.STORE))
+    tables.refresh_statistics(stores, locator.people, sorted(changed_tables))
+    return plans
 
 
 def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
@@ -168,28 +196,35 @@ def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasureP
 
 
 def _run_round(
-    stores: Stores, plan: ErasurePlan, person: DataSubject, erasure: RunningErasure, now: datetime, actor: str
+    stores: Stores, plans: ErasurePlans, locator: RowLocator, erasures: RunningErasures, now: datetime, actor: str
 ) -> None:
     """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
-    places = plan.erasable
-    unpurged_datasets = {
-        place["dataset"] for place in erasure_ledger.list_places(stores.warm, erasure)
-        if place["store"] == "lake" and place["state"] == "FOUND"
-    }  # fmt: skip
+    unpurged: dict[str, dict[DataSubject, RunningErasure]] = defaultdict(dict)
+    for person, erasure in erasures.items():
+        for place in erasure_ledger.list_places(stores.warm, erasure):
+            if place["store"] == "lake" and place["state"] == "FOUND":
+                unpurged[place["dataset"]][person] = erasure
     for dataset in subject_datasets(stores):
-        dataset_places = [item for item in places if item.dataset == dataset.name]
-        blocked_units = [o.begin for o in plan.obstacles if o.dataset == dataset.name and o.begin is not None]
-        spared_ranges = list(map(read_grid(stores, dataset).unit_at, blocked_units)) if blocked_units else []
-        if dataset_places and dataset.is_tiered:
+        places = erasable_places(plans, dataset)
+        if places and dataset.is_tiered:
             lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
             _require_retired_sources(stores, dataset)
-        if in_databases := [item for item in dataset_places if item.store != "lake"]:
-            effects_of(dataset).erase(stores, dataset, in_databases, person, erasure, spared_ranges, actor)
-        if in_lake := [item for item in dataset_places if item.store == "lake"]:
-            lake.erase_from_lake(stores, dataset, in_lake, person, erasure, now, actor)
-        elif dataset.name in unpurged_datasets:
-            lake.purge_old_objects(stores, dataset, [], erasure, actor)
-    erasure_redis.remove_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
+        # A locked object spares its unit only for the people who have rows in it.
+        by_blocked_units = defaultdict(list)
+        for item in places:
+            if item.store != "lake":
+                by_blocked_units[plans[item.person].blocked_units(dataset)].append(item)
+        for blocked_units, in_databases in by_blocked_units.items():
+            spared_ranges = list(map(read_grid(stores, dataset).unit_at, blocked_units)) if blocked_units else []
+            effects_of(dataset).erase(stores, dataset, in_databases, locator, erasures, spared_ranges, actor)
+        if in_lake := [item for item in places if item.store == "lake"]:
+            lake.erase_from_lake(
+                stores, dataset, in_lake, {item.person: erasures[item.person] for item in in_lake}, actor
+            )
+        elif dataset.name in unpurged:
+            lake.purge_old_objects(stores, dataset, [], unpurged[dataset.name], actor)
+    keys = list(chain.from_iterable(all_user_keys(person.name) for person in erasures))
+    erasure_redis.remove_keys(stores.heat, keys, locator.finder.find_people)
 
 
 def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:

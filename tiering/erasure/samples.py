@@ -6,6 +6,8 @@ subject loses all its samples. The verdicts and counts stay.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.ledger import RunningErasure
@@ -18,17 +20,21 @@ from tiering.stores.opening import Stores
 STORE = "results"
 
 
-def erase_samples(stores: Stores, erasure: RunningErasure) -> None:
-    """Delete the samples, and record that for the certificate. Call it once the person's rows are gone."""
-    earlier_count = sum(
-        place["details"]["results"]
-        for place in erasure_ledger.list_places(stores.warm, erasure)
-        if place["store"] == STORE
-    )
+def erase_samples(stores: Stores, erasures: Collection[RunningErasure]) -> None:
+    """Delete the samples, and record that for the certificates. Call it once the people's rows are gone."""
+    earlier_counts = [_count_erased_results(stores, erasure) for erasure in erasures]
     with stores.warm.transaction("erase", validations.SAMPLES) as connection:
-        if count := validations.erase_samples(connection, [dataset.name for dataset in subject_datasets(stores)]):
+        count = validations.erase_samples(connection, [dataset.name for dataset in subject_datasets(stores)])
+        if not count:
+            return
+        for erasure, earlier_count in zip(erasures, earlier_counts, strict=True):
             erasure_ledger.record_place(connection, erasure, validations.SAMPLES, STORE, "", None, 0)
             erasure_ledger.record_outcome(connection, erasure, validations.SAMPLES, {"results": earlier_count + count})
+
+
+def _count_erased_results(stores: Stores, erasure: RunningErasure) -> int:
+    places = erasure_ledger.list_places(stores.warm, erasure)
+    return sum(place["details"]["results"] for place in places if place["store"] == STORE)
 
 
 def erase_restored_samples(stores: Stores, registry: ErasureRegistry, *, dry_run: bool) -> list[str]:

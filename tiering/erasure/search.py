@@ -6,17 +6,17 @@ person. Redis has no times, so it carries a marker, and is searched only if it h
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from datetime import datetime
+from functools import partial
 
 import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.effects import effects_of
-from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
+from tiering.erasure.plan import OutstandingPlace, Subjects, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import redis as erasure_redis
@@ -27,9 +27,6 @@ from tiering.model import Dataset
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-
-Subjects = Iterable[tuple[str, datetime | None]]
-"""Subject values, each with the earliest time of its rows."""
 
 
 @dataclass
@@ -57,8 +54,7 @@ def search_stores(stores: Stores, registry: ErasureRegistry, erased_keys: Collec
     """Search every store. Read-only."""
     result = search_lake(stores, registry, erased_keys)
     for dataset in subject_datasets(stores):
-        subjects = effects_of(dataset).subjects(stores, dataset)
-        result.names |= _match_erased_names(registry, _with_earliest_times(dataset, subjects))
+        result.names |= effects_of(dataset).find_erased(stores, dataset, partial(_match_in_dataset, registry, dataset))
     try:
         if erasure_redis.read_marker(stores.heat) != registry.digest:
             result.names |= _match_erased_names(
@@ -115,16 +111,14 @@ def erased_names_in(
     """Return the erased people who may have rows in a lake object; None if the object is gone."""
     try:
         with lake.open_object(stores, objects, key) as file:
-            return _match_erased_names(
-                registry, _with_earliest_times(dataset, erasure_lake.iter_subjects(file, dataset))
-            )
+            return _match_in_dataset(registry, dataset, erasure_lake.iter_subjects(file, dataset))
     except errors.NotFound:
         return None
 
 
-def _with_earliest_times(dataset: Dataset, subjects: Subjects) -> Subjects:
+def _match_in_dataset(registry: ErasureRegistry, dataset: Dataset, subjects: Subjects) -> set[str]:
     """Take the earlier reading of wall clock times: an erasure's `until` is an instant, but its `later` are not."""
-    return ((name, at and min(at, off_clock(dataset, at))) for name, at in subjects)
+    return _match_erased_names(registry, ((name, at and min(at, off_clock(dataset, at))) for name, at in subjects))
 
 
 def _match_erased_names(registry: ErasureRegistry, subjects: Subjects) -> set[str]:

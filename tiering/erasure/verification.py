@@ -1,44 +1,52 @@
-"""Verify an erasure by scanning every object version, text column, document and Redis key for the person's name.
+"""Verify an erasure by scanning every object version, text column, document and Redis key for the people's names.
 
 The name matches as a whole value in subject columns and as a word elsewhere; see `DataSubject.is_mentioned_in`.
 Short names occur by chance in raw bytes, so they are searched for only in decoded data.
+
+The stores are read in the order in which rows move. During an erasure, the ledger records each piece without a trace
+(a block range, a large collection or a lake file), and a rerun skips it. A piece with a trace is read again.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
-import mmap
 import tempfile
-import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import IO
-
-import pyarrow as pa
+from functools import partial
 
 from tiering import errors
 from tiering.erasure.documents import list_servers
+from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, PersonRows
 from tiering.erasure.regions import other_regions
-from tiering.erasure.stores import lake as erasure_lake
+from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.erasure.stores.postgres import bind_person, count_mentions, statistics_mentions, tables_with_text
+from tiering.erasure.stores import table_traces
+from tiering.erasure.stores.file_traces import find_traces
+from tiering.erasure.stores.heaps import read_heap, visit_tables
+from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.stores.postgres import statistics_mentions
+from tiering.erasure.stores.table_traces import TracedTable
 from tiering.erasure.tables import list_databases
 from tiering.model import Dataset
 from tiering.model.text import plural
-from tiering.stores.limits import STORED_BYTES_MAX, gunzip
+from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectVersion
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.pieces import PIECE_BYTES
+from tiering.stores.progress import Progress
+from tiering.stores.scratch_space import require_scratch_space
 
 log = logging.getLogger(__name__)
 
 PARALLEL_READS = 4
-_AVRO_MAGIC = b"Obj\x01"
-_GZIP_MAGIC = b"\x1f\x8b"
-_SYNC_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +59,10 @@ class SubjectMention:
 
 @dataclass(frozen=True, slots=True)
 class ErasureProof:
-    """How much was scanned, and every location that mentions the person. A complete erasure has no hits."""
+    """How much was scanned, and every location that mentions the person. A complete erasure has no hits.
+
+    `limits` has a sentence for each thing that the scan could not check.
+    """
 
     objects: int
     tables: int
@@ -59,6 +70,7 @@ class ErasureProof:
     keys: int
     hits: tuple[SubjectMention, ...]
     is_subjects_only: bool = False
+    limits: tuple[str, ...] = ()
 
     @classmethod
     def from_search(cls, places: Iterable[PersonRows]) -> ErasureProof:
@@ -68,84 +80,181 @@ class ErasureProof:
         )
 
 
-def verify_erasure(stores: Stores, person: DataSubject, skipped_regions: Collection[str] = ()) -> ErasureProof:
+def verify_erasure(stores: Stores, person: DataSubject) -> ErasureProof:
     """Scan every store and the other regions' lake buckets for a person. Read-only."""
-    objects, object_hits = _scan_buckets(stores, person, skipped_regions)
-    tables, table_hits = _scan_tables(stores, person)
-    keys, kinds = erasure_redis.scan_mentions(stores.heat, person.is_mentioned_in)
-    redis_hits = [SubjectMention(f"redis {kind}", plural(kinds.count(kind), "key")) for kind in sorted(set(kinds))]
-    collections, document_hits = _scan_documents(stores, person)
-    return ErasureProof(objects, tables, collections, keys, (*object_hits, *table_hits, *document_hits, *redis_hits))
+    return TraceSearch(stores, RowLocator([person])).run()[person]
 
 
-def _scan_documents(stores: Stores, person: DataSubject) -> tuple[int, list[SubjectMention]]:
-    count, hits = 0, []
-    for store, documents in list_servers(stores):
-        for collection in documents.collections():
-            count += 1
-            if batches := erasure_mongo.count_mentions(documents, collection, person.is_mentioned_in):
-                hits.append(
-                    SubjectMention(f"{store}:{collection}", f"{plural(batches, 'batch', 'batches')} of documents")
-                )
-    return count, hits
+class TraceSearch:
+    """One scan of every store for some people. Without `erasures`, it is read-only and cannot resume.
 
+    Attributes:
+        subject_tables: each person and table with a trace in the subject column.
+    """
 
-def _scan_buckets(
-    stores: Stores, person: DataSubject, skipped_regions: Collection[str]
-) -> tuple[int, list[SubjectMention]]:
-    """Scan this region's lake bucket, and in the others every object version that is not a copy of one here."""
-    versions = list(stores.objects.versions())
-    count, hits = _scan_objects(stores, "", stores.objects, versions, person)
-    scanned_keys = {(version.key, version.size, version.etag) for version in versions}
-    for region, bucket in other_regions(stores).items():
-        try:
+    def __init__(self, stores: Stores, locator: RowLocator, erasures: Collection[RunningErasure] = ()) -> None:
+        self.subject_tables: set[tuple[DataSubject, str]] = set()
+        self._stores = stores
+        self._finder = locator.finder
+        self._pacer = locator.pacer
+        self._hits: dict[DataSubject, list[SubjectMention]] = {person: [] for person in locator.people}
+        self._limits: list[str] = []
+        self._is_resumable = bool(erasures)
+        requests = sorted((erasure.request.subject_hash, erasure.request.opened_at.timestamp()) for erasure in erasures)
+        self._search_id = hashlib.sha256(repr(requests).encode()).hexdigest()
+        self._clean_pieces = erasure_ledger.list_scanned_pieces(stores.warm) if erasures else set()
+
+    def run(self, skipped_regions: Collection[str] = ()) -> dict[DataSubject, ErasureProof]:
+        """Scan, and return the proof of each person."""
+        table_count = sum(self._scan_database(database) for _, database in list_databases(self._stores))
+        collection_count = 0
+        for store, documents in list_servers(self._stores):
+            for collection in documents.collections():
+                collection_count += 1
+                self._scan_collection(f"{store}:{collection}", documents, collection)
+        object_count = self._scan_buckets(skipped_regions)
+        key_count, key_mentions = erasure_redis.scan_mentions(self._stores.heat, self._finder)
+        for (person, kind), count in key_mentions.items():
+            self._add_hit([person], f"redis {kind}", plural(count, "key"))
+        counts = (object_count, table_count, collection_count, key_count)
+        return {
+            person: ErasureProof(*counts, tuple(hits), limits=tuple(self._limits))
+            for person, hits in self._hits.items()
+        }
+
+    def _add_hit(self, people: Iterable[DataSubject], place: str, text: str) -> None:
+        for person in people:
+            self._hits[person].append(SubjectMention(place, text))
+
+    def _hash_piece(self, *identity: object) -> str:
+        """Identify a piece within this search. It is hashed, because a key or a number could be someone's name."""
+        return hashlib.sha256(repr((self._search_id, identity)).encode()).hexdigest()
+
+    def _record_clean(self, piece_hash: str) -> None:
+        if self._is_resumable:
+            erasure_ledger.put_scanned_piece(self._stores.warm, piece_hash)
+
+    def _scan_database(self, database: Postgres) -> int:
+        datasets = self._stores.policies.datasets
+        list_tables = partial(table_traces.list_traced_tables, datasets=datasets, finder=self._finder)
+        with database.transaction("scan", database.name, read_only=True) as connection:
+            total_bytes = sum(table.heap.size_bytes for table in list_tables(connection))
+        progress = Progress("search for traces in", database.name, total_bytes, "piece")
+        results = visit_tables(database, list_tables, partial(self._scan_table, database, progress))
+        for table, counts in results:
+            for (person, column), count in counts.items():
+                self._add_hit([person], table.heap.name, f"{plural(count, 'value')} of column {column}")
+                if column == table.subject:
+                    self.subject_tables.add((person, table.heap.name))
+        with database.transaction("scan", database.name, read_only=True) as connection:
+            for column, people in statistics_mentions(connection, datasets, self._finder.people).items():
+                self._add_hit(people, column, "planner statistics")
+        return len(results)
+
+    def _scan_table(
+        self, database: Postgres, progress: Progress, table: TracedTable
+    ) -> Counter[tuple[DataSubject, str]]:
+        heap = table.heap
+        ranges = heap.split()
+        counts: Counter[tuple[DataSubject, str]] = Counter()
+        for blocks in ranges:
+            piece_hash = self._hash_piece(database.name, heap.file_id, table.columns, blocks.begin, blocks.end)
+            if piece_hash not in self._clean_pieces:
+                with read_heap(database, heap) as connection:
+                    piece_counts = table_traces.count_mentions(connection, table, blocks, self._finder)
+                counts += piece_counts
+                if not piece_counts and blocks.end is not None:  # new rows mostly go to the last range
+                    self._record_clean(piece_hash)
+                self._pacer.wait(blocks.size_bytes)
+            progress.advance(1, blocks.size_bytes)
+        if len(ranges) > 1 and not heap.is_sealed:
+            # An UPDATE can move a row from a block that is still to be read into one that has been.
+            self._limits.append(f"rows of {heap.name} that were updated while it was read in {len(ranges):,} pieces")
+        return counts
+
+    def _scan_collection(self, place: str, documents: MongoDatabase, collection: str) -> None:
+        piece_hash = self._hash_piece(place)
+        if piece_hash in self._clean_pieces:
+            return
+        progress = Progress("search for traces in", place, noun="piece")
+        counts: Counter[DataSubject] = Counter()
+        size_bytes = 0
+        for batch in erasure_mongo.read_raw_batches(documents, collection):
+            counts.update(self._finder.find_people(batch))
+            size_bytes += len(batch)
+            progress.advance(1)
+            self._pacer.wait(len(batch))
+        for person, count in counts.items():
+            self._add_hit([person], place, f"{plural(count, 'batch', 'batches')} of documents")
+        if not counts and size_bytes > PIECE_BYTES:
+            self._record_clean(piece_hash)
+
+    def _scan_buckets(self, skipped_regions: Collection[str]) -> int:
+        """Scan this region's lake bucket, and in the others every object version that is not a copy of one here."""
+        versions = list(self._stores.objects.versions())
+        count = self._scan_objects("", self._stores.objects, versions)
+        scanned_keys = {(version.key, version.size, version.etag) for version in versions}
+        for region, bucket in other_regions(self._stores).items():
             if region in skipped_regions:
                 continue
-            if isinstance(bucket, errors.TieringError):
-                raise bucket
-            extra_versions = [
-                version
-                for version in bucket.versions()
-                if (version.key, version.size, version.etag) not in scanned_keys
-            ]
-            more_count, more_hits = _scan_objects(stores, f"{region}: ", bucket, extra_versions, person)
-            count, hits = count + more_count, hits + more_hits
-        except errors.TieringError as exc:
-            hits.append(SubjectMention(f"region {region}", f"cannot be scanned: {exc.cause}"))
-    return count, hits
+            try:
+                if isinstance(bucket, errors.TieringError):
+                    raise bucket
+                extra_versions = [v for v in bucket.versions() if (v.key, v.size, v.etag) not in scanned_keys]
+                count += self._scan_objects(f"{region}: ", bucket, extra_versions)
+            except errors.TieringError as exc:
+                self._add_hit(self._finder.people, f"region {region}", f"cannot be scanned: {exc.cause}")
+        return count
 
+    def _scan_objects(self, label: str, bucket: S3Objects, versions: Sequence[ObjectVersion]) -> int:
+        for version in versions:
+            self._add_hit(self._finder.find_people(version.key.encode()), f"{label}bucket", "the name of an object")
+        bodies = [version for version in versions if not version.is_delete_marker]
+        progress = Progress("search for traces in", bucket.location(""), sum(body.size for body in bodies), "object")
+        archived_count = 0
+        with ThreadPoolExecutor(PARALLEL_READS, "erase-proof") as pool:
+            for version, traces in zip(bodies, pool.map(partial(self._scan_object, bucket), bodies), strict=True):
+                progress.advance(1, version.size)
+                if traces is None:
+                    archived_count += 1
+                for person, text in traces or ():
+                    self._add_hit([person], label + self._describe_object(bucket, version), text)
+        if archived_count:
+            objects = plural(archived_count, "object")
+            self._limits.append(f"{label}mentions in {objects} in deep archive, outside the datasets with a subject")
+        return len(bodies) - archived_count
 
-def _scan_objects(
-    stores: Stores, label: str, bucket: S3Objects, versions: Sequence[ObjectVersion], person: DataSubject
-) -> tuple[int, list[SubjectMention]]:
-    hits = [
-        SubjectMention(f"{label}bucket", "the name of an object") for v in versions if person.is_mentioned_in(v.key)
-    ]
-    bodies = [v for v in versions if not v.is_delete_marker]
-    with ThreadPoolExecutor(PARALLEL_READS, "erase-proof") as pool:
-        for object_hits in pool.map(lambda version: _scan_object(stores, label, bucket, version, person), bodies):
-            hits += object_hits
-    return len(bodies), hits
+    def _describe_object(self, bucket: S3Objects, version: ObjectVersion) -> str:
+        if self._finder.find_people(version.key.encode()):
+            return "bucket"
+        return bucket.location(version.key) + ("" if version.is_latest else f" version {version.version_id}")
 
-
-def _scan_object(
-    stores: Stores, label: str, bucket: S3Objects, version: ObjectVersion, person: DataSubject
-) -> list[SubjectMention]:
-    place = label + bucket.location(version.key) + ("" if version.is_latest else f" version {version.version_id}")
-    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
-        try:
-            bucket.fetch(version.key, file, version.version_id)
-        except errors.NotFound:
-            return []  # swept concurrently
-        except errors.CorruptCopy as exc:  # the file has all of its bytes, and it is those that must be clean
-            if _is_repaired(bucket, version):
-                return []
-            log.warning("scanning a damaged object: %s", exc)
-        file.flush()
-        if file.tell() == 0:
+    def _scan_object(self, bucket: S3Objects, version: ObjectVersion) -> list[tuple[DataSubject, str]] | None:
+        """Describe each trace in an object; None if it is in deep archive and belongs to no dataset with a subject."""
+        piece_hash = self._hash_piece(bucket.bucket, version.key, version.version_id, version.etag)
+        if piece_hash in self._clean_pieces:
             return []
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            return [SubjectMention(place, text) for text in _scan_bytes(stores, version.key, file, data, person)]
+        dataset = _dataset_of(self._stores, version.key)
+        require_scratch_space(self._stores.scratch_dir, version.size, "scan", self._describe_object(bucket, version))
+        with tempfile.TemporaryFile(dir=self._stores.scratch_dir) as file:
+            try:
+                bucket.fetch(version.key, file, version.version_id)
+            except errors.NotFound:
+                return []  # swept concurrently
+            except errors.InDeepArchive:
+                if dataset is None or not dataset.subject:
+                    return None
+                return [(person, "in deep archive, which cannot be scanned") for person in self._finder.people]
+            except errors.CorruptCopy as exc:  # the file has all of its bytes, and it is those that must be clean
+                if _is_repaired(bucket, version):
+                    return []
+                log.warning("scanning a damaged object: %s", exc)
+            file.flush()
+            traces = list(find_traces(file, dataset, self._finder)) if file.tell() else []
+        if not traces and version.key.endswith(".parquet"):
+            self._record_clean(piece_hash)
+        self._pacer.wait(version.size)
+        return traces
 
 
 def _is_repaired(bucket: S3Objects, damaged: ObjectVersion) -> bool:
@@ -155,107 +264,6 @@ def _is_repaired(bucket: S3Objects, damaged: ObjectVersion) -> bool:
     return any(version.is_latest and not version.is_delete_marker for version in bucket.versions_of(damaged.key))
 
 
-def _scan_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person: DataSubject) -> Iterator[str]:
-    if not person.has_short_name and person.is_mentioned_in(data):
-        yield "raw bytes"
-    if data[:4] == b"PAR1":
-        file.seek(0)
-        dataset = _dataset_of(stores, key)
-        subject = dataset.subject if dataset else ""
-        try:
-            for column, count in erasure_lake.count_mentions(file, subject, person.name, person.is_mentioned_in):
-                yield f"{plural(count, 'value')} of column {column}"
-        except (pa.ArrowException, errors.CorruptCopy, OSError):
-            yield "damaged Parquet, which cannot be scanned"
-    elif data[:4] == _AVRO_MAGIC or data[:2] == _GZIP_MAGIC:
-        is_avro = data[:4] == _AVRO_MAGIC
-        try:
-            blocks = _avro_blocks(data) if is_avro else [gunzip(data[:], STORED_BYTES_MAX, key)]
-            if any(
-                _avro_block_mentions(block, person) if is_avro else person.is_mentioned_in(block) for block in blocks
-            ):
-                yield "Avro block" if is_avro else "compressed text"
-        except (errors.CorruptCopy, IndexError, ValueError, OSError, zlib.error):
-            yield f"damaged {'Avro' if is_avro else 'compressed text'}, which cannot be scanned"
-    elif person.has_short_name and person.is_mentioned_in(data):
-        yield "text"
-
-
-def _avro_block_mentions(block: bytes, person: DataSubject) -> bool:
-    """Search an Avro block. A weak name must be a whole value, so it must follow its zigzag-encoded length."""
-    name = person.name.encode()
-    return bytes([2 * len(name)]) + name in block if person.has_short_name else person.is_mentioned_in(block)
-
-
 def _dataset_of(stores: Stores, key: str) -> Dataset | None:
     parts = key.split("/")
     return stores.policies.dataset(parts[1]) if len(parts) > 2 and parts[0] == "lake" else None
-
-
-def _avro_blocks(data: mmap.mmap) -> Iterator[bytes]:
-    """Yield the blocks of an Avro file, decompressed. Source: Avro 1.11 specification, "Object Container Files"."""
-    codec, offset = _avro_header(data)
-    yield bytes(data[:offset])
-    offset += _SYNC_BYTES
-    decompress = _CODECS.get(codec)
-    while offset < len(data):
-        _, offset = _read_avro_long(data, offset)
-        size, offset = _read_avro_long(data, offset)
-        if size < 0:
-            raise ValueError("negative block size")
-        block = bytes(data[offset : offset + size])
-        block = decompress(block) if decompress else block
-        if len(block) > STORED_BYTES_MAX:
-            raise ValueError("block too large to scan")
-        yield block
-        offset += size + _SYNC_BYTES
-
-
-def _avro_header(data: mmap.mmap) -> tuple[bytes, int]:
-    codec, offset = b"null", 4
-    while True:
-        count, offset = _read_avro_long(data, offset)
-        if count == 0:
-            return codec, offset
-        if count < 0:
-            _, offset = _read_avro_long(data, offset)
-        for _ in range(abs(count)):
-            size, offset = _read_avro_long(data, offset)
-            name, offset = bytes(data[offset : offset + size]), offset + size
-            size, offset = _read_avro_long(data, offset)
-            value, offset = bytes(data[offset : offset + size]), offset + size
-            codec = value if name == b"avro.codec" else codec
-
-
-def _read_avro_long(data: mmap.mmap, offset: int) -> tuple[int, int]:
-    number, shift = 0, 0
-    while True:
-        byte = data[offset]
-        offset += 1
-        number |= (byte & 0x7F) << shift
-        shift += 7
-        if byte < 0x80:
-            return (number >> 1) ^ -(number & 1), offset
-
-
-_CODECS: dict[bytes, Callable[[bytes], bytes]] = {
-    b"deflate": lambda block: zlib.decompressobj(-15).decompress(block, STORED_BYTES_MAX + 1),
-    b"zstandard": lambda block: pa.input_stream(pa.BufferReader(block), compression="zstd").read(STORED_BYTES_MAX + 1),
-}
-
-
-def _scan_tables(stores: Stores, person: DataSubject) -> tuple[int, list[SubjectMention]]:
-    count, hits = 0, []
-    for _, database in list_databases(stores):
-        with database.transaction("scan", database.name, read_only=True) as connection:
-            bind_person(connection, person)
-            tables = tables_with_text(connection, stores.policies.datasets)
-            for table, columns in tables:
-                for column, value_count in count_mentions(connection, table, columns, person.has_short_name):
-                    hits.append(SubjectMention(table, f"{plural(value_count, 'value')} of column {column}"))
-            hits += [
-                SubjectMention(column, "planner statistics")
-                for column in statistics_mentions(connection, stores.policies.datasets)
-            ]
-        count += len(tables)
-    return count, hits

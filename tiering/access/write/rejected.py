@@ -59,9 +59,9 @@ def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
         yield from _values_at(value.get(path[0]), path[1:])
 
 
-def erase_from_files(root: Path, policies: Policies, name: str) -> None:
-    """Remove one person's rows from the lists of all journals. Raises StoreUnavailable."""
-    scrub_files(root, policies, ErasedPeople([PastErasure(time.time(), b"", keyed_hash(b"", name))]))
+def erase_from_files(root: Path, policies: Policies, *names: str) -> None:
+    """Remove some people's rows from the lists of all journals. Raises StoreUnavailable."""
+    scrub_files(root, policies, ErasedPeople([PastErasure(time.time(), b"", keyed_hash(b"", name)) for name in names]))
 
 
 def scrub_files(root: Path, policies: Policies, erased: ErasedPeople) -> None:

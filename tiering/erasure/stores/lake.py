@@ -1,9 +1,12 @@
-"""Count, filter and search for a person's rows in Parquet files."""
+"""Find people's rows in Parquet files, by the subject column."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import IO, Any
 from uuid import UUID
@@ -17,6 +20,7 @@ from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import on_clock
 from tiering.stores.arrow.pages import open_parquet
+from tiering.stores.arrow.sizes import decode_dictionary
 from tiering.stores.arrow.times import row_times
 from tiering.stores.parquet.row_groups import read_row_group
 
@@ -56,46 +60,138 @@ def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
     return tuple(columns)
 
 
-def count_person_rows(file: IO[bytes], dataset: Dataset, person: DataSubject) -> int:
-    """Count the rows that are to be erased."""
-    batches = _read_subject_columns(file, dataset, person.name)
-    return sum(pc.sum(erasure_mask(batch, dataset, person)).as_py() or 0 for batch in batches)
+class SubjectMatcher:
+    """Recognizes the rows of some people in one dataset's lake files. Thread-safe.
+
+    A subject matches if its text is the name. Integers and UUIDs are compared in their own type, with the same result.
+    """
+
+    def __init__(self, dataset: Dataset, people: Sequence[DataSubject]) -> None:
+        self.dataset = dataset
+        self._people = people
+        names = [person.name for person in people]
+        integers = [_parse_integer(name) for name in names]
+        self._texts = pa.array(names, pa.string())
+        self._integers = pa.array(integers, pa.int64())
+        self._uuids = pa.array([_parse_uuid(name) for name in names], pa.binary(16))
+        self._sorted_values: dict[type, list[Any]] = {
+            str: sorted(names),
+            int: sorted(value for value in integers if value is not None),
+        }
+
+    def mask(self, batch: pa.RecordBatch) -> pa.Array:
+        """Return a mask of the rows that are to be erased."""
+        is_match = self._person_numbers(batch).is_valid()
+        person = self._people[0]
+        if person.until is None:
+            return is_match
+        times = _row_times(batch, self.dataset)
+        is_earlier = pc.less_equal(times, pa.scalar(on_clock(self.dataset, person.until), _TIME))
+        is_covered = pc.or_(is_earlier, pc.is_in(times, pa.array(list(person.later), _TIME)))
+        return pc.and_(is_match, pc.fill_null(is_covered, True))
+
+    def count_rows(self, file: IO[bytes]) -> Counter[DataSubject]:
+        """Count each person's rows that are to be erased. Raises CorruptCopy."""
+        counts: Counter[DataSubject] = Counter()
+        has_time_limit = self._people[0].until is not None
+        for batch in _read_subject_columns(file, self.dataset, self._may_match, with_time=has_time_limit):
+            numbers = self._person_numbers(batch)
+            if numbers.null_count < len(numbers):
+                counts.update(self._people[number] for number in numbers.filter(self.mask(batch)).to_pylist())
+        return counts
+
+    def times_after(self, file: IO[bytes], until: datetime) -> Iterator[tuple[DataSubject, datetime]]:
+        """Yield the times of each person's rows that are dated after `until`."""
+        for batch in _read_subject_columns(file, self.dataset, self._may_match):
+            rows = pa.table({"number": self._person_numbers(batch), "at": _row_times(batch, self.dataset)})
+            for row in rows.drop_null().to_pylist():
+                if row["at"] > on_clock(self.dataset, until):
+                    yield self._people[row["number"]], row["at"].astimezone(UTC)
+
+    def _may_match(self, chunk: pq.ColumnChunkMetaData) -> bool:
+        """Return whether a chunk's statistics allow one of the names. The lake has none for UUIDs."""
+        statistics = chunk.statistics
+        if statistics is None or not statistics.has_min_max:
+            return not has_only_nulls(chunk)
+        values = self._sorted_values.get(type(statistics.min))
+        if values is None:
+            return True
+        position = bisect_left(values, statistics.min)
+        return position < len(values) and bool(values[position] <= statistics.max)
+
+    def _person_numbers(self, batch: pa.RecordBatch) -> pa.Array:
+        """Return the position of each row's person; null for anybody else's row."""
+        column = _subject_values(batch, self.dataset.subject)
+        if pa.types.is_integer(column.type):
+            names = self._integers
+        elif pa.types.is_fixed_size_binary(column.type):
+            names = self._uuids
+        else:
+            names = self._texts
+        numbers = pc.index_in(column.cast(names.type), names, skip_nulls=True)
+        exact_names = _exact_subjects(batch, self.dataset.subject)
+        if not exact_names:
+            return numbers
+        return pc.coalesce(numbers, pc.index_in(pa.array(exact_names, pa.string()), self._texts))
 
 
-def times_after(file: IO[bytes], dataset: Dataset, person: DataSubject, until: datetime) -> Iterator[datetime]:
-    """Yield the times of the person's rows that are dated after `until`."""
-    for batch in _read_subject_columns(file, dataset, person.name):
-        times = _row_times(batch, dataset).filter(person_mask(batch, dataset.subject, person.name))
-        yield from (at.astimezone(UTC) for at in times.unique().to_pylist() if at and at > on_clock(dataset, until))
+def _parse_integer(name: str) -> int | None:
+    with suppress(ValueError):
+        if str(int(name)) == name and -(1 << 63) <= int(name) < 1 << 63:
+            return int(name)
+    return None
+
+
+def _parse_uuid(name: str) -> bytes | None:
+    with suppress(ValueError):
+        if str(UUID(name)) == name:
+            return UUID(name).bytes
+    return None
+
+
+def has_only_nulls(chunk: pq.ColumnChunkMetaData) -> bool:
+    """Return whether the statistics show that a column chunk has no value."""
+    return chunk.statistics is not None and bool(chunk.statistics.null_count == chunk.num_values)
 
 
 def iter_subjects(file: IO[bytes], dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
     """Yield each subject value with the earliest time of its rows. A value may occur more than once."""
     for batch in _read_subject_columns(file, dataset):
         times = pc.fill_null(_row_times(batch, dataset), pa.scalar(_FIRST, _TIME))
-        rows = pa.table({"subject": _subject_texts(batch, dataset.subject), "at": times}).drop_null()
+        rows = pa.table({"subject": _subject_values(batch, dataset.subject), "at": times}).drop_null()
         earliest = rows.group_by("subject", use_threads=False).aggregate([("at", "min")])
-        yield from zip(earliest["subject"].to_pylist(), earliest["at_min"].to_pylist(), strict=True)
-        exact = batch.column(EXACT_COLUMN)
-        for text, at in zip(exact.drop_null().to_pylist(), times.filter(exact.is_valid()).to_pylist(), strict=True):
-            if (name := _exact_value(text, dataset.subject)) is not None:
-                yield name, at
+        yield from zip(_as_texts(earliest["subject"]), earliest["at_min"].to_pylist(), strict=True)
+        for row, name in enumerate(_exact_subjects(batch, dataset.subject)):
+            if name is not None:
+                yield name, times[row].as_py()
 
 
-def _read_subject_columns(file: IO[bytes], dataset: Dataset, name: str | None = None) -> Iterator[pa.RecordBatch]:
-    """Read the subject and time columns. With a name, skip the row groups whose statistics rule it out.
+def _read_subject_columns(
+    file: IO[bytes],
+    dataset: Dataset,
+    may_match: Callable[[pq.ColumnChunkMetaData], bool] = lambda _: True,
+    *,
+    with_time: bool = True,
+) -> Iterator[pa.RecordBatch]:
+    """Read the subject and the time of the row groups that may match, and `_exact` where it has values.
 
     Raises:
         CorruptCopy: the file cannot be decoded, or a page does not match its checksum.
     """
     try:
         with open_parquet(file) as parquet:
-            names = parquet.schema_arrow.names
-            columns = [column for column in (dataset.subject, dataset.time_column, EXACT_COLUMN) if column in names]
-            for group in range(parquet.metadata.num_row_groups if dataset.subject in names else 0):
-                chunk = parquet.metadata.row_group(group).column(names.index(dataset.subject))
-                if name is None or _may_contain_name(chunk, name):
-                    yield from read_row_group(file, parquet, group, columns)
+            for number in range(parquet.metadata.num_row_groups):
+                chunks = column_chunks(parquet, number)
+                subject_chunk = chunks.get(dataset.subject)
+                if subject_chunk is None:
+                    return
+                columns = [dataset.subject]
+                if with_time and dataset.time_column in chunks:
+                    columns.append(dataset.time_column)
+                if EXACT_COLUMN in chunks and (with_time or not has_only_nulls(chunks[EXACT_COLUMN])):
+                    columns.append(EXACT_COLUMN)
+                if may_match(subject_chunk) or _may_have_exact_subject(subject_chunk, chunks.get(EXACT_COLUMN)):
+                    yield from read_row_group(file, parquet, number, columns)
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc
 
@@ -109,44 +205,35 @@ def _row_times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
     return pc.if_else(is_dated, times, pa.scalar(None, _TIME))
 
 
-def _may_contain_name(chunk: Any, name: str) -> bool:
-    statistics = chunk.statistics
-    if statistics is None or not statistics.has_min_max or statistics.null_count is None or statistics.null_count:
-        return True  # a null may stand for a value that only `_exact` holds
-    return not isinstance(statistics.min, str) or bool(statistics.min <= name <= statistics.max)
+def column_chunks(parquet: pq.ParquetFile, number: int) -> dict[str, pq.ColumnChunkMetaData]:
+    """Return the column chunks of a row group by name."""
+    group = parquet.metadata.row_group(number)
+    return {chunk.path_in_schema: chunk for chunk in map(group.column, range(group.num_columns))}
 
 
-def erasure_mask(batch: pa.RecordBatch, dataset: Dataset, person: DataSubject) -> pa.Array:
-    """Return a mask of the rows that are to be erased."""
-    is_match = person_mask(batch, dataset.subject, person.name)
-    if person.until is None:
-        return is_match
-    times, later_times = _row_times(batch, dataset), pa.array(list(person.later), _TIME)
-    is_covered = pc.or_(
-        pc.less_equal(times, pa.scalar(on_clock(dataset, person.until), _TIME)), pc.is_in(times, later_times)
-    )
-    return pc.and_(is_match, pc.fill_null(is_covered, True))
+def _may_have_exact_subject(subject: pq.ColumnChunkMetaData, exact: pq.ColumnChunkMetaData | None) -> bool:
+    """Return whether a null subject may stand for a value that only `_exact` holds."""
+    if exact is None or has_only_nulls(exact):
+        return False
+    return subject.statistics is None or bool(subject.statistics.null_count != 0)
 
 
-def _subject_texts(batch: pa.RecordBatch, subject: str) -> pa.Array:
-    column = batch.column(subject)
-    if isinstance(column, pa.DictionaryArray):
-        column = column.dictionary_decode()
-    if isinstance(column, pa.ExtensionArray):
-        column = column.storage
+def _subject_values(batch: pa.RecordBatch, subject: str) -> pa.Array:
+    column = decode_dictionary(batch.column(subject))
+    return column.storage if isinstance(column, pa.ExtensionArray) else column
+
+
+def _as_texts(column: pa.ChunkedArray) -> list[str]:
     if pa.types.is_fixed_size_binary(column.type):
-        return pa.array([value and str(UUID(bytes=value)) for value in column.to_pylist()], pa.string())
-    return column.cast(pa.string())
+        return [str(UUID(bytes=value)) for value in column.to_pylist()]
+    return list(column.cast(pa.string()).to_pylist())
 
 
-def person_mask(batch: pa.RecordBatch, subject: str, name: str) -> pa.Array:
-    """Return a mask of the person's rows. The match is exact; other column types are compared as text."""
-    is_match = pc.fill_null(pc.equal(_subject_texts(batch, subject), name), False)
-    exact = batch.column(EXACT_COLUMN)
-    if exact.null_count == len(exact):
-        return is_match
-    exact_matches = [value is not None and _exact_value(value, subject) == name for value in exact.to_pylist()]
-    return pc.or_(is_match, pa.array(exact_matches))
+def _exact_subjects(batch: pa.RecordBatch, subject: str) -> list[str | None]:
+    """Return each row's subject from `_exact`; an empty list if that column has no value."""
+    if EXACT_COLUMN not in batch.schema.names or batch.column(EXACT_COLUMN).null_count == batch.num_rows:
+        return []
+    return [text and _exact_value(text, subject) for text in batch.column(EXACT_COLUMN).to_pylist()]
 
 
 def _exact_value(exact: str, subject: str) -> str | None:
@@ -162,49 +249,11 @@ def _exact_value(exact: str, subject: str) -> str | None:
 
 
 def filter_batches(
-    batches: Iterable[pa.RecordBatch], dataset: Dataset, person: DataSubject, *, keep: bool
+    batches: Iterable[pa.RecordBatch], matcher: SubjectMatcher, *, keep: bool
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows that stay if `keep` is true, or else those to be erased. Empty batches are skipped."""
     for batch in batches:
-        mask = erasure_mask(batch, dataset, person)
+        mask = matcher.mask(batch)
         part = batch.filter(pc.invert(mask) if keep else mask)
         if part.num_rows:
             yield part
-
-
-def count_mentions(
-    file: IO[bytes], subject: str, name: str, has_mention: Callable[[bytes], bool]
-) -> list[tuple[str, int]]:
-    """Count mentions by column: exact matches in the subject column, and word matches in other text and statistics."""
-    counts: dict[str, int] = {}
-    with pq.ParquetFile(file, pre_buffer=False) as source:
-        schema = source.schema_arrow
-        columns = [f.name for f in schema if pa.types.is_string(f.type) or pa.types.is_binary(f.type)]
-        if subject in schema.names and subject not in columns:
-            columns.append(subject)
-        groups = range(source.num_row_groups)
-        for batch in (batch for group in groups for batch in read_row_group(file, source, group, columns)):
-            for column in columns:
-                if column == subject and EXACT_COLUMN in columns:
-                    count = pc.sum(person_mask(batch, subject, name)).as_py() or 0
-                else:
-                    count = _count_column_mentions(batch.column(column), name.encode(), has_mention)
-                if count:
-                    counts[column] = counts.get(column, 0) + int(count)
-        for group in range(source.metadata.num_row_groups):
-            for at in range(source.metadata.num_columns):
-                chunk = source.metadata.row_group(group).column(at)
-                statistics = chunk.statistics
-                edges = (statistics.min, statistics.max) if statistics and statistics.has_min_max else ()
-                if any(
-                    isinstance(e, str | bytes) and has_mention(e.encode() if isinstance(e, str) else e) for e in edges
-                ):
-                    counts[f"statistics of {chunk.path_in_schema}"] = 1
-    return sorted(counts.items())
-
-
-def _count_column_mentions(column: pa.Array, name: bytes, has_mention: Callable[[bytes], bool]) -> int:
-    if column.null_count == len(column):
-        return 0
-    candidates = column.cast(pa.binary()).filter(pc.match_substring(column.cast(pa.binary()), name))
-    return sum(value is not None and has_mention(value) for value in candidates.to_pylist())

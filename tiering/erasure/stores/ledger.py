@@ -11,11 +11,14 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.plan.compliance import ErasureRequest
 from tiering.model import Unit
 from tiering.stores.ledger.units import append_audit, lock_hold_reason
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
+_SCAN = "scan"
+"""In place of a digest, marks the rows of tiering.erasure_checked that hold the progress of a search for traces."""
 _SEQUENCE = "pg_get_serial_sequence('tiering.erasure', 'erasure_id')"
 
 
@@ -30,6 +33,9 @@ class RunningErasure:
     def erasure_id(self) -> int:
         """The id of its row in tiering.erasure."""
         return self.request.erasure_id
+
+
+RunningErasures = Mapping[DataSubject, RunningErasure]
 
 
 def next_erasure_id(database: Postgres) -> int:
@@ -116,9 +122,27 @@ def checked_keys(database: Postgres, digest: str) -> set[str]:
 def put_checked_keys(database: Postgres, keys: Collection[str], digest: str) -> None:
     """Record lake objects as free of the erasures with this digest, and forget the checks for other erasures."""
     with database.transaction("record", "checked objects") as connection:
-        execute(connection, "DELETE FROM tiering.erasure_checked WHERE erasures <> %s", (digest,))
+        execute(connection, "DELETE FROM tiering.erasure_checked WHERE erasures NOT IN (%s, %s)", (digest, _SCAN))
         statement = "INSERT INTO tiering.erasure_checked SELECT unnest(%s::text[]), %s ON CONFLICT DO NOTHING"
         execute(connection, statement, (list(keys), digest))
+
+
+def list_scanned_pieces(database: Postgres) -> set[str]:
+    """List the hashes of the pieces in which an unfinished search found no trace."""
+    return checked_keys(database, _SCAN)
+
+
+def put_scanned_piece(database: Postgres, piece_hash: str) -> None:
+    """Record that a piece has no trace."""
+    with database.transaction("record", "the search for traces") as connection:
+        statement = "INSERT INTO tiering.erasure_checked VALUES (%s, %s) ON CONFLICT DO NOTHING"
+        execute(connection, statement, (piece_hash, _SCAN))
+
+
+def forget_scanned_pieces(database: Postgres) -> None:
+    """Make the next search for traces read everything."""
+    with database.transaction("reset", "the search for traces") as connection:
+        execute(connection, "DELETE FROM tiering.erasure_checked WHERE erasures = %s", (_SCAN,))
 
 
 def record_place(

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
+from itertools import chain
 from typing import Any
 
 from bson.datetime_ms import DatetimeMS
@@ -82,16 +83,34 @@ def remove_documents(
         return int(documents.writable_collection(collection, is_deletion=True).delete_many(filters).deleted_count)
 
 
-def count_mentions(documents: MongoDatabase, collection: str, has_mention: Callable[[bytes], bool]) -> int:
-    """Count the raw BSON batches that mention the person anywhere."""
+def read_raw_batches(documents: MongoDatabase, collection: str) -> Iterator[bytes]:
+    """Yield a whole collection as batches of BSON."""
     with (
         map_errors("scan", collection),
         closing(documents._collection(collection).find_raw_batches(batch_size=1000)) as cursor,
     ):
-        return sum(has_mention(batch) for batch in iter_raw_batches(cursor))
+        yield from iter_raw_batches(cursor)
+
+
+def find_candidates(
+    documents: MongoDatabase, collection: str, path: str, people: Sequence[DataSubject]
+) -> Sequence[DataSubject]:
+    """Narrow several people down to those who may have documents in a collection, with one query."""
+    if len(people) == 1:
+        return people
+    wanted_values = list(chain.from_iterable(_stored_forms(person.name) for person in people))
+    with map_errors("find a person in", collection):
+        values = documents._collection(collection).distinct(path, {path: {"$in": wanted_values}})
+    if any(value not in wanted_values for value in values):  # the server also equates decimals, and by collation
+        return people
+    return [person for person in people if not set(values).isdisjoint(_stored_forms(person.name))]
 
 
 def _person_filter(path: str, name: str) -> dict[str, Any]:
-    """Match the name as a string, and also as a number in case a writer stored it as one."""
+    return {path: {"$in": _stored_forms(name)}}
+
+
+def _stored_forms(name: str) -> list[str | int]:
+    """Return the name as a string, and also as a number in case a writer stored it as one."""
     is_number = name.isascii() and name.isdigit() and len(name) <= _DIGITS_MAX and str(int(name)) == name
-    return {path: {"$in": [name, int(name)]}} if is_number else {path: name}
+    return [name, int(name)] if is_number else [name]

@@ -1,15 +1,16 @@
-"""Find, delete and search for a person's rows in PostgreSQL.
+"""Find and delete people's rows in PostgreSQL, and search the planner statistics for their names.
 
 Functions that take a connection run in the caller's transaction. The driver sends parameters as part of a statement's
-text, which the server logs if the statement fails or is slow. So the name is sent once, by `bind_person`, in a
-statement that does neither, and the others read it from a setting. It is never put into an error message or log line.
+text, which the server logs if the statement fails or is slow. So names are sent once, by `bind_people`, in a
+statement that does neither, and the others read them from a setting. They are never put into an error or a log line.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -17,22 +18,35 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.erasure.plan import DataSubject, SparedRanges
-from tiering.model import Dataset, Unit
+from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Heap, describe_heap
+from tiering.model import Column, Dataset, Unit
 from tiering.model.table_time import is_epoch, on_clock
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, identifier, map_errors
+from tiering.stores.postgres.connection import (
+    Postgres,
+    column_list,
+    execute,
+    fetch,
+    fetch_one,
+    identifier,
+    map_errors,
+)
 from tiering.stores.postgres.late_guard import bypass_guard
-from tiering.stores.postgres.partitions import period_start, regclass, relation_exists
+from tiering.stores.postgres.partitions import period_start, regclass
 from tiering.stores.postgres.rows.transfer import delete_with_children
 from tiering.stores.postgres.times import as_timestamptz, unit_condition
+from tiering.stores.warm.segments import series_columns
 
 SCHEMAS = ("hot", "warm", "live", "tiering", "tiering_stage", "tier_trash")
-_IN_SCOPE = """(n.nspname = ANY(%s) OR c.oid IN (
-    WITH RECURSIVE tree (oid) AS (SELECT to_regclass(name)::oid FROM unnest(%s::text[]) AS name
-                                  UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) TABLE tree))"""
-"""The relation `c` in the schema `n` is ours, an owner's tiered table, or one of its partitions or chunks."""
-_TEXT_TYPES = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
-_NAME = sql.SQL("(SELECT current_setting('tiering.person'))")
-_PATTERN = sql.SQL("(SELECT current_setting('tiering.person_pattern'))")
+IN_SCOPE = """c.oid IN (
+    WITH RECURSIVE tree (oid) AS (
+        SELECT oid FROM pg_class WHERE relnamespace IN (SELECT oid FROM pg_namespace WHERE nspname = ANY(%s))
+        UNION SELECT to_regclass(name)::oid FROM unnest(%s::text[]) AS name
+        UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid) TABLE tree)"""
+"""The relation `c` is ours, an owner's tiered table, or one of their partitions or chunks."""
+MOVE_ORDER = """array_position('{hot,tiering_stage,warm,tier_trash}', n.nspname::text) NULLS FIRST,
+                NOT c.relispartition, n.nspname, c.relname"""
+"""Tables are read in the order in which rows move, so that a row which moves meanwhile is found at its destination."""
+NAMES = sql.SQL("(SELECT current_setting('tiering.people')::text[])::text[]")
 # The name as a value of another type, or null if it is none. A failed cast would put the name into the server's log.
 _NAME_AS_INTEGER = """
     CASE WHEN name !~ '^-?[0-9]{1,19}$' THEN NULL
@@ -43,10 +57,16 @@ _NAME_BY_TYPE = {
     "bigint": _NAME_AS_INTEGER,
     "numeric": "CASE WHEN name ~ '^(NaN|-?Infinity|-?[0-9]+([.][0-9]+)?)$' THEN name::numeric END",
     "uuid": "CASE WHEN name ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$' THEN name::uuid END",
+    "text": "name",
+    "character varying": "name",
     "character": "name::bpchar",
     "bpchar": "name::bpchar",
     "citext": "name::citext",
 }
+_TINY_TABLE_BYTES = 64 << 10
+"""Reading such a table costs no more than an index lookup."""
+_POSITIONS_MAX = 10_000
+"""If a block range has more of the people's rows, the range is remembered instead of their positions."""
 PARALLEL_VACUUMS = 4
 """Tables vacuumed in parallel, because each VACUUM spends time waiting for the disk."""
 
@@ -56,19 +76,35 @@ class PersonTable:
     """A table that has a subject column.
 
     Attributes:
-        name: `schema.table`.
         subject_type: the column's type, or a domain's base type; an array in a compressed table whose segments mix
             several people.
         is_compressed: its rows are compressed segments.
-        is_sealed: it has the trigger that blocks writes.
+        has_index: an index on all rows with a subject begins with that column.
         time_type: the type of the dataset's time column; empty if the table lacks it.
     """
 
-    name: str
+    heap: Heap
     subject_type: str
     is_compressed: bool
-    is_sealed: bool
+    has_index: bool
     time_type: str
+
+    @property
+    def name(self) -> str:
+        """`schema.table`."""
+        return self.heap.name
+
+    @property
+    def has_positions(self) -> bool:
+        """Whether `ctid` identifies a row, which it does not in a hypertable or its chunks."""
+        return not (self.heap.has_children or self.heap.is_chunk)
+
+    @property
+    def needs_scan(self) -> bool:
+        """Whether the people's rows must be located by a scan in block ranges, instead of by each statement."""
+        if not self.has_positions or (self.has_index and _typed_name(self.subject_type)):
+            return False
+        return self.heap.is_large or self.heap.size_bytes > _TINY_TABLE_BYTES
 
     @property
     def schema(self) -> str:
@@ -83,20 +119,26 @@ def person_tables(connection: Connection, dataset: Dataset, dataset_names: Seque
     """
     rows = fetch(
         connection,
-        """SELECT n.nspname, c.relname,
+        f"""SELECT n.nspname, c.relname,
                   CASE WHEN t.typtype = 'd' AND t.typcategory <> 'A' THEN format_type(t.typbasetype, t.typtypmod)
                        ELSE format_type(a.atttypid, a.atttypmod) END,
                   EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'segment' AND NOT attisdropped)
                   AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'unit_begin'),
-                  EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'sealed_rows'),
+                  EXISTS (SELECT FROM pg_index JOIN pg_opclass o ON o.oid = indclass[0]
+                          JOIN pg_am m ON m.oid = o.opcmethod AND amname IN ('btree', 'hash')
+                          WHERE indrelid = c.oid AND indisvalid AND indkey[0] = a.attnum
+                            AND indcollation[0] = a.attcollation AND (indpred IS NULL
+                             OR pg_get_expr(indpred, indrelid) = '(' || quote_ident(a.attname) || ' IS NOT NULL)')),
                   coalesce((SELECT format_type(atttypid, atttypmod) FROM pg_attribute WHERE attrelid = c.oid
-                            AND attname = %(time)s AND NOT attisdropped), ''), is_hot
+                            AND attname = %(time)s AND NOT attisdropped), ''), is_hot, {HEAP_COLUMNS}
            FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
            JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = %(subject)s AND NOT a.attisdropped
            JOIN pg_type t ON t.oid = a.atttypid,
            LATERAL (SELECT coalesce(pg_partition_root(c.oid), c.oid) = to_regclass(%(hot)s)) AS root (is_hot)
-           WHERE (is_hot OR n.nspname = ANY(%(schemas)s)) AND c.relkind = 'r' ORDER BY 1, 2""",
+           WHERE (is_hot OR n.nspname = ANY(%(schemas)s)) AND c.relkind = 'r'
+             AND (is_hot OR starts_with(c.relname, %(dataset)s)) ORDER BY {MOVE_ORDER}""",
         {
+            "dataset": dataset.name,
             "subject": dataset.subject,
             "time": dataset.time_column,
             "schemas": list(SCHEMAS),
@@ -104,48 +146,69 @@ def person_tables(connection: Connection, dataset: Dataset, dataset_names: Seque
         },
     )
     tables = []
-    for schema, table, kind, is_compressed, is_sealed, time_type, is_hot in rows:
+    for schema, table, kind, is_compressed, has_index, time_type, is_hot, *heap_fields in rows:
         owners = [name for name in dataset_names if table == name or table.startswith(f"{name}_")]
         is_hypertable = f"{schema}.{table}" == f"warm.{dataset.name}"  # its chunks are listed separately
         if is_hot or (schema != "tiering" and max(owners, key=len, default="") == dataset.name and not is_hypertable):
-            tables.append(PersonTable(f"{schema}.{table}", kind, is_compressed, is_sealed, time_type))
+            tables.append(PersonTable(Heap(*heap_fields), kind, is_compressed, has_index, time_type))
     return tables
 
 
-def bind_person(connection: Connection, person: DataSubject) -> None:
-    """Make the person's name known to the transaction. The functions below require it."""
-    escaped = "".join(f"\\{ch}" if not (ch.isalnum() or ch == "_" or ord(ch) > 127) else ch for ch in person.name)
-    pattern = f'^{escaped}$|"{escaped}"' if person.has_short_name else f"(^|[^A-Za-z0-9_]){escaped}($|[^A-Za-z0-9_])"
-    statement = "SELECT set_config('tiering.person', %s, true), set_config('tiering.person_pattern', %s, true)"
-    execute(connection, statement, (person.name, pattern))
+def bind_people(connection: Connection, people: Sequence[DataSubject]) -> None:
+    """Make the names known to the transaction. The functions below require it, with the same people in this order."""
+    names = [person.name for person in people]
+    execute(connection, "SELECT FROM set_config('tiering.people', %s::text[]::text, true)", (names,))
 
 
-def erasure_condition(dataset: Dataset, subject_type: str, time_type: str, person: DataSubject) -> sql.Composable:
-    """Return the SQL condition that a row, or any row of a compressed segment, is to be erased."""
-    is_person, ts = _person_condition(dataset.subject, subject_type), sql.Identifier(dataset.time_column)
-    if person.until is None or not _is_time_type(dataset, time_type):
-        return is_person
-    if time_type.endswith("[]"):
-        template = sql.SQL("{} AND EXISTS (SELECT FROM unnest({}) AS dated (at) WHERE {})")
-        return template.format(
-            is_person, ts, _covered_condition(dataset, _time_or_null(dataset, sql.SQL("dated.at")), person)
-        )
-    return sql.SQL("{} AND {}").format(is_person, _covered_condition(dataset, _time_or_null(dataset, ts), person))
+def erasure_condition(dataset: Dataset, time_type: str, people: Sequence[DataSubject]) -> sql.Composed:
+    """Return the SQL condition that a row which is not compressed is to be erased."""
+    is_named = _is_named(sql.Identifier(dataset.subject))
+    if not _is_time_type(dataset, time_type):
+        return is_named
+    at = _time_or_null(dataset, sql.Identifier(dataset.time_column))
+    return sql.SQL("{} AND {}").format(is_named, _covered_condition(dataset, at, people[0]))
 
 
-def _person_condition(column: str, kind: str) -> sql.Composed:
-    value = sql.Identifier(column)
-    if kind.endswith("[]"):
-        return sql.SQL("{} = ANY({}::text[])").format(_NAME, value)
-    if kind == "text" or kind.startswith("character varying"):
-        return sql.SQL("{} = {}").format(value, _NAME)
-    has_same_text = sql.SQL("{}::text = {}").format(value, _NAME)
-    typed_name = _NAME_BY_TYPE.get(kind.partition("(")[0])
-    if typed_name is None:
-        return has_same_text
-    # Only a comparison in the column's type can use its index. The text decides, as in the lake: `007` is not 7.
-    template = sql.SQL("{} = (SELECT {} FROM current_setting('tiering.person') AS name) AND {}")
-    return template.format(value, sql.SQL(typed_name), has_same_text)
+def _is_named(value: sql.Composable) -> sql.Composed:
+    # IS TRUE prevents a join, so that the names are always put into a hash table.
+    return sql.SQL("({}::text IN (SELECT unnest({}))) IS TRUE").format(value, NAMES)
+
+
+def _typed_name(subject_type: str) -> str | None:
+    return None if subject_type.endswith("[]") else _NAME_BY_TYPE.get(subject_type.partition("(")[0])
+
+
+def _people_condition(dataset: Dataset, table: PersonTable, scope: sql.Composable) -> sql.Composed:
+    """Return the SQL condition that a row in the scope, or any row of a segment there, belongs to one of the people."""
+    value = sql.Identifier(dataset.subject)
+    if table.subject_type.endswith("[]"):
+        template = sql.SQL("{} AND EXISTS (SELECT FROM unnest({}) AS elements (element) WHERE {})")
+        return template.format(scope, value, _is_named(sql.SQL("element")))
+    conditions = [scope, _is_named(value)]
+    typed_name = _typed_name(table.subject_type)
+    if typed_name and not table.needs_scan:
+        # Only a comparison in the column's type can use its index. The text decides, as in the lake: `007` is not 7.
+        template = sql.SQL("{} = ANY(ARRAY(SELECT {} FROM unnest({}) AS names (name)))")
+        conditions.append(template.format(value, sql.SQL(typed_name), NAMES))
+    return sql.SQL(" AND ").join(conditions)
+
+
+def locate_rows(
+    connection: Connection, dataset: Dataset, table: PersonTable, blocks: BlockRange
+) -> sql.Composable | None:
+    """Return a condition on `ctid` that includes the people's rows in some blocks; None if they have none."""
+    statement = sql.SQL("SELECT ctid FROM {} WHERE {} LIMIT {}").format(
+        identifier(table.name), _people_condition(dataset, table, blocks.condition), sql.Literal(_POSITIONS_MAX)
+    )
+    rows = fetch(connection, statement)
+    if len(rows) == _POSITIONS_MAX:
+        return blocks.condition
+    return _position_condition(rows) if rows else None
+
+
+def _position_condition(rows: Sequence[tuple[str, ...]]) -> sql.Composed:
+    positions = ",".join(f'"{row[0]}"' for row in rows)
+    return sql.SQL("ctid = ANY({}::tid[])").format(sql.Literal(f"{{{positions}}}"))
 
 
 def _is_time_type(dataset: Dataset, kind: str) -> bool:
@@ -185,69 +248,181 @@ def _subject_relation(dataset: Dataset, table: PersonTable, where: sql.Composabl
     )
 
 
-def _persons_rows(dataset: Dataset, table: PersonTable) -> sql.Composed:
-    rows = _subject_relation(dataset, table, _person_condition(dataset.subject, table.subject_type))
-    return sql.SQL("{} WHERE subject = {}" if table.subject_type.endswith("[]") else "{} WHERE true").format(
-        rows, _NAME
-    )
+def _peoples_rows(dataset: Dataset, table: PersonTable, scope: sql.Composable) -> sql.Composed:
+    rows = _subject_relation(dataset, table, _people_condition(dataset, table, scope))
+    return sql.SQL("{} WHERE {}").format(rows, _is_named(sql.SQL("subject")))
 
 
 def count_by_day(
-    connection: Connection, dataset: Dataset, table: PersonTable, person: DataSubject, edges: Sequence[datetime]
-) -> list[tuple[datetime | None, int]]:
-    """Count the person's rows by `period_start`. Rows without a timestamp within the calendar count under None."""
-    statement = sql.SQL("SELECT CASE WHEN at IS NOT NULL THEN {} END, count(*) FROM {} AND {} GROUP BY 1")
-    period, is_covered = (
-        period_start(sql.SQL("ts" if _is_time_type(dataset, table.time_type) else "NULL"), dataset, edges),
-        _covered_condition(dataset, sql.SQL("at"), person),
+    connection: Connection,
+    dataset: Dataset,
+    table: PersonTable,
+    people: Sequence[DataSubject],
+    edges: Sequence[datetime],
+    scope: sql.Composable = ALL_ROWS,
+) -> list[tuple[DataSubject, datetime | None, int]]:
+    """Count each person's rows by `period_start`. Rows without a timestamp within the calendar count under None."""
+    statement = sql.SQL(
+        """SELECT array_position({}, subject), CASE WHEN at IS NOT NULL THEN {} END, count(*)
+           FROM {} AND {} GROUP BY subject, 2"""
     )
-    return fetch(connection, statement.format(period, _persons_rows(dataset, table), is_covered))
+    period = period_start(sql.SQL("ts" if _is_time_type(dataset, table.time_type) else "NULL"), dataset, edges)
+    is_covered = _covered_condition(dataset, sql.SQL("at"), people[0])
+    rows = fetch(connection, statement.format(NAMES, period, _peoples_rows(dataset, table, scope), is_covered))
+    return [(people[number - 1], instant, count) for number, instant, count in rows]
 
 
-def times_after(connection: Connection, dataset: Dataset, table: PersonTable, until: datetime) -> list[datetime]:
-    """List the times of the person's rows that are dated after `until`."""
-    statement = sql.SQL("SELECT DISTINCT at FROM {} AND at > {}")
-    return [
-        at
-        for (at,) in fetch(
-            connection, statement.format(_persons_rows(dataset, table), sql.Literal(on_clock(dataset, until)))
-        )
-    ]
+def times_after(
+    connection: Connection,
+    dataset: Dataset,
+    table: PersonTable,
+    people: Sequence[DataSubject],
+    until: datetime,
+    scope: sql.Composable = ALL_ROWS,
+) -> list[tuple[DataSubject, datetime]]:
+    """List the times of each person's rows that are dated after `until`."""
+    statement = sql.SQL("SELECT DISTINCT array_position({}, subject), at FROM {} AND at > {}").format(
+        NAMES, _peoples_rows(dataset, table, scope), sql.Literal(on_clock(dataset, until))
+    )
+    return [(people[number - 1], at) for number, at in fetch(connection, statement)]
 
 
-def list_subjects(connection: Connection, dataset: Dataset, table: PersonTable) -> list[tuple[str, datetime | None]]:
-    """List each subject value of a table with the earliest time of its rows; None if one of them has no time."""
+def list_subjects(
+    connection: Connection, dataset: Dataset, table: PersonTable, scope: sql.Composable
+) -> list[tuple[str, datetime | None]]:
+    """List each subject value in a scope with the earliest time of its rows; None if one of them has no time."""
     statement = sql.SQL(
         "SELECT subject, CASE WHEN count(at) = count(*) THEN min(at) END FROM {} WHERE subject IS NOT NULL GROUP BY 1"
     )
-    return fetch(connection, statement.format(_subject_relation(dataset, table, sql.SQL("true"))))
+    return fetch(connection, statement.format(_subject_relation(dataset, table, scope)))
+
+
+def count_by_person(
+    connection: Connection,
+    dataset: Dataset,
+    relation: sql.Composable,
+    where: sql.Composable,
+    people: Sequence[DataSubject],
+) -> Counter[DataSubject]:
+    """Count each person's rows that meet a condition, which must select nobody else's."""
+    return _count_subjects(
+        connection,
+        sql.SQL("SELECT {} FROM {} WHERE {}").format(sql.Identifier(dataset.subject), relation, where),
+        people,
+    )
+
+
+def _count_subjects(
+    connection: Connection, query: sql.Composable, people: Sequence[DataSubject]
+) -> Counter[DataSubject]:
+    template = (
+        "WITH chosen (name) AS ({}) SELECT array_position({}, name::text), count(*) FROM chosen GROUP BY name::text"
+    )
+    counts: Counter[DataSubject] = Counter()
+    for number, count in fetch(connection, sql.SQL(template).format(query, NAMES)):
+        counts[people[number - 1]] += count
+    return counts
 
 
 def remove_rows(
-    connection: Connection, dataset: Dataset, table: PersonTable, person: DataSubject, spared_ranges: SparedRanges
-) -> int:
-    """Delete the person's rows, except in the spared ranges. Return their number.
+    connection: Connection,
+    dataset: Dataset,
+    table: PersonTable,
+    people: Sequence[DataSubject],
+    spared_ranges: SparedRanges,
+    scope: sql.Composable = ALL_ROWS,
+) -> Counter[DataSubject]:
+    """Delete the people's rows or whole segments in a scope, except in the spared ranges. Return their numbers.
 
     A sealed table is locked exclusively, and its write-blocking trigger is disabled within the transaction.
     """
-    if table.is_sealed:
+    conditions = [_people_condition(dataset, table, scope)]
+    if people[0].until and table.time_type.endswith("[]"):
+        template = sql.SQL("EXISTS (SELECT FROM unnest({0}) AS dated ({0}) WHERE {1})")
+        conditions.append(
+            template.format(sql.Identifier(dataset.time_column), erasure_condition(dataset, table.time_type, people))
+        )
+    elif people[0].until:
+        conditions.append(erasure_condition(dataset, table.time_type, people))
+    time = "unit_begin" if table.is_compressed else dataset
+    for bounds in spared_ranges:
+        conditions.append(sql.SQL("({}) IS NOT TRUE").format(unit_condition(Unit(dataset.name, *bounds), time)))
+    where = sql.SQL(" AND ").join(conditions)
+    if dataset.children and table.name == dataset.table:
+        counts = count_by_person(connection, dataset, identifier(table.name), where, people)
+        delete_with_children(connection, dataset, where)
+        return counts
+    delete = sql.SQL("DELETE FROM {} WHERE {} RETURNING {}")
+    bypass_guard(connection)
+    with _unsealed(connection, table):
+        return _count_subjects(
+            connection, delete.format(identifier(table.name), where, sql.Identifier(dataset.subject)), people
+        )
+
+
+def locate_segments(
+    connection: Connection, dataset: Dataset, table: PersonTable, scope: sql.Composable
+) -> sql.Composable:
+    """Return the condition on `ctid` for exactly those segments in a scope that have rows of the people."""
+    statement = sql.SQL("SELECT ctid FROM {} WHERE {}").format(
+        identifier(table.name), _people_condition(dataset, table, scope)
+    )
+    return _position_condition(fetch(connection, statement))
+
+
+def filter_segments(
+    connection: Connection,
+    dataset: Dataset,
+    table: PersonTable,
+    columns: Sequence[Column],
+    condition: sql.Composable,
+    positions: sql.Composable,
+) -> sql.Composable:
+    """Remove the rows that meet an `erasure_condition` from some segments. Return the segments' new positions."""
+    arrays = [column.name for column in columns if column.name not in series_columns(dataset)]
+    tested_values = [
+        sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(name))
+        for name in arrays
+        if name in (dataset.subject, dataset.time_column)
+    ]
+    # A segment that is older than a column has no array for it, which stands for the column's default.
+    filtered_array = sql.SQL(
+        """CASE WHEN p.{0} IS NOT NULL THEN ARRAY(
+               SELECT value FROM (SELECT unnest(p.{0}) AS value, unnest(mask.flags) AS stays) AS pairs
+               WHERE stays) END"""
+    )
+    update = sql.SQL(
+        """UPDATE {table} p SET (row_count, {arrays}) = (
+               SELECT cardinality(array_positions(mask.flags, true)), {filtered}
+               FROM (SELECT ARRAY(SELECT ({condition}) IS NOT TRUE FROM (SELECT {tested}) AS tested) AS flags
+                     OFFSET 0) AS mask)
+           WHERE {positions} RETURNING ctid"""
+    ).format(
+        table=identifier(table.name),
+        arrays=column_list(arrays),
+        filtered=sql.SQL(", ").join(filtered_array.format(sql.Identifier(name)) for name in arrays),
+        condition=condition,
+        tested=sql.SQL(", ").join(tested_values),
+        positions=positions,
+    )
+    with _unsealed(connection, table):
+        new_positions = _position_condition(fetch(connection, update))
+        execute(
+            connection,
+            sql.SQL("DELETE FROM {} WHERE {} AND row_count = 0").format(identifier(table.name), new_positions),
+        )
+    return new_positions
+
+
+@contextmanager
+def _unsealed(connection: Connection, table: PersonTable) -> Iterator[None]:
+    """Allow this transaction to write to a table. After an error, its rollback seals the table again."""
+    if table.heap.is_sealed:
         execute(connection, sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(identifier(table.name)))
         _toggle_fence(connection, table.name, "DISABLE")
-    time = "unit_begin" if table.is_compressed else dataset
-    spare_conditions = [
-        sql.SQL("({}) IS NOT TRUE").format(unit_condition(Unit(dataset.name, *bounds), time))
-        for bounds in spared_ranges
-    ]
-    where = sql.SQL(" AND ").join(
-        [erasure_condition(dataset, table.subject_type, table.time_type, person), *spare_conditions]
-    )
-    if dataset.children and table.name == dataset.table:
-        return delete_with_children(connection, dataset, where)
-    bypass_guard(connection)
-    removed_count = execute(connection, sql.SQL("DELETE FROM {} WHERE {}").format(identifier(table.name), where))
-    if table.is_sealed:
+    yield
+    if table.heap.is_sealed:
         _toggle_fence(connection, table.name, "ENABLE")
-    return removed_count
 
 
 def _toggle_fence(connection: Connection, table: str, verb: str) -> None:
@@ -257,7 +432,8 @@ def _toggle_fence(connection: Connection, table: str, verb: str) -> None:
 def vacuum_and_analyze(database: Postgres, tables: Sequence[str], parents: Sequence[str]) -> None:
     """Vacuum the tables that lost rows, and analyze them and their parents, because statistics contain values.
 
-    Outside the hot tier there are no writers, so VACUUM FULL is used, which leaves no old rows in the pages.
+    Outside the hot tier there are no writers, so VACUUM FULL is used, which leaves no old rows in the pages. A large
+    table is not rewritten: that would lock it and hold a snapshot throughout.
     """
     with ThreadPoolExecutor(PARALLEL_VACUUMS) as pool:
         shares = [tables[offset::PARALLEL_VACUUMS] for offset in range(PARALLEL_VACUUMS)]
@@ -266,18 +442,19 @@ def vacuum_and_analyze(database: Postgres, tables: Sequence[str], parents: Seque
     _run_on_tables(database, parents, lambda _: sql.SQL("ANALYZE {}"))
 
 
-def _vacuum_statement(table: str) -> sql.SQL:
-    return sql.SQL("VACUUM (FULL, ANALYZE) {}" if table.partition(".")[0] in SCHEMAS[1:] else "VACUUM (ANALYZE) {}")
+def _vacuum_statement(heap: Heap) -> sql.SQL:
+    is_rewritten = heap.name.partition(".")[0] in SCHEMAS[1:] and not heap.is_large
+    return sql.SQL("VACUUM (FULL, ANALYZE) {}" if is_rewritten else "VACUUM (ANALYZE) {}")
 
 
-def _run_on_tables(database: Postgres, tables: Sequence[str], statement: Callable[[str], sql.SQL]) -> None:
+def _run_on_tables(database: Postgres, tables: Sequence[str], statement: Callable[[Heap], sql.SQL]) -> None:
     """Run a statement outside a transaction on each table that still exists."""
     with closing(database.connect("vacuum")) as connection, map_errors("vacuum", "tables of the person"):
         connection.autocommit = True
         execute(connection, "SET lock_timeout = '5s'")
         for table in tables:
-            if relation_exists(connection, table):
-                execute(connection, statement(table).format(identifier(table)))
+            if heap := describe_heap(connection, table):
+                execute(connection, statement(heap).format(identifier(table)))
 
 
 def clear_statistics(connection: Connection, columns: Sequence[str]) -> None:
@@ -294,66 +471,24 @@ def clear_statistics(connection: Connection, columns: Sequence[str]) -> None:
             execute(connection, "SELECT pg_clear_attribute_stats(%s, %s, %s, %s)", arguments)
 
 
-def _scope_parameters(datasets: Sequence[Dataset]) -> tuple[list[str], list[str]]:
-    """Return the parameters of `_IN_SCOPE`."""
+def scope_parameters(datasets: Sequence[Dataset]) -> tuple[list[str], list[str]]:
+    """Return the parameters of `IN_SCOPE`."""
     return list(SCHEMAS), [regclass(dataset.table) for dataset in datasets if dataset.table]
 
 
-def tables_with_text(connection: Connection, datasets: Sequence[Dataset]) -> list[tuple[str, list[str]]]:
-    """List our tables and the datasets' with their columns that can contain a name, including arrays."""
-    rows = fetch(
-        connection,
-        f"""SELECT n.nspname || '.' || c.relname, array_agg(a.attname::text ORDER BY a.attnum)
-           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-           JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
-           JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_type e ON e.oid = t.typelem AND t.typcategory = 'A'
-           WHERE {_IN_SCOPE} AND c.relkind IN ('r', 'm')
-             AND (coalesce(e.typname, t.typname)::text = ANY(%s) OR coalesce(e.typtype, t.typtype) = 'e')
-           GROUP BY 1 ORDER BY 1""",
-        (*_scope_parameters(datasets), list(_TEXT_TYPES)),
-    )
-    return [(str(name), list(columns)) for name, columns in rows]
-
-
-def count_mentions(
-    connection: Connection, table: str, columns: Sequence[str], is_short_name: bool
-) -> list[tuple[str, int]]:
-    """Count the values that mention the person in each column. Columns without any are omitted."""
-    types = dict(
-        fetch(
-            connection,
-            """SELECT attname::text, format_type(atttypid, NULL) FROM pg_attribute
-               WHERE attrelid = to_regclass(%s) AND attname = ANY(%s)""",
-            (regclass(table), list(columns)),
-        )
-    )
-    counts = [
-        sql.SQL("count(*) FILTER (WHERE {})").format(_mention_condition(c, types[c], is_short_name)) for c in columns
-    ]
-    row = fetch_one(connection, sql.SQL("SELECT {} FROM {}").format(sql.SQL(", ").join(counts), identifier(table)))
-    return [(column, int(count)) for column, count in zip(columns, row or (), strict=False) if count]
-
-
-def _mention_condition(column: str, kind: str, is_short_name: bool) -> sql.Composed:
-    """Return the SQL condition for a mention. A cheap substring search guards the regular expression."""
-    value, text = sql.Identifier(column), _NAME
-    if kind.endswith("[]") and is_short_name:
-        return sql.SQL("{} = ANY({}::text[])").format(text, value)
-    if kind == "bytea":
-        if is_short_name:
-            return sql.SQL("{} = convert_to({}, 'UTF8')").format(value, text)
-        return sql.SQL("position(convert_to({}, 'UTF8') IN {}) > 0").format(text, value)
-    return sql.SQL("strpos({v}::text, {t}) > 0 AND {v}::text ~ {p}").format(v=value, t=text, p=_PATTERN)
-
-
-def statistics_mentions(connection: Connection, datasets: Sequence[Dataset]) -> list[str]:
-    """List the columns of those tables whose planner statistics contain the name."""
+def statistics_mentions(
+    connection: Connection, datasets: Sequence[Dataset], people: Sequence[DataSubject]
+) -> dict[str, set[DataSubject]]:
+    """Map each `schema.table.column` in scope whose planner statistics contain names to those people."""
     statement = sql.SQL(
-        """SELECT schemaname || '.' || tablename || '.' || attname FROM pg_stats WHERE (schemaname, tablename) IN
-               (SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {1})
-             AND ({0} = ANY(most_common_vals::text::text[]) OR {0} = ANY(histogram_bounds::text::text[]))"""
-    )
-    return [
-        str(row[0])
-        for row in fetch(connection, statement.format(_NAME, sql.SQL(_IN_SCOPE)), _scope_parameters(datasets))
-    ]
+        """SELECT schemaname || '.' || tablename || '.' || attname, array_position({}, value)
+           FROM pg_stats, unnest(most_common_vals::text::text[] || histogram_bounds::text::text[]) AS value
+           WHERE (schemaname, tablename) IN
+               (SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {})
+             AND {}"""
+    ).format(NAMES, sql.SQL(IN_SCOPE), _is_named(sql.SQL("value")))
+    bind_people(connection, people)
+    mentions: dict[str, set[DataSubject]] = {}
+    for column, number in fetch(connection, statement, scope_parameters(datasets)):
+        mentions.setdefault(column, set()).add(people[number - 1])
+    return mentions

@@ -8,7 +8,9 @@ from fnmatch import fnmatchcase
 from typing import Any
 from urllib.parse import unquote
 
-from tiering.access.plan.sessions import KINDS
+from tiering.access.plan.sessions import KINDS, all_user_keys
+from tiering.erasure.plan import DataSubject
+from tiering.erasure.stores.mentions import MentionFinder
 from tiering.stores.redis.heat import HeatCounters
 
 CACHE_PREFIXES = (b"row:", b"latest:", b"signals:", b"inference:", b"analysis:")
@@ -63,15 +65,29 @@ def iter_subjects(redis: HeatCounters) -> Iterator[str]:
                 yield from {rest, rest.removeprefix("{").removesuffix("}"), unquote(rest.partition("}:")[2])}
 
 
-def count_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callable[[bytes], bool]) -> dict[str, int]:
-    """Count by prefix those of `keys` that exist and the cached results that mention the person."""
+def count_keys(redis: HeatCounters, finder: MentionFinder) -> Counter[tuple[DataSubject, str]]:
+    """Count by prefix each person's own keys, and the cached results that mention them."""
+    counts: Counter[tuple[DataSubject, str]] = Counter()
     if redis.url is None:
-        return {}
+        return counts
     with redis.client("find keys of", "the person") as client:
-        return Counter(key.split(b":", 1)[0].decode() for key in _matching_keys(client, keys, has_mention))
+        for person in finder.people:
+            counts.update((person, key.partition(":")[0]) for key in all_user_keys(person.name) if client.exists(key))
+        for key in map(_to_bytes, client.scan_iter(count=1000)):
+            if key.startswith(CACHE_PREFIXES):
+                counts.update(_find_mentions(client, key, finder))
+    return counts
 
 
-def remove_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callable[[bytes], bool]) -> None:
+def _find_mentions(client: Any, key: bytes, finder: MentionFinder) -> list[tuple[DataSubject, str]]:
+    people = finder.find_people(key).union(*map(finder.find_people, _read_values(client, key)))
+    prefix = key.partition(b":")[0]
+    if people and finder.find_people(prefix):
+        prefix = b"other"
+    return [(person, prefix.decode("utf-8", "replace")) for person in people]
+
+
+def remove_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callable[[bytes], object]) -> None:
     """Delete the keys that `count_keys` finds, and all pending query results."""
     if redis.url is not None:
         with redis.client("remove keys of", "the person") as client:
@@ -79,27 +95,26 @@ def remove_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callabl
                 client.unlink(key)
 
 
-def _matching_keys(client: Any, keys: Collection[str], has_mention: Callable[[bytes], bool]) -> Iterator[bytes]:
+def _matching_keys(client: Any, keys: Collection[str], has_mention: Callable[[bytes], object]) -> Iterator[bytes]:
     yield from (key.encode() for key in keys if client.exists(key))
     for key in map(_to_bytes, client.scan_iter(count=1000)):
         if key.startswith(CACHE_PREFIXES) and (has_mention(key) or any(map(has_mention, _read_values(client, key)))):
             yield key
 
 
-def scan_mentions(redis: HeatCounters, has_mention: Callable[[bytes], bool]) -> tuple[int, list[str]]:
-    """Scan every key and value. Return the number of keys, and the prefix of each that mentions the person.
+def scan_mentions(redis: HeatCounters, finder: MentionFinder) -> tuple[int, Counter[tuple[DataSubject, str]]]:
+    """Scan every key and value. Return the number of keys, and by prefix the number that mention each person.
 
     Full keys are not returned, because they can contain the name.
     """
-    if redis.url is None:
-        return 0, []
-    count, kinds = 0, []
-    with redis.client("scan", "every key") as client:
-        for key in client.scan_iter(count=1000):
-            count += 1
-            if has_mention(_to_bytes(key)) or any(has_mention(value) for value in _read_values(client, key)):
-                kinds.append(_to_bytes(key).split(b":", 1)[0].decode("utf-8", "replace"))
-    return count, kinds
+    key_count = 0
+    counts: Counter[tuple[DataSubject, str]] = Counter()
+    if redis.url is not None:
+        with redis.client("scan", "every key") as client:
+            for key in map(_to_bytes, client.scan_iter(count=1000)):
+                key_count += 1
+                counts.update(_find_mentions(client, key, finder))
+    return key_count, counts
 
 
 def _read_values(client: Any, key: Any) -> Iterator[bytes]:

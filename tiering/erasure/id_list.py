@@ -1,0 +1,52 @@
+"""Parse a file with one ID per line, as editors and spreadsheets save it.
+
+A misread ID would get a certificate while the person's rows stay, so any doubtful line is refused. Errors give the
+line's number, never its text.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+
+_HEADER = re.compile(
+    r"(user|person|people|customer|account|subject|member|client|tenant|用户)?[_-]?(u{0,2}id|name|e-?mail|名)?s?",
+    re.IGNORECASE,
+)
+_PROBLEMS = (
+    (re.compile(r"[,;\t|]"), "has several columns"),
+    (re.compile(r"^#|^sep=|\s"), "looks like a title or a comment"),
+    (re.compile(r"""["“”]|^['=]"""), "has a stray quote or a formula"),
+    (re.compile(r"^-?\d+(\.\d+)?E\+\d+$|^-?\d+\.0+$|^\d{1,3}([.']\d{3}){1,2}$", re.I), "is a formatted number"),
+)
+
+
+def parse_id_list(data: bytes) -> list[str]:
+    """Return the IDs in order, without surrounding spaces or quotes. Raises ValueError."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError:
+        raise ValueError("the file is not UTF-8 text; save it as such, with one ID per line") from None
+    names: list[str] = []
+    for number, line in enumerate(text.splitlines(), 1):
+        name = line.strip().strip(",;").strip()  # a spreadsheet writes empty cells too
+        if len(name) > 1 and name[0] == name[-1] == '"':
+            name = name[1:-1].strip()
+        if not name:
+            continue
+        if problem := _find_problem(name, is_first=not names):
+            raise ValueError(f"line {number} {problem}. Write only IDs, one per line; give an unusual ID with --user")
+        names.append(name)
+    if not names:
+        raise ValueError("the file has no ID")
+    return names
+
+
+def _find_problem(name: str, *, is_first: bool) -> str:
+    for pattern, problem in _PROBLEMS:
+        if pattern.search(name):
+            return problem
+    if not name.isprintable():
+        return "has an invisible character, or is not UTF-8"
+    return "looks like a header" if is_first and _HEADER.fullmatch(name) else ""

@@ -1,0 +1,92 @@
+"""Locate the rows of some people in a table, and remember for the rest of a run where they were.
+
+An index on the subject is used each time. Any other table is scanned once, and the later steps read only the positions
+that this found. They cannot see a row that has been written since, so the search for traces reads the subject too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from psycopg2 import sql
+
+from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject
+from tiering.erasure.stores.heaps import ALL_ROWS, Result, read_heap
+from tiering.erasure.stores.mentions import MentionFinder
+from tiering.erasure.stores.pacing import ReadPacer
+from tiering.erasure.stores.postgres import PersonTable, bind_people, locate_rows
+from tiering.model import Dataset
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.progress import Progress
+
+
+class RowLocator:
+    """The people of one run, and what it has learned about their rows.
+
+    Attributes:
+        people: distinct. Several people must have the same `until` and `later`.
+        lake_counts: the key of each lake object that was searched → its rows of each person. Objects never change.
+    """
+
+    def __init__(self, people: Sequence[DataSubject], scan_rate: float = SCAN_MEGABYTES_PER_SECOND) -> None:
+        assert len({(person.until, person.later) for person in people}) == 1
+        self.people = people
+        self.finder = MentionFinder(people)
+        self.pacer = ReadPacer(scan_rate)
+        self.lake_counts: dict[str, Counter[DataSubject]] = {}
+        self._scopes: dict[tuple[str, str], list[sql.Composable]] = {}
+
+    def query_rows(
+        self, database: Postgres, dataset: Dataset, table: PersonTable, query: Callable[..., list[Result]]
+    ) -> list[Result]:
+        """Join the results of `query(connection, scope=...)` for each scope, in a transaction that has the names.
+
+        Raises:
+            TableReplaced: the table must be listed again.
+        """
+        scopes = self._known_scopes(database, table)
+        if scopes is None:
+            return self._scan_table(database, dataset, table, query)
+        results = []
+        for scope in scopes:
+            with read_heap(database, table.heap) as connection:
+                bind_people(connection, self.people)
+                results += query(connection, scope=scope)
+        return results
+
+    def list_scopes(self, database: Postgres, dataset: Dataset, table: PersonTable) -> Sequence[sql.Composable]:
+        """List the scopes: conditions that together include the people's rows, and are each quick to read."""
+        scopes = self._known_scopes(database, table)
+        return self._scan_table(database, dataset, table, lambda _, scope: [scope]) if scopes is None else scopes
+
+    def forget_positions(self) -> None:
+        """Make the next search scan the tables again, because rows have moved."""
+        self._scopes.clear()
+
+    def forget_table(self, database: Postgres, table: PersonTable) -> None:
+        """Like `forget_positions` for one table."""
+        self._scopes.pop((database.name, table.heap.file_id), None)
+
+    def _known_scopes(self, database: Postgres, table: PersonTable) -> Sequence[sql.Composable] | None:
+        return self._scopes.get((database.name, table.heap.file_id)) if table.needs_scan else [ALL_ROWS]
+
+    def _scan_table(
+        self, database: Postgres, dataset: Dataset, table: PersonTable, query: Callable[..., list[Result]]
+    ) -> list[Result]:
+        results = []
+        scopes = []
+        ranges = table.heap.split()
+        progress = Progress("find rows in", table.name, len(ranges), "piece")
+        for blocks in ranges:
+            with read_heap(database, table.heap) as connection:
+                bind_people(connection, self.people)
+                scope = locate_rows(connection, dataset, table, blocks)
+                if scope is not None:
+                    scopes.append(scope)
+                    results += query(connection, scope=scope)
+            progress.advance(1)
+            self.pacer.wait(blocks.size_bytes)
+        if table.schema != "tiering_stage":  # a move may still be filling it
+            self._scopes[database.name, table.heap.file_id] = scopes
+        return results

@@ -1,0 +1,173 @@
+"""Search a downloaded object for names: its raw bytes, and its content if it is Parquet, Avro or gzip."""
+
+from __future__ import annotations
+
+import mmap
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import IO
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from tiering import errors
+from tiering.erasure.plan import DataSubject
+from tiering.erasure.stores.lake import SubjectMatcher, column_chunks
+from tiering.erasure.stores.mentions import MentionFinder
+from tiering.model import EXACT_COLUMN, Dataset
+from tiering.model.text import plural
+from tiering.stores.arrow.pages import iter_pages
+from tiering.stores.limits import STORED_BYTES_MAX, gunzip
+from tiering.stores.parquet.row_groups import OVERSIZED_BYTES, read_row_group
+
+_AVRO_MAGIC = b"Obj\x01"
+_GZIP_MAGIC = b"\x1f\x8b"
+_SYNC_BYTES = 16
+# Source: https://parquet.apache.org/docs/file-format/data-pages/encodings/
+_DICTIONARY_ENCODINGS = (2, 8)
+_CONTIGUOUS_ENCODINGS = (0, 6)
+"""PLAIN and DELTA_LENGTH_BYTE_ARRAY store each value's bytes unchanged."""
+
+Traces = Iterator[tuple[DataSubject, str]]
+
+
+def find_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFinder) -> Traces:
+    """Describe each person's traces in a file that is not empty. A damaged file counts as a trace of everybody."""
+    with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        people = finder.find_people(data)
+        yield from ((person, "raw bytes") for person in people if not person.has_short_name)
+        if data[:4] == b"PAR1":
+            kind = "Parquet"
+            traces = _parquet_traces(file, dataset, finder)
+        elif data[:4] == _AVRO_MAGIC:
+            kind = "Avro"
+            traces = _avro_traces(data, finder)
+        elif data[:2] == _GZIP_MAGIC:
+            kind = "compressed text"
+            traces = _gzip_traces(data, finder)
+        else:
+            yield from ((person, "text") for person in people if person.has_short_name)
+            return
+        try:
+            yield from traces
+        except (pa.ArrowException, errors.CorruptCopy, IndexError, ValueError, OSError, zlib.error):
+            yield from ((person, f"damaged {kind}, which cannot be scanned") for person in finder.people)
+
+
+def _parquet_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFinder) -> Traces:
+    """Count exact matches in the subject column, and word matches in other text and in the statistics."""
+    counts: Counter[tuple[DataSubject, str]] = Counter()
+    with pq.ParquetFile(file, pre_buffer=False) as parquet:
+        schema = parquet.schema_arrow
+        columns = [field.name for field in schema if field.type in (pa.string(), pa.binary())]
+        if dataset and {dataset.subject, EXACT_COLUMN} <= set(schema.names):
+            columns = [column for column in columns if column != dataset.subject]
+            for person, count in SubjectMatcher(dataset, finder.people).count_rows(file).items():
+                counts[person, dataset.subject] = count
+        for number in range(parquet.num_row_groups):
+            chunks = column_chunks(parquet, number)
+            for column, chunk in chunks.items():
+                for person in _people_in_statistics(chunk, finder):
+                    counts[person, f"statistics of {column}"] = 1
+            for column in columns:
+                if not _may_have_name(file, chunks[column], finder):
+                    continue
+                for batch in read_row_group(file, parquet, number, [column]):
+                    for person, count in finder.count_values(batch.column(column)).items():
+                        counts[person, column] += count
+    for (person, column), count in counts.items():
+        yield person, f"{plural(count, 'value')} of column {column}"
+
+
+def _people_in_statistics(chunk: pq.ColumnChunkMetaData, finder: MentionFinder) -> set[DataSubject]:
+    statistics = chunk.statistics
+    if chunk.physical_type != "BYTE_ARRAY" or statistics is None or not statistics.has_min_max:
+        return set()
+    return finder.find_people(statistics.min_raw) | finder.find_people(statistics.max_raw)
+
+
+def _may_have_name(file: IO[bytes], chunk: pq.ColumnChunkMetaData, finder: MentionFinder) -> bool:
+    """Search the decompressed pages of a column chunk, which is several times as fast as decoding its values."""
+    if chunk.compression != "ZSTD":
+        return True
+    try:
+        for page in iter_pages(file, chunk, "lake file"):
+            if not page.is_dictionary and page.encoding in _DICTIONARY_ENCODINGS:
+                continue
+            if page.plain_bytes > OVERSIZED_BYTES or not (page.is_dictionary or page.encoding in _CONTIGUOUS_ENCODINGS):
+                return True
+            file.seek(page.offset)
+            if finder.has_any_name(pa.decompress(file.read(page.stored_bytes), page.plain_bytes, "zstd")):
+                return True
+    except (errors.CorruptCopy, OSError):  # damage, or a page format that only Arrow reads
+        return True
+    return False
+
+
+def _gzip_traces(data: mmap.mmap, finder: MentionFinder) -> Traces:
+    for person in finder.find_people(gunzip(data[:STORED_BYTES_MAX], STORED_BYTES_MAX, "an object")):
+        yield person, "compressed text"
+
+
+def _avro_traces(data: mmap.mmap, finder: MentionFinder) -> Traces:
+    """Search an Avro file's blocks. A short name must be a whole value, so it follows its zigzag-encoded length."""
+    short_names = {person: person.name.encode() for person in finder.people if person.has_short_name}
+    people: set[DataSubject] = set()
+    for block in _avro_blocks(data):
+        people |= finder.find_people(block) - short_names.keys()
+        people.update(person for person, name in short_names.items() if bytes([2 * len(name)]) + name in block)
+    for person in people:
+        yield person, "Avro block"
+
+
+def _avro_blocks(data: mmap.mmap) -> Iterator[bytes]:
+    """Yield the blocks of an Avro file, decompressed. Source: Avro 1.11 specification, "Object Container Files"."""
+    codec, offset = _avro_header(data)
+    yield bytes(data[:offset])
+    offset += _SYNC_BYTES
+    decompress = _CODECS.get(codec)
+    while offset < len(data):
+        _, offset = _read_avro_long(data, offset)
+        size, offset = _read_avro_long(data, offset)
+        if size < 0:
+            raise ValueError("negative block size")
+        block = bytes(data[offset : offset + size])
+        block = decompress(block) if decompress else block
+        if len(block) > STORED_BYTES_MAX:
+            raise ValueError("block too large to scan")
+        yield block
+        offset += size + _SYNC_BYTES
+
+
+def _avro_header(data: mmap.mmap) -> tuple[bytes, int]:
+    codec, offset = b"null", 4
+    while True:
+        count, offset = _read_avro_long(data, offset)
+        if count == 0:
+            return codec, offset
+        if count < 0:
+            _, offset = _read_avro_long(data, offset)
+        for _ in range(abs(count)):
+            size, offset = _read_avro_long(data, offset)
+            name, offset = bytes(data[offset : offset + size]), offset + size
+            size, offset = _read_avro_long(data, offset)
+            value, offset = bytes(data[offset : offset + size]), offset + size
+            codec = value if name == b"avro.codec" else codec
+
+
+def _read_avro_long(data: mmap.mmap, offset: int) -> tuple[int, int]:
+    number, shift = 0, 0
+    while True:
+        byte = data[offset]
+        offset += 1
+        number |= (byte & 0x7F) << shift
+        shift += 7
+        if byte < 0x80:
+            return (number >> 1) ^ -(number & 1), offset
+
+
+_CODECS: dict[bytes, Callable[[bytes], bytes]] = {
+    b"deflate": lambda block: zlib.decompressobj(-15).decompress(block, STORED_BYTES_MAX + 1),
+    b"zstandard": lambda block: pa.input_stream(pa.BufferReader(block), compression="zstd").read(STORED_BYTES_MAX + 1),
+}

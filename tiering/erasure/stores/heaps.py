@@ -1,0 +1,155 @@
+"""Read tables that are in use in block ranges, each in a transaction of its own.
+
+Unlike `stores/postgres/pieces.py`, this allows writes, reads no row to choose the ranges, and gives a growing table the
+same ranges again, so that a scan can resume. A row that is not written meanwhile keeps its position, and is read once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.stores.postgres.connection import Postgres, fetch_one, fetch_value, identifier, map_errors
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.pieces import PIECE_BYTES
+
+ALL_ROWS = sql.SQL("true")
+LISTINGS_MAX = 50
+
+HEAP_COLUMNS = f"""
+    n.nspname || '.' || c.relname, c.oid || '/' || pg_relation_filenode(c.oid),
+    coalesce(pg_relation_size(c.oid), 0) / current_setting('block_size')::int,
+    coalesce(pg_relation_size(c.oid), 0) + coalesce(pg_relation_size(nullif(c.reltoastrelid, 0)), 0),
+    least({PIECE_BYTES}, pg_size_bytes(nullif(current_setting('tiering.piece_bytes', true), ''))),
+    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'sealed_rows'), c.relhassubclass,
+    NOT c.relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid)
+        AND EXISTS (SELECT FROM pg_extension WHERE extname = 'timescaledb')"""
+"""The fields of a `Heap`, for the relation `c` in the schema `n`."""
+
+
+class TableReplaced(errors.CommitConflict):
+    """A table was renamed, dropped or rewritten since it was listed."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlockRange:
+    """Some blocks of a table. The last range has no `end`, and includes those that have been added."""
+
+    begin: int
+    end: int | None
+    size_bytes: int
+
+    @property
+    def condition(self) -> sql.Composable:
+        """The condition on `ctid`."""
+        lower_bound = sql.SQL("ctid >= {}").format(sql.Literal(f"({self.begin},0)"))
+        if self.end is None:
+            return lower_bound if self.begin else ALL_ROWS
+        return sql.SQL("{} AND ctid < {}").format(lower_bound, sql.Literal(f"({self.end},0)"))
+
+
+@dataclass(frozen=True, slots=True)
+class Heap:
+    """The storage of a table.
+
+    Attributes:
+        name: `schema.table`.
+        file_id: changes when a rewrite, such as VACUUM FULL, gives the rows new positions.
+        size_bytes: with TOAST, without indexes.
+        is_sealed: it has the trigger that blocks writes.
+        is_chunk: it may belong to a hypertable, whose compressed rows have no `ctid`.
+    """
+
+    name: str
+    file_id: str
+    block_count: int
+    size_bytes: int
+    piece_bytes: int
+    is_sealed: bool
+    has_children: bool
+    is_chunk: bool
+
+    @property
+    def is_large(self) -> bool:
+        """Whether it is too large for one statement."""
+        return self.size_bytes > self.piece_bytes
+
+    def split(self) -> list[BlockRange]:
+        """Split the table into ranges. Their length is a power of two, which growth rarely changes."""
+        if not self.block_count and not self.is_chunk:
+            return []
+        if self.is_chunk or not self.is_large:
+            return [BlockRange(0, None, self.size_bytes)]
+        block_bytes = self.size_bytes // self.block_count
+        length = 1 << (max(1, self.piece_bytes // block_bytes).bit_length() - 1)
+        *begins, last_begin = range(0, self.block_count, length)
+        ranges = [BlockRange(begin, begin + length, length * block_bytes) for begin in begins]
+        return [*ranges, BlockRange(last_begin, None, (self.block_count - last_begin) * block_bytes)]
+
+
+class _ListedTable(Protocol):
+    @property
+    def heap(self) -> Heap: ...
+
+
+Table = TypeVar("Table", bound=_ListedTable)
+Result = TypeVar("Result")
+
+
+def describe_heap(connection: Connection, table: str) -> Heap | None:
+    """Describe `schema.table`; None if it does not exist."""
+    statement = f"""SELECT {HEAP_COLUMNS} FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+                    WHERE c.oid = to_regclass(%s)"""
+    fields = fetch_one(connection, statement, (regclass(table),))
+    return Heap(*fields) if fields else None
+
+
+def pin_heap(connection: Connection, heap: Heap) -> None:
+    """Keep a table from being replaced in this transaction; TableReplaced if it has been.
+
+    The transaction then prefers an index or a range to a scan of the whole table, and uses no parallel workers.
+    """
+    statement = sql.SQL(
+        """SET LOCAL enable_seqscan = off; SET LOCAL max_parallel_workers_per_gather = 0; SELECT FROM ONLY {} LIMIT 0;
+           SELECT id::oid || '/' || pg_relation_filenode(id) FROM to_regclass({}) AS id"""
+    ).format(identifier(heap.name), sql.Literal(regclass(heap.name)))
+    with suppress(errors.NotFound), map_errors("search", heap.name):
+        if fetch_value(connection, statement) == heap.file_id:
+            return
+    raise TableReplaced("search", heap.name, "it was moved or rewritten meanwhile", "Run it again.")
+
+
+@contextmanager
+def read_heap(database: Postgres, heap: Heap) -> Iterator[Connection]:
+    """Open a read-only transaction for one piece of a table; see `pin_heap`."""
+    with database.snapshot("search", heap.name) as connection:
+        pin_heap(connection, heap)
+        yield connection
+
+
+def visit_tables(
+    database: Postgres, list_tables: Callable[[Connection], Sequence[Table]], visit: Callable[[Table], Result]
+) -> list[tuple[Table, Result]]:
+    """Visit each table, and then those that were created, renamed or rewritten meanwhile, until there are none.
+
+    Raises:
+        CommitConflict: tables are created faster than they are visited.
+    """
+    results: dict[tuple[str, str], Result] = {}
+    for _ in range(LISTINGS_MAX):
+        with database.transaction("list the tables of", database.name, read_only=True) as connection:
+            tables = {(table.heap.name, table.heap.file_id): table for table in list_tables(connection)}
+        new_keys = [key for key in tables if key not in results]
+        if not new_keys:
+            return [(table, results[key]) for key, table in tables.items()]
+        for key in new_keys:
+            with suppress(TableReplaced):
+                results[key] = visit(tables[key])
+    hint = "Run it again when the current moves have finished."
+    raise errors.CommitConflict("search", database.name, "new tables keep appearing", hint)

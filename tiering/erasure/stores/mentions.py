@@ -1,0 +1,97 @@
+"""Decide whom some bytes or the values of a column mention: `DataSubject.is_mentioned_in` for many people at once."""
+
+from __future__ import annotations
+
+import mmap
+import string
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from enum import Enum, auto
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from tiering.erasure.plan import DataSubject
+from tiering.erasure.stores.name_kernel import NameIndex
+
+WINDOW_BYTES = 1 << 20
+"""Searched at once. This bounds the list of matches, and the resident part of a mapped file."""
+
+_IS_WORD_BYTE = np.isin(np.arange(256), list(f"{string.ascii_letters}{string.digits}_".encode()))
+_QUOTE = ord('"')
+
+Numbers = NDArray[np.int64]
+
+
+class MatchRule(Enum):
+    """What a name must be to count. A short name must always be a `VALUE`: the whole of one, or in quotes."""
+
+    VALUE = auto()
+    WORD = auto()
+    SUBSTRING = auto()
+
+
+class MentionFinder:
+    """Finds the names of some people. Thread-safe."""
+
+    def __init__(self, people: Sequence[DataSubject]) -> None:
+        self.people = people
+        names = [person.name.encode() for person in people]
+        self._index = NameIndex(names)
+        self._lengths = np.array([len(name) for name in names])
+        self._overlap_bytes = max(map(len, names))
+        self._is_short = np.array([person.has_short_name for person in people])
+
+    def has_any_name(self, data: bytes | pa.Buffer) -> bool:
+        """Return whether a name occurs at all, whatever surrounds it."""
+        return any(self._find_occurrences(data))
+
+    def find_people(self, value: bytes | mmap.mmap) -> set[DataSubject]:
+        """Return the people whom one value mentions."""
+        people: set[DataSubject] = set()
+        for _, numbers in self._find_mentions(value, np.array([0, len(value)]), MatchRule.WORD):
+            people.update(self.people[number] for number in np.unique(numbers))
+        return people
+
+    def count_values(self, column: pa.Array, rule: MatchRule = MatchRule.WORD) -> Counter[DataSubject]:
+        """Count the values of a string or binary array that mention each person."""
+        if column.null_count == len(column):
+            return Counter()
+        _, offset_buffer, data = column.buffers()
+        offsets = np.frombuffer(offset_buffer, np.int32, len(column) + 1, 4 * column.offset).astype(np.int64)
+        if offsets[0] == offsets[-1]:
+            return Counter()
+        mentions: set[tuple[int, int]] = set()
+        for rows, numbers in self._find_mentions(data[offsets[0] : offsets[-1]], offsets - offsets[0], rule):
+            mentions.update(zip(rows.tolist(), numbers.tolist(), strict=True))
+        return Counter(self.people[number] for _, number in mentions)
+
+    def _find_mentions(
+        self, data: bytes | mmap.mmap | pa.Buffer, offsets: Numbers, rule: MatchRule
+    ) -> Iterator[tuple[Numbers, Numbers]]:
+        """Yield the positions of values, and of the people whom they mention. `offsets` divide the data into values."""
+        for starts, numbers in self._find_occurrences(data):
+            ends = starts + self._lengths[numbers]
+            rows = np.searchsorted(offsets, starts, side="right") - 1
+            is_first = starts == offsets[rows]
+            is_last = ends == offsets[rows + 1]
+            before = np.where(is_first, 0, np.frombuffer(data, np.uint8).take(starts - 1, mode="clip"))
+            after = np.where(is_last, 0, np.frombuffer(data, np.uint8).take(ends, mode="clip"))
+            is_mention = (is_first & is_last) | ((before == _QUOTE) & (after == _QUOTE))
+            if rule is MatchRule.WORD:
+                is_mention |= ~(self._is_short[numbers] | _IS_WORD_BYTE[before] | _IS_WORD_BYTE[after])
+            elif rule is MatchRule.SUBSTRING:
+                is_mention |= ~self._is_short[numbers]
+            is_mention &= ends <= offsets[rows + 1]
+            yield rows[is_mention], numbers[is_mention]
+
+    def _find_occurrences(self, data: bytes | mmap.mmap | pa.Buffer) -> Iterator[tuple[Numbers, Numbers]]:
+        """Yield the starts of names and the positions of their people. One near a window's end can come twice."""
+        for begin in range(0, len(data), WINDOW_BYTES):
+            window = data[begin : begin + WINDOW_BYTES + self._overlap_bytes]
+            matches = self._index.find(np.frombuffer(window, np.uint8))
+            if len(matches):
+                yield matches[:, 0] + begin, matches[:, 1]
+            if isinstance(data, mmap.mmap):
+                data.madvise(mmap.MADV_DONTNEED)

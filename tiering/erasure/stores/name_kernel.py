@@ -1,0 +1,106 @@
+# mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
+"""Find all occurrences of many names in one pass over some bytes.
+
+Only every `stride`-th position is examined. Each occurrence covers a few bytes (a gram) at exactly one of them within
+its first `stride` bytes. A hash table says at which offsets a name has that gram, and a trie decides from there.
+`bytes.find` needs a pass for each name and holds the GIL, and an alternation in `re` is slower still.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from numba import uint64
+from numpy.typing import NDArray
+
+from tiering.stores.native.compiled import compiled
+from tiering.stores.native.memory import load_u8, load_u64
+
+_MULTIPLIER = 0x9E3779B97F4A7C15
+_STRIDE_MAX = 16
+"""An entry of the hash table has one bit for each offset."""
+
+
+class NameIndex:
+    """The search tables for some distinct, non-empty names. Thread-safe."""
+
+    def __init__(self, names: Sequence[bytes]) -> None:
+        shortest = min(map(len, names))
+        gram_bytes = min(shortest, 8, max(4, shortest // 2))
+        stride = min(_STRIDE_MAX, shortest - gram_bytes + 1)
+        hash_bits = min(20, (len(names) * stride).bit_length() + 9)
+        offsets = np.zeros(1 << hash_bits, np.uint16)
+        for name in names:
+            for offset in range(stride):
+                gram = int.from_bytes(name[offset : offset + gram_bytes], "little")
+                offsets[gram * _MULTIPLIER % (1 << 64) >> (64 - hash_bits)] |= 1 << offset
+        self._tables = (gram_bytes, stride, hash_bits, offsets, *_build_trie(names))
+
+    def find(self, data: NDArray[np.uint8]) -> NDArray[np.int64]:
+        """Return a row for each occurrence in contiguous bytes: its start, and the position of its name."""
+        capacity = 256
+        while True:
+            matches = np.empty((capacity, 2), np.int64)
+            count = find_names(data.ctypes.data, len(data), *self._tables, matches)
+            if count <= capacity:
+                return matches[:count]
+            capacity = count
+
+
+def _build_trie(names: Sequence[bytes]) -> tuple[NDArray[np.int32], ...]:
+    """Return the column of each byte, the children of each node by column, and the name that ends at each node."""
+    alphabet = sorted(set(b"".join(names)))
+    columns = np.zeros(256, np.int32)
+    columns[alphabet] = range(1, len(alphabet) + 1)
+    children = np.zeros((sum(map(len, names)) + 1, len(alphabet) + 1), np.int32)
+    name_numbers = np.full(len(children), -1, np.int32)
+    last_node = 0
+    for number, name in enumerate(names):
+        node = 0
+        for byte in name:
+            if not children[node, columns[byte]]:
+                last_node += 1
+                children[node, columns[byte]] = last_node
+            node = children[node, columns[byte]]
+        name_numbers[node] = number
+    return columns, children, name_numbers
+
+
+@compiled
+def _skip_to_gram(address, size, position, stride, gram_mask, shift, offsets):
+    """Return the next position that may have a gram of a name, and a bit for each offset that it may have there."""
+    while position <= size - 8:
+        candidates = offsets[(load_u64(address + position) & gram_mask) * uint64(_MULTIPLIER) >> shift]
+        if candidates:
+            return position, np.int64(candidates)
+        position += stride
+    return position, (1 << stride) - 1  # near the end, where a word cannot be loaded
+
+
+@compiled
+def find_names(address, size, gram_bytes, stride, hash_bits, offsets, columns, children, name_numbers, matches):
+    """Fill `matches` as far as it has room, and return the number of occurrences."""
+    gram_mask = ~uint64(0) >> uint64(64 - 8 * gram_bytes)
+    shift = uint64(64 - hash_bits)
+    count = 0
+    position = 0
+    while position < size:
+        position, candidates = _skip_to_gram(address, size, position, stride, gram_mask, shift, offsets)
+        start = position
+        position += stride
+        while candidates and start >= 0:
+            if candidates & 1:
+                node = 0
+                for cursor in range(start, size):
+                    node = children[node, columns[load_u8(address + cursor)]]
+                    if node == 0:
+                        break
+                    if name_numbers[node] >= 0:
+                        if count < len(matches):
+                            matches[count, 0] = start
+                            matches[count, 1] = name_numbers[node]
+                        count += 1
+            candidates >>= 1
+            start -= 1
+    return count

@@ -1,0 +1,141 @@
+"""Search the text columns of PostgreSQL's tables for names."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.erasure.plan import DataSubject
+from tiering.erasure.stores.heaps import HEAP_COLUMNS, BlockRange, Heap
+from tiering.erasure.stores.mentions import MatchRule, MentionFinder
+from tiering.erasure.stores.postgres import (
+    IN_SCOPE,
+    MOVE_ORDER,
+    NAMES,
+    bind_people,
+    person_tables,
+    scope_parameters,
+)
+from tiering.model import Column, Dataset, Kind
+from tiering.stores.postgres.connection import fetch, identifier
+from tiering.stores.postgres.copy.read import read_batches
+
+FILTERED_NAMES_MAX = 8
+"""The server makes a pass over each value for each name. With more names, it is cheaper to send all text to us."""
+
+_TEXT_TYPES = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
+_UUID_PART = re.compile("[0-9a-f-]{8,36}")
+
+
+@dataclass(frozen=True, slots=True)
+class TracedColumn:
+    """A column that can contain a name."""
+
+    name: str
+    is_array: bool
+    is_binary: bool
+    rule: MatchRule
+
+
+@dataclass(frozen=True, slots=True)
+class TracedTable:
+    """A table and its columns that can contain a name. `subject` is empty if it has no subject column."""
+
+    heap: Heap
+    columns: Sequence[TracedColumn]
+    subject: str
+
+
+def list_traced_tables(connection: Connection, datasets: Sequence[Dataset], finder: MentionFinder) -> list[TracedTable]:
+    """List our tables and the datasets' that have a column which can contain one of the names."""
+    subjects: dict[str, str] = {}
+    dataset_names = [dataset.name for dataset in datasets]
+    for dataset in datasets:
+        if dataset.subject:
+            subjects |= {table.name: dataset.subject for table in person_tables(connection, dataset, dataset_names)}
+    statement = f"""
+        SELECT (SELECT json_agg(json_build_array(attname, t.typcategory = 'A', base.typname,
+                                ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = base.oid)) ORDER BY attnum)
+                FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+                LEFT JOIN pg_type e ON e.oid = t.typelem AND t.typcategory = 'A'
+                JOIN pg_type base
+                  ON base.oid = coalesce(nullif(e.typbasetype, 0), e.oid, nullif(t.typbasetype, 0), t.oid)
+                WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped), {HEAP_COLUMNS}
+        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE {IN_SCOPE} AND c.relkind IN ('r', 'm') ORDER BY {MOVE_ORDER}"""
+    text_types = set(_TEXT_TYPES)
+    if not any(_UUID_PART.fullmatch(person.name) for person in finder.people):
+        text_types.remove("uuid")
+    tables = []
+    for attributes, *heap_fields in fetch(connection, statement, scope_parameters(datasets)):
+        heap = Heap(*heap_fields)
+        subject = subjects.get(heap.name, "")
+        columns = []
+        for name, is_array, type_name, labels in attributes or ():
+            if type_name == "bytea":
+                columns.append(TracedColumn(name, is_array, True, MatchRule.SUBSTRING))
+            elif type_name in text_types or finder.has_any_name(" ".join(labels).encode()):
+                columns.append(TracedColumn(name, is_array, False, MatchRule.WORD))
+            if name == subject and (type_name == "bytea" or not (type_name in _TEXT_TYPES or labels)):
+                columns.append(TracedColumn(name, is_array, False, MatchRule.VALUE))
+        if columns:
+            tables.append(TracedTable(heap, columns, subject))
+    return tables
+
+
+def count_mentions(
+    connection: Connection, table: TracedTable, blocks: BlockRange, finder: MentionFinder
+) -> Counter[tuple[DataSubject, str]]:
+    """Count the values in some blocks that mention each person, by column."""
+    aliases = {f"c{number}": column for number, column in enumerate(table.columns)}
+    values = [sql.SQL("{} AS {}").format(_text_of(column), sql.Identifier(alias)) for alias, column in aliases.items()]
+    # OFFSET keeps the planner from converting a value to text again for each condition.
+    relation = sql.SQL("(SELECT {} FROM {} {} WHERE {} OFFSET 0) AS texts").format(
+        sql.SQL(", ").join(values),
+        sql.SQL("ONLY" if table.heap.has_children else ""),
+        identifier(table.heap.name),
+        blocks.condition,
+    )
+    where = None
+    if len(finder.people) <= FILTERED_NAMES_MAX:
+        bind_people(connection, finder.people)
+        where = sql.SQL(" OR ").join(_may_mention(alias, column, finder.people) for alias, column in aliases.items())
+    wire_columns = [Column(alias, "bytea", Kind.BYTES) for alias in aliases]
+    counts: Counter[tuple[DataSubject, str]] = Counter()
+    for batch in read_batches(connection, relation, wire_columns, where=where, subject=table.heap.name):
+        for alias, column in aliases.items():
+            for person, count in finder.count_values(batch.column(alias), column.rule).items():
+                counts[person, column.name] += count
+    return counts
+
+
+def _text_of(column: TracedColumn) -> sql.Composed:
+    """Return a column's text or bytes. The elements of an array are put between quotes, and not escaped."""
+    if column.is_binary and column.is_array:
+        template = """(SELECT '"' || string_agg(element, '"') || '"' FROM unnest({}) AS elements (element))"""
+    elif column.is_binary:
+        template = "{}"
+    elif column.is_array:
+        template = """('"' || array_to_string({}, '"') || '"') COLLATE "C" """
+    else:
+        template = '{}::text COLLATE "C"'
+    return sql.SQL(template).format(sql.Identifier(column.name))
+
+
+def _may_mention(alias: str, column: TracedColumn, people: Sequence[DataSubject]) -> sql.Composed:
+    """Return a cheap condition that every value with a mention meets."""
+    conditions = []
+    for number, person in enumerate(people, 1):
+        name = sql.SQL("convert_to(({})[{}], 'UTF8')" if column.is_binary else "({})[{}]")
+        template = "position((SELECT {name}) IN {value}) > 0"
+        if person.has_short_name:
+            template = """{value} = (SELECT {name}) OR position((SELECT '"' || {name} || '"') IN {value}) > 0"""
+        conditions.append(
+            sql.SQL(template).format(name=name.format(NAMES, sql.Literal(number)), value=sql.Identifier(alias))
+        )
+    return sql.SQL(" OR ").join(conditions)
