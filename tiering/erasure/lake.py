@@ -17,8 +17,6 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import IO, cast
 
-import pyarrow as pa
-
 from tiering import errors
 from tiering.erasure.effects import effects_of
 from tiering.erasure.locator import RowLocator
@@ -28,12 +26,11 @@ from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.lake import SubjectMatcher
 from tiering.erasure.stores.ledger import RunningErasures
 from tiering.lifecycle.compliance import compliance_records
-from tiering.lifecycle.documents.collections import fingerprint_file
 from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, swap_cold, write_lake_file
-from tiering.lifecycle.move_context import require_equal_fingerprints
+from tiering.lifecycle.lake.rewrite import FileRewrite, verify_new_file
 from tiering.lifecycle.plan.compliance import ErasedObjects
 from tiering.lifecycle.read_copies import forget_read_copy
-from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Tier, Unit
+from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import plural
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.objects import forget_objects
@@ -44,12 +41,13 @@ from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
-from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute
 from tiering.stores.progress import Progress
 
 PARALLEL_READS = 8
 PARALLEL_REWRITES = 2
+PARALLEL_ROWS_MAX = 1_000_000
+"""Files with more rows are rewritten one at a time, because each needs the full memory of a sort."""
 UNITS_PER_SWAP = 50
 """Files swapped per transaction. Other publishers wait for that transaction."""
 
@@ -62,7 +60,6 @@ class RewrittenFile:
 
     old: UnitRecord
     new: UnitRecord | None
-    row_count: int
 
 
 def object_keys(stores: Stores, dataset: Dataset) -> list[str]:
@@ -190,7 +187,8 @@ def erase_from_lake(
     matcher = SubjectMatcher(dataset, list(erasures))
     for start in range(0, len(records), UNITS_PER_SWAP):
         batch = records[start : start + UNITS_PER_SWAP]
-        with ThreadPoolExecutor(PARALLEL_REWRITES, "erase-rewrite") as pool:
+        has_large_file = any(record.row_count > PARALLEL_ROWS_MAX for record in batch)
+        with ThreadPoolExecutor(1 if has_large_file else PARALLEL_REWRITES, "erase-rewrite") as pool:
             rewrites = list(pool.map(lambda record: _rewrite_file(stores, dataset, record, matcher), batch))
         _swap_files(stores, dataset, rewrites, by_location, erasures, actor)
     purge_old_objects(stores, dataset, places, erasures, actor)
@@ -206,51 +204,16 @@ def _group_by_location(places: Sequence[PersonRows]) -> dict[str, list[PersonRow
 def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, matcher: SubjectMatcher) -> RewrittenFile:
     with open_lake_file(stores, record) as old_file:
         columns = erasure_lake.columns_of(old_file)
-
-        def read_rows(*, keep: bool) -> Iterator[pa.RecordBatch]:
-            old_file.seek(0)
-            batches = read_parquet_batches(old_file, columns)
-            return erasure_lake.filter_batches(batches, matcher, keep=keep)
-
-        hashed_columns = _fingerprint_columns(record, columns)
-
-        def hash_old(version: int) -> Fingerprint:
-            old_file.seek(0)
-            return fingerprint_file(dataset, read_parquet_batches(old_file, columns), hashed_columns, version)
-
-        old_fingerprint = record.fingerprint
-        if (
-            old_fingerprint is not None and old_fingerprint.version != FINGERPRINT_VERSION
-        ):  # the new file gets the current version
-            require_equal_fingerprints(str(record.unit), old_fingerprint, hash_old(old_fingerprint.version))
-            old_fingerprint = None
-        old_fingerprint = old_fingerprint or hash_old(FINGERPRINT_VERSION)
-        erased_part = fingerprint_file(dataset, read_rows(keep=False), hashed_columns)
-        expected = old_fingerprint - erased_part
-        if expected.row_count == 0:
-            return RewrittenFile(record, None, erased_part.row_count)
-        old_file.seek(0)
         description = read_footer(old_file)[0]
-        with write_lake_file(
-            stores, dataset, read_rows(keep=True), columns, description.footer if description else None
-        ) as new_file:
-            key = lake_key(record.unit, dataset.unit, new_file.receipt.sha256)
-            new_record = replace(new_file.upload(record.unit, key), fingerprint=expected)
-    with open_lake_file(stores, new_record) as file:
-        require_equal_fingerprints(
-            str(record.unit),
-            expected,
-            fingerprint_file(dataset, read_parquet_batches(file, columns), hashed_columns),
-        )
-    return RewrittenFile(record, new_record, erased_part.row_count)
-
-
-def _fingerprint_columns(record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
-    """Choose the columns to compare: those in the ledger's fingerprint, or all if there is none."""
-    if record.fingerprint is None:
-        return columns
-    names = {column.name for column in record.fingerprint.columns}
-    return tuple(column for column in columns if column.name in names)
+        rewrite = FileRewrite(stores, dataset, record, old_file, columns)
+        rows = rewrite.unless_empty(rewrite.without_rows(lambda batch, _: matcher.mask(batch)))
+        if rows is None:
+            return RewrittenFile(record, None)
+        footer = description.footer if description else None
+        with write_lake_file(stores, dataset, rows, columns, footer, record.row_count) as new_file:
+            new_record = new_file.upload(record.unit, lake_key(record.unit, dataset.unit, new_file.receipt.sha256))
+    fingerprint = verify_new_file(stores, dataset, new_record, columns, rewrite.expected)
+    return RewrittenFile(record, replace(new_record, fingerprint=fingerprint))
 
 
 def _swap_files(

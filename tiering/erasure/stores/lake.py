@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import IO, Any
@@ -246,14 +246,3 @@ def _exact_value(exact: str, subject: str) -> str | None:
             return value
         value = next(iter(json_value.values())) if isinstance(json_value, dict) and len(json_value) == 1 else json_value
     return None if value is None else str(value)
-
-
-def filter_batches(
-    batches: Iterable[pa.RecordBatch], matcher: SubjectMatcher, *, keep: bool
-) -> Iterator[pa.RecordBatch]:
-    """Yield the rows that stay if `keep` is true, or else those to be erased. Empty batches are skipped."""
-    for batch in batches:
-        mask = matcher.mask(batch)
-        part = batch.filter(pc.invert(mask) if keep else mask)
-        if part.num_rows:
-            yield part
