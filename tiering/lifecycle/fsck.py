@@ -6,45 +6,37 @@ that cannot be read is itself a finding, and the check goes on.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import IO
-
-from psycopg2 import sql
 
 from tiering import errors
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
-from tiering.lifecycle.documents import collections, locations
 from tiering.lifecycle.documents.trash import parse_trash_location
 from tiering.lifecycle.documents.unknown import find_unknown_documents
+from tiering.lifecycle.fsck_deep import check_warm_contents, start_cold_checks
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
-from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.lake.readable import is_deep_archived
-from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
 from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.marks import ledger_may_be_restored
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.sweep import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
-from tiering.model import Dataset, Fingerprint, Form, State, Tier
+from tiering.model import Dataset, Form, State, Tier
 from tiering.model.text import plural
 from tiering.policy.spans import subtract_span
-from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.lake.compact import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
-from tiering.stores.parquet import file as parquet
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import fetch, fetch_value
+from tiering.stores.postgres.connection import fetch
 from tiering.stores.warm.rehydrate import list_copies
 
 STALE_AFTER = timedelta(days=1)
@@ -373,74 +365,24 @@ def _check_contents(
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
             if not partitions.relation_exists(connection, partitions.hot_parent(dataset)):
                 return [], 0
-    all_findings, rows = [], 0
-    for number, record in enumerate(records, start=1):
-        store, check = (
-            (_LAKE, _check_cold_contents) if record.tier is Tier.COLD else (_warm_store(dataset), _check_warm_contents)
-        )
-        if str(record.unit) not in damaged and not is_deep_archived(record):
-            findings = reader.check(store, str(record.unit), partial(check, stores, dataset, record))
+    records = [record for record in records if str(record.unit) not in damaged and not is_deep_archived(record)]
+    cold_records = [record for record in records if record.tier is Tier.COLD]
+    all_findings = []
+    rows = 0
+    with start_cold_checks(stores, dataset, cold_records, partial(reader.reads, _LAKE)) as cold_checks:
+        # The results are taken in the ledger's order, so that the report does not depend on timing.
+        for number, record in enumerate(records, start=1):
+            if record.tier is Tier.COLD:
+                store = _LAKE
+                findings = reader.check(store, str(record.unit), cold_checks[record.unit].result)
+            else:
+                store = _warm_store(dataset)
+                findings = reader.check(store, str(record.unit), partial(check_warm_contents, stores, dataset, record))
             if findings and stores.ledger.unit(dataset.name, record.unit.begin) == record:
                 all_findings += findings
             rows += record.row_count if reader.reads(store) else 0
-        progress(dataset.name, number, len(records))
+            progress(dataset.name, number, len(records))
     return all_findings, rows
-
-
-def _check_warm_contents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
-    if dataset.form is Form.DOCUMENTS:
-        count = locations.warm_collection(stores, dataset).count(record.unit)
-        # An open merge adds documents before its commit. No open move removes any, but one may be about to commit.
-        moves = stores.ledger.moves(dataset.name, OPEN_STATES, record.unit.begin)
-        is_explained = any(move.state is not State.QUARANTINED or count > record.row_count for move in moves)
-        return [] if is_explained else _compare_row_count(record, count)
-    try:
-        with stores.warm.transaction("count", str(record.unit), read_only=True) as connection:
-            columns = plan_columns(partitions.described_columns(connection, partitions.warm_parent(dataset.name)))
-            relation = stores.warm_tables.relation(connection, dataset, record, columns)
-            count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(relation))
-    except errors.NotFound as exc:
-        return [FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), exc.cause)]
-    return _compare_row_count(record, count)
-
-
-def _compare_row_count(record: UnitRecord, count: int) -> list[FsckFinding]:
-    if count == record.row_count:
-        return []
-    return [
-        FsckFinding(
-            FindingCode.WRONG_ROWS, str(record.unit), f"{plural(count, 'row')}, the ledger has {record.row_count:,}"
-        )
-    ]
-
-
-def _check_cold_contents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
-    """Compare the object's bytes with the ledger's hash, and its rows with the ledger's fingerprint."""
-    unit = str(record.unit)
-    try:
-        with open_lake_file(stores, record) as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() != record.sha256:  # type: ignore[arg-type]
-                return [FsckFinding(FindingCode.WRONG_HASH, unit, f"{record.location} differs from what was written")]
-            file.seek(0)
-            if record.fingerprint is None:
-                return []
-            differences = _fingerprint_differences(stores, dataset, record.fingerprint, file)
-    except errors.NotFound as exc:
-        return [FsckFinding(FindingCode.MISSING_OBJECT, unit, exc.cause)]
-    except errors.CorruptCopy as exc:
-        return [FsckFinding(FindingCode.WRONG_HASH, unit, f"{record.location}: {exc.cause}")]
-    return [FsckFinding(FindingCode.WRONG_FINGERPRINT, unit, "; ".join(differences[:3]))] if differences else []
-
-
-def _fingerprint_differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: IO[bytes]) -> list[str]:
-    """Compare a lake file's rows or raw documents with the ledger's fingerprint."""
-    if dataset.form is Form.DOCUMENTS:
-        columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
-    else:  # the recorded fingerprint does not cover columns that were added later
-        expected, columns = recorded_fingerprint(file, expected, read_layout(stores, dataset).stored)
-    return expected.differences(
-        collections.fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), columns, expected.version)
-    )
 
 
 def _find_stage_leftovers(stores: Stores) -> list[FsckFinding]:

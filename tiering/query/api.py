@@ -61,6 +61,7 @@ def query(
     is_dry: bool = False,
     is_ad_hoc: bool = False,
     spool: ResultSpool | None = None,
+    is_piecewise: bool = False,
 ) -> pa.Table:
     """Run or EXPLAIN one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
 
@@ -73,6 +74,8 @@ def query(
     `is_dry` checks the statement by running it on no rows. `is_ad_hoc` says that the holder of the database's
     login wrote the statement: it may then read untiered tables, and gets warnings about DuckDB's dialect.
     With a `spool`, the rows go there instead of into the returned table.
+    `is_piecewise` gives up the one snapshot for many short ones: a row that is updated or moved meanwhile may then be
+    missed, or seen twice. A late row does not hide its older version, which takes memory for each key.
 
     Raises:
         BadQuery: the SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or applies
@@ -98,6 +101,8 @@ def query(
         for need in needs:
             source = sources[need.dataset]
             scan = replace(plan_scan(engine, source.dataset, select, need, source.columns), now=now, warn=warn)
+            if is_piecewise:
+                scan = replace(scan, is_piecewise=True, summary=None)
             planned_scans.append(scan)
             scans.append(scan.without_rows() if is_dry or explain_mode is ExplainMode.PLAN else scan)
         prepared = prepare_statement(engine, stores, statement, select, scans, checks_dialect=is_ad_hoc)

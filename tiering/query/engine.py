@@ -84,6 +84,7 @@ class DatasetScan(ABC):
         only_for_identity: columns that are needed only to hide older versions of a row, and may be NULL otherwise.
         value_bounds: filters on other columns. A row that fails them is still needed if it hides an older version.
         summary: what can be fetched instead of the rows that pass all filters, and neither hide nor are hidden.
+        is_piecewise: read each block range of a table in a snapshot of its own, and hide no older version.
     """
 
     dataset: Dataset
@@ -95,6 +96,7 @@ class DatasetScan(ABC):
     only_for_identity: frozenset[str] = frozenset()
     value_bounds: tuple[BoundFilter, ...] = ()
     summary: AggregateSummary | None = None
+    is_piecewise: bool = False
 
     @staticmethod
     @abstractmethod
@@ -328,7 +330,7 @@ def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_
     DuckDB streams `r` through an IN. For NOT EXISTS or ANTI JOIN it keeps the side with the lower estimate in memory,
     and it estimates no rows for files that are read by field id.
     """
-    if scan.dataset.append_only:
+    if scan.dataset.append_only or scan.is_piecewise:
         return ""
     key = [_key_expression(scan, name) for name in scan.identity]
     values, is_complete = ", ".join(key), " AND ".join(f"{value} IS NOT NULL" for value in key)

@@ -1,20 +1,35 @@
-"""Find the unique values that were used again after their row had left its table, whose indexes cannot see that."""
+"""Find the unique values that were used again after their row had left its table, whose indexes cannot see that.
+
+The search reads the tables in pieces, and so holds no long snapshot. A concurrent write can mislead it, so what it
+finds is confirmed in one snapshot.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
-from tiering.model import Dataset
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.model import Dataset, Kind
 from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.query.engine import quote_identifier
+from tiering.query.export.spool import open_spool
+from tiering.query.repeated_hashes import has_shared_hash
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.unique_indexes import UniqueIndex, list_unguarded_indexes
+from tiering.stores.progress import Progress
+from tiering.stores.scratch_space import HINT as SCRATCH_HINT
 
 EXAMPLES_MAX = 5
+SEARCH_MEMORY = "128MB"
+_POLICY_KEY = "key"
 
 
 def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
@@ -36,8 +51,36 @@ def _list_indexes(stores: Stores, dataset: Dataset) -> list[UniqueIndex]:
         indexes = list_unguarded_indexes(connection, dataset)
     key = dataset.table_key
     if key and not any(index.is_plain and set(index.parts) == set(key) for index in indexes):
-        indexes.append(UniqueIndex("key", key, ", ".join(map(quote_identifier, key))))
+        indexes.append(UniqueIndex(_POLICY_KEY, key, ", ".join(map(quote_identifier, key))))
     return indexes
+
+
+def _may_have_duplicates(stores: Stores, dataset: Dataset, index: UniqueIndex) -> bool:
+    rows = f"FROM {quote_identifier(dataset.name)} WHERE {index.condition}"
+    progress = Progress("read the keys of", dataset.name)
+    search = partial(query, stores, is_piecewise=True, progress=lambda _, row_count: progress.advance(row_count))
+    key = ", ".join(map(quote_identifier, dataset.key))
+    text_names = [column.name for column in read_layout(stores, dataset).live if column.kind is Kind.EXACT_TEXT]
+    if any(
+        name in (*index.parts, *dataset.key) or (not index.is_plain and name in index.values) for name in text_names
+    ):
+        # Equal values of such a type, like citext, can differ as text and so in their hashes.
+        return bool(search(f"SELECT 1 {rows} GROUP BY {index.values} HAVING count(*) > 1 LIMIT 1").num_rows)
+    owner = f"hash({key})"  # an updated row can be seen twice, but with the same key
+    if dataset.append_only or index.name == _POLICY_KEY:
+        owner = "(row_number() OVER ())::UBIGINT"
+    pa.default_memory_pool().release_unused()  # or the peak of the check of the files adds to this one
+    with open_spool(stores.scratch_dir) as spool:
+        statement = f"SELECT hash({index.values}) AS value, {owner} AS owner {rows}"
+        try:
+            search(statement, memory_limit=SEARCH_MEMORY, spool=spool)
+        except errors.StoreFull:  # long values, or the large row groups of an old release
+            search(statement, spool=spool)
+        pairs = (np.column_stack(batch.columns) for batch in spool.to_batches())
+        try:
+            return has_shared_hash(pairs, stores.scratch_dir)
+        except OSError as exc:
+            raise errors.StoreFull("compare the keys of", dataset.name, str(exc), SCRATCH_HINT) from exc
 
 
 def _check_index(stores: Stores, dataset: Dataset, index: UniqueIndex) -> Iterator[FsckFinding]:
@@ -45,6 +88,8 @@ def _check_index(stores: Stores, dataset: Dataset, index: UniqueIndex) -> Iterat
                     WHERE {index.condition} GROUP BY {index.values} HAVING count(*) > 1
                     ORDER BY {index.values} LIMIT {EXAMPLES_MAX}"""
     try:
+        if not _may_have_duplicates(stores, dataset, index):
+            return
         rows = [list(row.values()) for row in query(stores, statement).to_pylist()]
     except errors.PermanentError as exc:
         if index.is_plain and set(index.parts) == set(dataset.table_key):

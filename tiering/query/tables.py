@@ -5,7 +5,7 @@ One statement reads many partitions, because ten years of daily units are thousa
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -33,7 +33,8 @@ from tiering.stores.ledger.trash import audit_position, require_nothing_given_ba
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions, times
-from tiering.stores.postgres.connection import column_list, execute, identifier
+from tiering.stores.postgres.connection import Postgres, column_list, execute, identifier
+from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import columns_equal, hot_relation
 from tiering.stores.warm.rehydrate import list_copies
@@ -56,6 +57,11 @@ class StatementSnapshot:
     hot: Connection
     warm: Connection
     audit_position: int | None = None
+
+    def end(self) -> None:
+        """Release the snapshots. The next statement on each connection takes a new one."""
+        self.hot.rollback()
+        self.warm.rollback()
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +109,7 @@ def load_rows(
     units = (record.unit for record in records)
     choice = choose_partitions(attached, sealed, units, scan.overlaps, is_owners_table=bool(scan.dataset.table))
     late += choice.late
-    reader = _PlaceReader(engine, hot, scan, "late", progress)
+    reader = _PlaceReader(engine, hot, scan, "late", progress, stores.hot, snapshot.end)
     hiding_rows = reader.fill(reader.read_overriding_rows(list(_late_rows(hot, scan, late)), choice.departed_until))
     catalog.require_not_replaced(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
     hot_tables = tables_with_pages(hot, choice.hot)
@@ -116,7 +122,7 @@ def load_rows(
     catalog.require_not_replaced(hot, [*choice.hot, *leaving_tables])
     matching_records = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
     warm_records = [record for record in matching_records if record.tier is Tier.WARM]
-    reader = replace(reader, connection=warm, place="warm")
+    reader = replace(reader, connection=warm, database=stores.warm, place="warm")
     _fill_warm(stores, reader, warm_records, may_be_hidden=hiding_rows > 0)
     partitions.require_not_rewritten(warm, [record.location for record in warm_records])
     cold = [record for record in matching_records if record.tier is Tier.COLD]
@@ -184,6 +190,8 @@ class _PlaceReader:
     scan: DatasetScan
     place: str
     progress: Progress
+    database: Postgres | None = None
+    end_snapshots: Callable[[], None] = lambda: None
 
     def fill(self, batches: Iterable[pa.RecordBatch]) -> int:
         """Load rows into DuckDB, and count them."""
@@ -224,7 +232,27 @@ class _PlaceReader:
     ) -> Iterator[pa.RecordBatch]:
         """Read the rows that pass some tests; with `arrays`, from relations of segments."""
         column_names = [*(() if arrays is None else ["row_count"]), *(column.name for column in columns)]
-        return self._read(_union_relations(self.connection, relations, column_names, tests), columns, arrays)
+        if self.scan.is_piecewise and self.database:
+            unions = self._iter_pieces(self.database, relations, column_names, tests)
+        else:
+            unions = _union_relations(self.connection, relations, column_names, tests)
+        return self._read(unions, columns, arrays)
+
+    def _iter_pieces(
+        self,
+        database: Postgres,
+        relations: Iterable[sql.Composable],
+        column_names: Sequence[str],
+        tests: Sequence[sql.Composable],
+    ) -> Iterator[sql.Composable]:
+        """Yield the pieces of the relations, and end the statement's snapshots before each."""
+        for relation in relations:
+            self.end_snapshots()
+            split = split_relation(database, relation, self.scan.dataset.name)
+            for piece in split.pieces:
+                self.end_snapshots()
+                split.prefer_range_scan(self.connection)
+                yield from _union_relations(self.connection, [piece.relation], column_names, tests)
 
     @property
     def _conditions(self) -> list[sql.Composable]:
@@ -273,6 +301,7 @@ def _fill_warm(stores: Stores, warm: _PlaceReader, records: Sequence[UnitRecord]
         if (
             isinstance(relation, Segments)
             and arrays is not None
+            and not scan.is_piecewise
             and not scan.splits_range(record.unit.begin, record.unit.end)
         ):
             segments.append(relation.stored_relation(columns))

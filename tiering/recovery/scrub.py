@@ -20,9 +20,14 @@ from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects, prune_checks
+from tiering.stores.machine import count_cores
 from tiering.stores.opening import Stores
+from tiering.stores.progress import Progress as LoggedProgress
 
-PARALLEL_READS = 4
+READERS_MIN = 4
+"""Also on fewer cores, because a reader mostly waits for the network."""
+READERS_MAX = 32
+"""The size of the S3 client's connection pool."""
 NO_COPY = "Run `tiering reconcile`: it rebuilds the object's rows from other copies, or reports them as lost."
 
 Progress = Callable[[str, int, int], None]
@@ -90,7 +95,8 @@ def _check_objects(
 ) -> dict[LiveObject, FsckFinding]:
     """Read the objects, and return the findings for those that no move or erasure has replaced meanwhile."""
     findings = {}
-    with ThreadPoolExecutor(PARALLEL_READS, "scrub") as readers:
+    logged_progress = LoggedProgress("scrub", "the lake", sum(live.size_bytes for live in objects), "object")
+    with ThreadPoolExecutor(min(max(READERS_MIN, count_cores()), READERS_MAX), "scrub") as readers:
         try:
             results = readers.map(partial(check_object, stores, is_recorded=False), objects)
             for count, (live, finding) in enumerate(zip(objects, results, strict=True), start=1):
@@ -98,6 +104,7 @@ def _check_objects(
                     record_check(stores, live, finding)
                 if finding:
                     findings[live] = finding
+                logged_progress.advance(1, live.size_bytes)
                 progress(live.dataset, count, len(objects))
         finally:
             readers.shutdown(cancel_futures=True)

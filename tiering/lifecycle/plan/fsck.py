@@ -5,6 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import accumulate
+
+READERS_MAX = 16
+"""Each reader has three threads, and briefly needs a connection from the pool."""
+READER_MEMORY_BYTES = 512 << 20
+"""Memory of the machine per reader. A reader uses a fraction of it."""
 
 
 class FindingCode(StrEnum):
@@ -143,3 +149,10 @@ def confirmed_findings(first_pass: Iterable[FsckFinding], second_pass: Iterable[
     """Keep the findings that both passes report. One caused by a move in progress is gone in the second pass."""
     repeated_keys = {(finding.code, finding.subject) for finding in second_pass}
     return sorted(finding for finding in first_pass if (finding.code, finding.subject) in repeated_keys)
+
+
+def count_readers(file_sizes: list[int], core_count: int, memory_bytes: int, scratch_bytes: int) -> int:
+    """Return how many lake files to check at once: one per core, if the largest fit into half of the scratch space."""
+    totals = accumulate(sorted(file_sizes, reverse=True))
+    fitting_count = sum(total <= scratch_bytes // 2 for total in totals)
+    return max(1, min(core_count, memory_bytes // READER_MEMORY_BYTES, fitting_count, READERS_MAX))
