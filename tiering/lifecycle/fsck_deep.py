@@ -17,7 +17,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents import collections, locations
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.lake.contents import fingerprint_file
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, count_readers
@@ -120,4 +121,4 @@ def _fingerprint_differences(
     else:  # the recorded fingerprint does not cover columns that were added later
         expected, columns = recorded_fingerprint(file, expected, read_layout(stores, dataset).stored)
     batches = track(parquet.read_parquet_batches(file, columns, keeps_plain_text=True))
-    return expected.differences(collections.fingerprint_file(dataset, batches, columns, expected.version))
+    return expected.differences(fingerprint_file(dataset, batches, columns, expected.version))

@@ -23,7 +23,7 @@ from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_news
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import days_ago
-from tiering.lifecycle.documents.collections import as_raw_batch
+from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.model import Field, Kind, State, Tier, Transition
 from tiering.query.api import query
 from tiering.query.stores.duck import duckdb_connection

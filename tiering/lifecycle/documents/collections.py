@@ -18,7 +18,6 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents.lake_documents import as_raw_batch as as_raw_batch
 from tiering.lifecycle.documents.lake_documents import read_file_batches as read_file_batches
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.documents.locations import hot_collection as hot
@@ -26,8 +25,9 @@ from tiering.lifecycle.documents.locations import warm_collection as warm
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.lifecycle.move_context import MoveContext, copy_step_details, verify_copy
-from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Transition
+from tiering.model import Fingerprint, State, Transition
 from tiering.stores.bson.batches import (
     RawBatch,
     document_digests,
@@ -41,7 +41,6 @@ from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.parquet import file as parquet
-from tiering.stores.postgres import fingerprint as pghash
 
 
 def trash_collection(context: MoveContext) -> DatasetCollection:
@@ -155,15 +154,6 @@ def copied_fingerprint(context: MoveContext) -> Fingerprint:
     fingerprint = fingerprint_from_json(context.record.details.copied_fingerprint)
     assert fingerprint is not None, "recorded by every copy"
     return fingerprint
-
-
-def fingerprint_file(
-    dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...], version: int = FINGERPRINT_VERSION
-) -> Fingerprint:
-    """Fingerprint the batches of a lake file: its raw documents or, for a table, the given columns in `version`."""
-    if dataset.form is Form.DOCUMENTS:
-        return hash_batches(as_raw_batch(batch.column(RAW_COLUMN)) for batch in batches)
-    return pghash.fingerprint_batches(batches, columns, dataset.key, version)
 
 
 def write_documents(context: MoveContext, target: DatasetCollection, batch: RawBatch) -> RawBatch:

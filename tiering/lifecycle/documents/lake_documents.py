@@ -10,11 +10,11 @@ import logging
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache, partial
 
-import numpy as np
 import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.model import Dataset, Unit
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
@@ -27,13 +27,6 @@ from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet import search
 
 log = logging.getLogger(__name__)
-
-
-def as_raw_batch(column: pa.Array) -> RawBatch:
-    """View a lake file's raw BSON column as a batch, without copying."""
-    _, offsets, data = column.buffers()
-    ends = np.frombuffer(offsets, np.int32)[column.offset : column.offset + len(column) + 1].astype(np.int64)
-    return RawBatch(memoryview(data), ends)
 
 
 def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:

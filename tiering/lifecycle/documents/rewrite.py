@@ -7,7 +7,7 @@ from collections.abc import Iterator, Set
 import numpy as np
 import pyarrow as pa
 
-from tiering.lifecycle.documents.lake_documents import as_raw_batch
+from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.lifecycle.lake.rewrite import open_rewrite
 from tiering.lifecycle.move_context import MoveContext, require_equal_fingerprints
 from tiering.stores.arrow.buffers import boolean_array

@@ -17,8 +17,8 @@ from typing import IO
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tiering.lifecycle.documents.collections import fingerprint_file
 from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.lake.contents import fingerprint_file
 from tiering.lifecycle.move_context import MoveContext, compared_columns, require_equal_fingerprints
 from tiering.lifecycle.schema.columns import recorded_fingerprint
 from tiering.lifecycle.schema.defaults import default_row, with_defaults

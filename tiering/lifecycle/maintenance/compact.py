@@ -19,8 +19,9 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents.collections import as_raw_batch, fingerprint_file, sum_fingerprints
+from tiering.lifecycle.documents.collections import sum_fingerprints
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake.contents import as_raw_batch, fingerprint_file
 from tiering.lifecycle.lake.lake_file import ensure_table, open_lake_file, write_lake_file
 from tiering.lifecycle.move_context import compared_columns, require_equal_fingerprints
 from tiering.lifecycle.plan.compact import (

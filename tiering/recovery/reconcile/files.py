@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.lifecycle.definitions.check import count_dependent_units
 from tiering.lifecycle.definitions.pin import drop_companions
-from tiering.lifecycle.documents.collections import fingerprint_file
+from tiering.lifecycle.lake.contents import fingerprint_file
 from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, write_lake_file
 from tiering.lifecycle.move_context import compared_columns
 from tiering.model import Column, StorageClass, Tier, Unit
