@@ -238,12 +238,25 @@ $(ENGINES)/postgres-14: | $(ENGINES)/etcd
 	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/postgresql" --channel conda-forge postgresql=14
 	ln -sf postgresql/bin/postgres $@
 
-engines: $(ENGINES)/pgbouncer $(ENGINES)/postgres-14
+# Debian's pgBackRest with Debian's PostgreSQL, which it supports. They are extracted with the libraries that are missing here.
+$(ENGINES)/pgbackrest:
+	@mkdir -p $(ENGINES)/{lists/partial,backrest} && cd $(ENGINES)
+	apt=(-qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
+	apt-get "$${apt[@]}" update
+	server=$$(apt-cache "$${apt[@]}" depends postgresql | grep -oE 'postgresql-[0-9]+$$')
+	missing=$$(apt-get "$${apt[@]}" --simulate --no-install-recommends install pgbackrest "$$server" | awk '/^Inst lib/ && !/llvm|z3|perl/ && $$3 !~ /^\[/ {print $$2}')
+	cd backrest && apt-get "$${apt[@]}" download pgbackrest "$$server" "$${server/-/-client-}" libpq5 $$missing
+	for package in *.deb; do dpkg --extract "$$package" .; done
+	rm -rf ./*.deb usr/lib/postgresql/*/lib/{bitcode,llvmjit*} usr/share/{doc,locale}
+	ln -sf backrest/usr/bin/pgbackrest ..
+
+engines: $(ENGINES)/pgbackrest $(ENGINES)/pgbouncer $(ENGINES)/postgres-14
 engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
+	  tests/flows/test_pgbackrest.py \
 	  tests/recovery/test_logical_backups.py::test_a_lost_server_is_drilled_and_recovered_with_every_row \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 

@@ -128,6 +128,8 @@ EXCEPTIONS = {
         "merge_small_ranges",
     ): "ranges that a merged, verified object contains",
     ("destroys", "tiering/backup/mongo/oplog.py", "_merge_run"): "ranges that a merged, verified object contains",
+    ("destroys", "tiering/backup/postgres/pgbackrest/files.py", "restore_files"): "links that it has just restored",
+    ("environment", "tiering/backup/postgres/pgbackrest_backups.py", "admit_server"): "pgBackRest's own variable",
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
     ("environment", "tiering/backup/stores/postgres/dump_programs.py", "_login_options"): "libpq's own variables",
     ("environment", "tiering/lifecycle/stores/table_rewrite.py", "_run_repack"): "libpq's own variables",

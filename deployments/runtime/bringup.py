@@ -239,7 +239,7 @@ def _policy_wants_service(project: Path, background_service: str) -> bool:
         return True
     file = configured_policies(project / ".env", project)
     with contextlib.suppress(PolicyError):
-        return background_service.removesuffix("-log") in parse_strategy(read_policies(file), str(file)).archived
+        return background_service.removesuffix("-log") in parse_strategy(read_policies(file), str(file)).streamed
     return True
 
 

@@ -21,7 +21,6 @@ from tiering.backup.plan.timelines import Timelines
 from tiering.backup.sources import POSTGRES_SCHEMES, sources_of, sources_to_back_up
 from tiering.context import load_policies
 from tiering.model.backup import (
-    LOGICAL_SUFFIX,
     Backup,
     BackupKind,
     BackupMethod,
@@ -29,6 +28,7 @@ from tiering.model.backup import (
     BackupStrategy,
     CatalogueEntry,
     StoreName,
+    method_of,
 )
 from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
@@ -74,16 +74,20 @@ class ArchiveState:
 
 def backups_of(
     catalogue: Catalogue, store: StoreName, source: str, scratch_dir: Path | None = None,
-    *, is_logical: bool | None = None,
+    *, method: BackupMethod | None = None, backup_id: str | None = None,
 ) -> StoreBackups:  # fmt: skip
     """Return the backups of one source. Only the modules of that store are imported.
 
-    PostgreSQL may have physical and logical backups. The default is the method of the newest usable one.
+    PostgreSQL may have backups of several methods. The default is that of `backup_id`, or of the newest usable one.
     """
-    if store is StoreName.POSTGRESQL and is_logical is None:
-        is_logical = _is_newest_logical(catalogue, source)
+    if store is StoreName.POSTGRESQL and method is None:
+        method = method_of(backup_id) if backup_id else _find_newest_method(catalogue, source)
     match store:
-        case StoreName.POSTGRESQL if is_logical:
+        case StoreName.POSTGRESQL if method is BackupMethod.PGBACKREST:
+            from tiering.backup.postgres.pgbackrest_backups import PgBackRestBackups
+
+            return PgBackRestBackups.open(catalogue, source, scratch_dir)
+        case StoreName.POSTGRESQL if method is BackupMethod.LOGICAL:
             from tiering.backup.postgres.logical.backups import LogicalBackups
 
             return LogicalBackups(catalogue, source, scratch_dir)
@@ -112,7 +116,7 @@ def backups_of(
 
 def backups_with(catalogue: Catalogue, backup: Backup, scratch_dir: Path | None = None) -> StoreBackups:
     """Return the backups that one belongs to, which can verify it."""
-    return backups_of(catalogue, backup.store, backup.source, scratch_dir, is_logical=backup.is_logical)
+    return backups_of(catalogue, backup.store, backup.source, scratch_dir, backup_id=backup.backup_id)
 
 
 def backups_for_destination(backups: StoreBackups, place: str) -> StoreBackups:
@@ -120,8 +124,10 @@ def backups_for_destination(backups: StoreBackups, place: str) -> StoreBackups:
     is_url, source_key = place.startswith(POSTGRES_SCHEMES), (backups.store, backups.source)
     if backups.store is not StoreName.POSTGRESQL or is_url == backups.is_logical:
         return backups
-    is_logical = is_url or all(backup.is_logical for backup in backups.catalogue.backups(*source_key))
-    chosen = backups_of(backups.catalogue, *source_key, backups.scratch_dir, is_logical=is_logical)
+    catalogue = backups.vault_catalogue
+    physical_ids = [backup.backup_id for backup in catalogue.backups(*source_key) if not backup.is_logical]
+    method = BackupMethod.LOGICAL if is_url or not physical_ids else method_of(physical_ids[-1])
+    chosen = backups_of(catalogue, *source_key, backups.scratch_dir, method=method)
     return replace(chosen, timeline=backups.timeline, cluster=backups.cluster)
 
 
@@ -135,30 +141,36 @@ def backups_to_take(settings: Settings, catalogue: Catalogue, store: StoreName, 
         rules = read_strategy(settings).of(store)
         method = rules.method if rules else BackupMethod.AUTO
     except errors.PolicyError:  # which must not stop backups
-        method = BackupMethod.LOGICAL if _is_newest_logical(catalogue, source) else BackupMethod.AUTO
-    is_logical = method is BackupMethod.LOGICAL
+        rules = None
+        method = _find_newest_method(catalogue, source)
+        if method is BackupMethod.PGBACKREST:  # only the policy says whether we may write to the owner's repository
+            raise
+        if method is BackupMethod.PHYSICAL:
+            method = BackupMethod.AUTO
+    if rules and rules.pgbackrest:
+        from tiering.backup.postgres.pgbackrest_backups import PgBackRestBackups
+
+        return PgBackRestBackups.open(catalogue, source, rules=rules.pgbackrest)
     if method is BackupMethod.AUTO:
         facts = postgres_facts(sources_of(settings, store)[source], f"{store}/{source}")
         obstacle = find_physical_obstacle(facts)
-        is_logical = bool(obstacle)
-        if is_logical and BackupMethod.PHYSICAL in _list_methods(catalogue, source):
+        method = BackupMethod.LOGICAL if obstacle else BackupMethod.PHYSICAL
+        if obstacle and BackupMethod.PHYSICAL in _list_methods(catalogue, source):
             log.warning(_METHOD_CHANGED, store, source, obstacle)
-    return backups_of(catalogue, store, source, is_logical=is_logical)
+    return backups_of(catalogue, store, source, method=method)
 
 
 def _list_methods(catalogue: Catalogue, source: str) -> set[BackupMethod]:
-    return {
-        BackupMethod.LOGICAL if listed.backup_id.endswith(LOGICAL_SUFFIX) else BackupMethod.PHYSICAL
-        for listed in catalogue.list_backups(StoreName.POSTGRESQL, source)
-        if listed.exists
-    }
+    listing = catalogue.list_backups(StoreName.POSTGRESQL, source)
+    return {method_of(listed.backup_id) for listed in listing if listed.exists}
 
 
-def _is_newest_logical(catalogue: Catalogue, source: str) -> bool:
+def _find_newest_method(catalogue: Catalogue, source: str) -> BackupMethod:
     methods = _list_methods(catalogue, source)
     if len(methods) < 2:
-        return BackupMethod.LOGICAL in methods
-    return any(backup.is_logical for backup in catalogue.backups(StoreName.POSTGRESQL, source)[-1:])
+        return next(iter(methods), BackupMethod.PHYSICAL)
+    backups = sorted(catalogue.backups(StoreName.POSTGRESQL, source), key=lambda backup: backup.recorded_at)
+    return method_of(backups[-1].backup_id) if backups else BackupMethod.PHYSICAL
 
 
 def is_configured_server(store: StoreName, place: str) -> bool:
@@ -250,12 +262,18 @@ def take_if_changed(
 ) -> Backup | None:
     """Take a snapshot of the application data or the configuration; return None if it would equal the newest one.
 
+    For a pgBackRest stanza that is followed, return its newest backup if that was not recorded yet.
+
     Raises:
         PermanentError: the source does not exist, or changes to this store cannot be detected without a backup.
     """
     from tiering.backup.files.backups import FileBackups
     from tiering.backup.files.take import backup_if_changed
 
+    if store is StoreName.POSTGRESQL and (rules := read_strategy(settings).of(store)) and rules.is_followed:
+        known_ids = {listed.backup_id for listed in catalogue.list_backups(store, source)}
+        newest = take_backup(settings, catalogue, store, BackupKind.FULL, source, now)
+        return None if newest.backup_id in known_ids else newest
     backups = backups_of(catalogue, store, source)
     if not isinstance(backups, FileBackups) or source not in sources_of(settings, store):
         cause = "the source does not exist, or does not support backups on change"
@@ -302,7 +320,7 @@ def describe_archives(
             if not backups.is_logical:
                 timelines.choose(None)
             latest_at = backups.window().ends
-        except (errors.PermanentError, errors.VerificationError) as exc:
+        except errors.TieringError as exc:
             problem = exc.cause
         states.append(ArchiveState(store, source, timelines, latest_at, problem, clusters))
     return states
@@ -334,7 +352,8 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
 
     def problems(store: StoreName, source: str, url: SecretStr) -> list[str]:
         if entries := catalogue.readable_entries(store, source):
-            return backups_with(catalogue, entries[-1].backup).check_archive(entries[-1].backup, url, now, max_lag)
+            newest = max((entry.backup for entry in reversed(entries)), key=lambda backup: backup.recorded_at)
+            return backups_with(catalogue, newest).check_archive(newest, url, now, max_lag)
         if began_at := _newest_in_mirror(settings).get((str(store), source)):
             return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began_at:%F %TZ}"]
         return []

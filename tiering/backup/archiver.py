@@ -45,7 +45,10 @@ class ArchiverSupervisor(Service):
             if not self._is_idle:
                 self._archive(stop)
                 continue
-            self._report(f"not archiving: backup_strategy.{self._store} has no `log: continuous` in the policy file")
+            cause = f"backup_strategy.{self._store} has no `log: continuous` in the policy file"
+            if self._store is StoreName.POSTGRESQL:
+                cause += ", or leaves that to pgBackRest"
+            self._report(f"not archiving: {cause}")
             if self._store is StoreName.POSTGRESQL:
                 self._release_slots()
             while not stop.wait(POLICY_SECONDS) and not self._should_archive(False):
@@ -67,7 +70,7 @@ class ArchiverSupervisor(Service):
     def _should_archive(self, is_archiving: bool) -> bool:
         with suppress(errors.PolicyError):
             text, file = read_policies(self._settings.policies), str(self._settings.policies)
-            if (self._store in parse_strategy(text, file).archived) != is_archiving:
+            if (self._store in parse_strategy(text, file).streamed) != is_archiving:
                 parse_policies(text, file)  # a mistyped section, or a file that is half saved, changes nothing
                 return not is_archiving
         return is_archiving

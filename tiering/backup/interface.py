@@ -118,6 +118,7 @@ class StoreBackups(ABC):
 
     store: ClassVar[StoreName]
     is_logical: ClassVar[bool] = False
+    is_pgbackrest: ClassVar[bool] = False
     catalogue: Catalogue
     source: str = "main"
     scratch_dir: Path | None = None
@@ -128,6 +129,11 @@ class StoreBackups(ABC):
     def subject(self) -> str:
         """The name of the source in errors and defects."""
         return f"{self.store}/{self.source}"
+
+    @property
+    def vault_catalogue(self) -> Catalogue:
+        """The catalogue of all backups. For pgBackRest, `catalogue` has only those of its repository."""
+        return self.catalogue
 
     @abstractmethod
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:

@@ -334,7 +334,7 @@ def restore(
         request = RestoreRequest(
             to, destination, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy, holds_ttl
         )
-        backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
+        backups = api.backups_of(catalogue, store, source, settings.scratch_dir, backup_id=backup_id)
         backups = api.backups_for_destination(backups, destination)
         summary = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
     table = output.record_table("restored", {"store": store, "result": summary})
@@ -445,7 +445,7 @@ def stream_postgresql(
     from tiering.backup.postgres.service import WalArchiveService
 
     service = WalArchiveService(output.note, source, slot, name, full)
-    _note_unarchived(StoreName.POSTGRESQL)
+    _check_archiving_policy(StoreName.POSTGRESQL)
     document = run_in_foreground(service)
     output.emit(document, as_json, output.record_table("streamed", document))
 
@@ -465,17 +465,21 @@ def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json 
     from tiering.backup.mongo.service import OplogArchiveService
 
     service = OplogArchiveService(output.note, source, full)
-    _note_unarchived(StoreName.MONGODB)
+    _check_archiving_policy(StoreName.MONGODB)
     document = run_in_foreground(service)
     output.emit(document, as_json, output.record_table("archived", document))
 
 
-def _note_unarchived(store: StoreName) -> None:
+def _check_archiving_policy(store: StoreName) -> None:
     from tiering.backup import api
     from tiering.settings import load_settings
 
     with suppress(errors.PolicyError):  # archiving needs no policy file
-        if store not in api.read_strategy(load_settings()).archived:
+        strategy = api.read_strategy(load_settings())
+        if store in strategy.archived and store not in strategy.streamed:
+            cause = "with `method: pgbackrest`, the server's archive_command archives the WAL"
+            raise errors.SettingsError("stream", store, cause, "Remove this service.")
+        if store not in strategy.archived:
             output.note(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
 
 

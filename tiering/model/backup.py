@@ -41,10 +41,21 @@ class BackupMethod(StrEnum):
     AUTO = "auto"
     PHYSICAL = "physical"
     LOGICAL = "logical"
+    PGBACKREST = "pgbackrest"
 
 
 LOGICAL_SUFFIX = "-logical"
 """Ends the ID of a logical backup, so that a listing shows the method without the key."""
+
+PGBACKREST_SUFFIX = "-pgbackrest"
+"""Likewise for the record of a backup whose data is in a pgBackRest repository."""
+
+
+def method_of(backup_id: str) -> BackupMethod:
+    """Return the method of a PostgreSQL backup."""
+    if backup_id.endswith(LOGICAL_SUFFIX):
+        return BackupMethod.LOGICAL
+    return BackupMethod.PGBACKREST if backup_id.endswith(PGBACKREST_SUFFIX) else BackupMethod.PHYSICAL
 
 
 class BackupState(StrEnum):
@@ -119,6 +130,17 @@ class Backup:
         """Whether it is a dump of PostgreSQL. That has no incarnation or positions, and `began_at` is its snapshot."""
         return self.backup_id.endswith(LOGICAL_SUFFIX)
 
+    @property
+    def is_pgbackrest(self) -> bool:
+        """Whether its data is in a pgBackRest repository. Its record has no objects and no incarnation."""
+        return self.backup_id.endswith(PGBACKREST_SUFFIX)
+
+    @property
+    def recorded_at(self) -> datetime:
+        """When the run began that recorded it. pgBackRest may have taken it long before."""
+        recorded_at = self.facts.get("recorded_at")
+        return datetime.fromisoformat(str(recorded_at)) if recorded_at else self.began_at
+
     def is_dated_after(self, now: datetime) -> bool:
         """Return whether it is dated so far in the future that a clock was wrong."""
         return self.began_at - now > CLOCK_AHEAD_MAX
@@ -131,11 +153,15 @@ class Backup:
     @property
     def size_bytes(self) -> int:
         """The size of its plaintext."""
+        if self.is_pgbackrest:
+            return int(str(self.facts.get("file_bytes", 0)))
         return sum(stored.size_bytes for stored in self.objects)
 
     @property
     def stored_bytes(self) -> int:
         """Its size in the bucket."""
+        if self.is_pgbackrest:
+            return int(str(self.facts.get("repository_bytes", 0)))
         return sum(stored.stored_bytes for stored in self.objects)
 
     @property
@@ -195,6 +221,21 @@ class BackupSchedule:
 
 
 @dataclass(frozen=True, slots=True)
+class PgBackRestRules:
+    """The keys of `method: pgbackrest`.
+
+    Attributes:
+        stanzas: the stanza of each source.
+        repo: the number of the repository in pgBackRest's configuration.
+        follows: the owner runs the backups, at the times of the schedules.
+    """
+
+    stanzas: Mapping[str, str]
+    repo: int = 1
+    follows: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class StoreStrategy:
     """The backup schedules and retention of one store.
 
@@ -208,6 +249,12 @@ class StoreStrategy:
     retention: Mapping[BackupKind, timedelta]
     log_window: timedelta | None = None
     method: BackupMethod = BackupMethod.AUTO
+    pgbackrest: PgBackRestRules | None = field(default=None, kw_only=True)
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether the owner runs the backups, and we only record and test them."""
+        return self.pgbackrest is not None and self.pgbackrest.follows
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +267,11 @@ class BackupStrategy:
     def archived(self) -> tuple[StoreName, ...]:
         """The stores whose WAL or oplog is archived continuously."""
         return tuple(strategy.store for strategy in self.stores if strategy.log_window is not None)
+
+    @property
+    def streamed(self) -> tuple[StoreName, ...]:
+        """The archived stores that need our own archiver."""
+        return tuple(strategy.store for strategy in self.stores if strategy.log_window and not strategy.pgbackrest)
 
     def of(self, store: StoreName) -> StoreStrategy | None:
         """Return a store's strategy, or None if it has none."""

@@ -21,6 +21,7 @@ from tiering.backup.stores.postgres.scratch_databases import require_scratch_ser
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import StackError
 from tiering.model.backup import StoreName
+from tiering.monitor.pgbackrest import check_pgbackrest
 from tiering.monitor.plan.doctor import (
     LOGICAL_REMEDY,
     DoctorRemark,
@@ -42,6 +43,8 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
         rules = read_strategy(settings).of(StoreName.POSTGRESQL)
     programs = find_programs(major, bin_dir)
     yield from check_postgres(name, replace(facts, programs=major if programs else major_version(bin_dir)), rules)
+    if rules and rules.pgbackrest:
+        yield from check_pgbackrest(name, url, rules, has_programs=programs is not None)
     if rules and takes_logical_backups(facts, rules):
         try:
             yield from _check_logical_backups(settings, name, major)

@@ -84,7 +84,7 @@ def check_aof(settings: Settings) -> Iterator[DoctorRemark]:
 
 def check_slots(settings: Settings) -> Iterator[DoctorRemark]:
     """Report the archiver's replication slot if the policy archives no WAL and nothing reads from it."""
-    if StoreName.POSTGRESQL in read_strategy(settings).archived:
+    if StoreName.POSTGRESQL in read_strategy(settings).streamed:
         return
     for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
         with suppress(errors.TieringError):  # the check of the server reports it

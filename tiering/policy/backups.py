@@ -7,13 +7,22 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 
-from tiering.model.backup import BackupKind, BackupMethod, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
+from tiering.model.backup import (
+    BackupKind,
+    BackupMethod,
+    BackupSchedule,
+    BackupStrategy,
+    PgBackRestRules,
+    StoreName,
+    StoreStrategy,
+)
 from tiering.policy.reader import PolicyKey, read_sections
 from tiering.policy.schedules import read_interval_minutes
 
 SECTION = "backup_strategy"
 LOG = "log"
 METHOD = "method"
+PGBACKREST_KEYS = ("stanza", "repo", "follow")
 CONTINUOUS = "continuous"
 ON_CHANGE = "on change"
 RETENTION = "retention"
@@ -29,6 +38,7 @@ KINDS = {
 
 LOG_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 _DAILY = re.compile(r"daily (?:at )?([01]\d|2[0-3]):([0-5]\d)(?: ([A-Za-z]+))?")
+_STANZA = re.compile(r"\w[\w.-]*")
 _SCHEDULE_HINT = "Write `daily 02:00 UTC`, `every 4h` or `every 15min` (from midnight UTC), or a list of these."
 
 
@@ -89,7 +99,7 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
 def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
     kinds = KINDS[store]
     keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else [])]
-    fields = at.read_mapping(body, [*keys, METHOD] if store is StoreName.POSTGRESQL else keys)
+    fields = at.read_mapping(body, [*keys, METHOD, *PGBACKREST_KEYS] if store is StoreName.POSTGRESQL else keys)
     method = _read_method(fields, at)
     if BackupKind.FULL not in fields:
         raise (at / BackupKind.FULL).error("missing: every store needs full backups", _SCHEDULE_HINT)
@@ -101,7 +111,12 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
     retention = _read_retention(fields.get(RETENTION), used_kinds, at / RETENTION)
     _check_retention(schedules, retention, at / RETENTION)
     return StoreStrategy(
-        store, schedules, {BackupKind(k): retention[k] for k in retention if k != LOG}, retention.get(LOG), method
+        store,
+        schedules,
+        {BackupKind(k): retention[k] for k in retention if k != LOG},
+        retention.get(LOG),
+        method,
+        pgbackrest=_read_pgbackrest(fields, method, at),
     )
 
 
@@ -114,6 +129,29 @@ def _read_method(fields: Mapping[str, object], at: PolicyKey) -> BackupMethod:
             hint = f"Remove {key}, also under {RETENTION}, and schedule full backups as often as the RPO needs."
             raise (at / key).error("needs physical backups, and the method is logical", hint)
     return BackupMethod(str(method))
+
+
+def _read_pgbackrest(fields: Mapping[str, object], method: BackupMethod, at: PolicyKey) -> PgBackRestRules | None:
+    if method is not BackupMethod.PGBACKREST:
+        if keys := [key for key in PGBACKREST_KEYS if key in fields]:
+            raise (at / keys[0]).error("needs `method: pgbackrest`")
+        return None
+    if LOG not in fields:
+        raise (at / LOG).error("missing: pgBackRest always archives the WAL", f"Write `{LOG}: {CONTINUOUS}`.")
+    stanza = fields.get("stanza")
+    names = {"main": stanza}
+    if isinstance(stanza, dict):
+        names = dict.fromkeys(("hot", "warm")) | (at / "stanza").read_mapping(stanza, ("hot", "warm"))
+    if not all(isinstance(name, str) and _STANZA.fullmatch(name) for name in names.values()):
+        hint = "Write the name that `pgbackrest info` shows, or {hot: NAME, warm: NAME} for two servers."
+        raise (at / "stanza").error("missing, or not the name of a stanza", hint)
+    repo = (at / "repo").read_number(
+        fields.get("repo", 1), lambda n: n in range(1, 257), "repository", "Write 2 for repo2."
+    )
+    follows = fields.get("follow", False)
+    if not isinstance(follows, bool):
+        raise (at / "follow").error(f"{follows!r} is neither true nor false")
+    return PgBackRestRules({source: str(name) for source, name in names.items()}, int(repo), follows)
 
 
 def _read_schedule(kind: BackupKind, body: object, at: PolicyKey) -> BackupSchedule:
@@ -215,7 +253,7 @@ def list_due_backups(
     for schedule in strategy.schedules:
         next_at, last_at = _next_and_previous_times(schedule, now)
         _, due_at = _next_and_previous_times(schedule, now - grace)
-        accepted_kinds = (schedule.kind, BackupKind.FULL)
+        accepted_kinds = tuple(BackupKind) if strategy.is_followed else (schedule.kind, BackupKind.FULL)
         is_overdue = not any(kind in accepted_kinds and at >= due_at for kind, at in begun_backups)
         statuses.append(BackupDue(strategy.store, schedule.kind, next_at, last_at, is_overdue))
     return tuple(statuses)

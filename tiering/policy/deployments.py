@@ -316,6 +316,11 @@ def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
         values = {"store": store, "kind": str(schedule.kind), "source": None, "proof": True, "if_changed": False}
         crons = zip(_cron_expressions(schedule), _numbered_slugs(f"backup-{name}-{frequency}"), strict=False)
         times = tuple(Schedule(cron, slug=slug) for cron, slug in crons)
+        if strategy.is_followed:  # one deployment finds backups of every kind, whenever they end
+            text = "Records the backups that pgBackRest has taken, and verifies the newest by a test restore."
+            times = _cron_schedule("7-59/15 * * * *", f"backup-{store}-follow")
+            yield Deployment("backup.backup", name, text, tags, values | {"if_changed": True, "at": None}, times, needs)
+            return
         text = f"Takes {content}, and verifies it by a test restore."
         yield Deployment("backup.backup", name, text, tags, values | {"at": None}, times, needs)
         can_compare = strategy.store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)

@@ -194,7 +194,9 @@ def _reasons_to_keep(
     reasons: dict[str, list[str]] = {entry.backup.backup_id: [] for entry in entries}
     for entry in entries:
         period = strategy.retention.get(entry.backup.kind, strategy.retention[BackupKind.FULL])
-        if entry.backup.ended_at >= now - period:
+        if _is_in_repository(strategy, entry.backup):
+            reasons[entry.backup.backup_id].append("only pgBackRest expires it")
+        elif entry.backup.ended_at >= now - period:
             reasons[entry.backup.backup_id].append(f"{entry.backup.kind} backups are kept for {_format_period(period)}")
     proven = _newest_proven_backups(entries)
     of_primary = _newest_proven_backups([entry for entry in entries if entry.backup.incarnation not in bases.foreign])
@@ -211,6 +213,14 @@ def _reasons_to_keep(
         if reasons[entry.backup.backup_id]:
             _keep_chain(entry.backup.backup_id, parents, reasons)
     return reasons
+
+
+def _is_in_repository(strategy: StoreStrategy, backup: Backup) -> bool:
+    """Return whether a backup is in the policy's stanza. Of one in a former stanza, only the record expires."""
+    rules = strategy.pgbackrest
+    if rules is None or not backup.is_pgbackrest:
+        return False
+    return (backup.facts.get("stanza"), backup.facts.get("repo")) == (rules.stanzas.get(backup.source), rules.repo)
 
 
 def _keep_chain(backup_id: str, parents: Mapping[str, str | None], reasons: dict[str, list[str]]) -> None:
@@ -270,7 +280,7 @@ class _WindowBases:
         ]
         self._usable: dict[str, list[CatalogueEntry]] = defaultdict(list)
         for entry in restorable_entries(entries) if self.has_window else ():
-            if not entry.backup.is_logical:
+            if not entry.backup.is_logical and not entry.backup.is_pgbackrest:
                 self._usable[entry.backup.incarnation].append(entry)
         self.chosen = [pair for incarnation in list(self._usable) for pair in self._choose_bases(incarnation)]
 

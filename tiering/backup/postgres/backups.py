@@ -212,14 +212,18 @@ class PostgresBackups(StoreBackups):
                 commit = branch.last_commit(lsn_number(bases[0].begins))
         ends = max(consistent_at(bases[0]), commit.ended_at if commit else EARLIEST)
         begins = min(map(consistent_at, bases))
-        report = inspect_archive(self.catalogue, self.source, scan.incarnation, path)
-        gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
         abandoned = timelines.abandoned_intervals(followed)
-        return Window(
-            self.store, self.source, begins, ends, gap=report.needs_full or "; ".join(gaps),
+        window = Window(
+            self.store, self.source, begins, ends,
             holes=abandoned if self.timeline else timelines.unrecoverable_intervals(), abandoned=abandoned,
             timelines=str(timelines) if len(timelines.all) > 1 else "",
         )  # fmt: skip
+        return self._with_gaps(window, branch.archive)
+
+    def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
+        report = inspect_archive(self.catalogue, self.source, archive.incarnation, archive.path)
+        gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
+        return replace(window, gap=report.needs_full or "; ".join(gaps))
 
     @override
     def timelines(self) -> Timelines:

@@ -10,6 +10,7 @@ from pathlib import Path
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.plan.clusters import ArchivedCluster, ArchivedClusters
+from tiering.backup.postgres.pgbackrest.archive import RepositoryArchive
 from tiering.backup.postgres.timelines import read_timelines
 from tiering.backup.postgres.wal.archive import STORE, LogArchive, newest_backup, readable_backups, segment_bytes_of
 from tiering.backup.postgres.wal.scan import WalScan
@@ -79,7 +80,10 @@ def open_wal_scan(
     """
     newest = newest_backup(catalogue, source, incarnation)
     tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
-    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
+    if newest.is_pgbackrest:
+        archive: LogArchive = RepositoryArchive(catalogue, newest)
+    else:
+        archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
     with temporary_directory(".tiering-log-", temp_parent) as temp_dir:
         yield WalScan(archive, tools, Path(temp_dir), newest.incarnation)
 

@@ -24,6 +24,7 @@ from tiering.backup.plan import wal
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.clusters import choose_cluster, open_wal_scan
 from tiering.backup.postgres.disk_space import find_space_shortage
+from tiering.backup.postgres.pgbackrest.files import restore_files
 from tiering.backup.postgres.timelines import read_timelines, reserve_timeline
 from tiering.backup.postgres.wal.scan import CommitRecord, WalScan
 from tiering.backup.stores.postgres.base_tar import unpack_backup
@@ -138,9 +139,9 @@ def restore_directory(
         ends = stop_point.beyond or scan.archive.covered_until(stop_point.stop)
         scan.write_segments(into / "pg_wal", lsn_number(stop_point.links[-1].begins), ends, stop_point.timeline)
         tablespaces = redirect_tablespaces(into / "pg_wal", scan.archive.segment_bytes)
-        scan.archive.put_histories(
-            into / "pg_wal", 0 if purpose is RestorePurpose.SCRATCH else reserve_timeline(scan.archive)
-        )
+        # A number that is skipped would hide all later timelines from the owner's own `pgbackrest restore`.
+        is_reserved = purpose is not RestorePurpose.SCRATCH and not stop_point.links[-1].is_pgbackrest
+        scan.archive.put_histories(into / "pg_wal", reserve_timeline(scan.archive) if is_reserved else 0)
         _mark_archived(into / "pg_wal")
         configure_recovery(
             into, lsn_text(stop_point.stop), stop_point.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
@@ -223,6 +224,9 @@ def _write_base_backup(
 ) -> None:
     into.mkdir(mode=0o700, exist_ok=True)
     into.chmod(0o700)
+    if links[-1].is_pgbackrest:
+        restore_files(links[-1], into)
+        return
     if len(links) == 1:
         _unpack_backup(catalogue, links[0], into, progress)
         return

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from tiering import errors
 from tiering.model import Policies
-from tiering.model.backup import CLOCK_AHEAD_MAX, LOGICAL_SUFFIX, StoreName
+from tiering.model.backup import CLOCK_AHEAD_MAX, LOGICAL_SUFFIX, PGBACKREST_SUFFIX, StoreName
 from tiering.policy.spans import LATEST, add_span
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.objects.client import TIMEOUT_SECONDS
@@ -40,6 +40,7 @@ def find_needed_by_dumps(stores: Stores, items: Sequence[TrashRecord]) -> dict[T
     """Return the lake objects that were superseded after a logical backup that still exists, each with the reason.
 
     No window covers these. No WAL carries a dump forward, and retention keeps the last ones however old they are.
+    pgBackRest's backups count too, because its own retention may be longer than the policy says.
     """
     objects = [item for item in items if item.store == "lake"]
     if not objects or not stores.policies.backup_window:
@@ -51,11 +52,13 @@ def find_needed_by_dumps(stores: Stores, items: Sequence[TrashRecord]) -> dict[T
         return dict.fromkeys(objects, "until the backups can be listed, because a logical backup may need it")
     except errors.TieringError:  # this process has no access to backups, so only the policy's window applies
         return {}
-    backup_ids = [key.split("/")[3] for key in keys if key.endswith(f"{LOGICAL_SUFFIX}/UPLOADED")]
+    endings = (f"{LOGICAL_SUFFIX}/UPLOADED", f"{PGBACKREST_SUFFIX}/UPLOADED")
+    backup_ids = [key.split("/")[3] for key in keys if key.endswith(endings)]
     if not backup_ids:
         return {}
     oldest_id = min(backup_ids)
     began_at = datetime.fromisoformat(oldest_id.partition("-")[0])
-    reason = f"while a logical backup may need it, such as {oldest_id}"
+    method = "logical" if oldest_id.endswith(LOGICAL_SUFFIX) else "pgBackRest"
+    reason = f"while a {method} backup may need it, such as {oldest_id}"
     # An item has the time of its run, which may have begun before the backup and committed after it.
     return {item: reason for item in objects if item.trashed_at >= began_at - CLOCK_AHEAD_MAX}

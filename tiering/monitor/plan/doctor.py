@@ -72,6 +72,8 @@ def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | Non
         yield DoctorRemark(
             server, "text", DoctorVerdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'."
         )
+    if rules and rules.pgbackrest:  # which needs no replication connection
+        return
     if rules and takes_logical_backups(facts, rules):
         hours = longest_backup_gap(replace(rules, schedules=rules.schedules[:1])).total_seconds() / 3600
         cause = "the policy says so" if rules.method is BackupMethod.LOGICAL else find_physical_obstacle(facts)

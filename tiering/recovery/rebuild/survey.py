@@ -179,6 +179,9 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     if sources != ["main"]:
         cause = "the backups are of two servers, and the embedded stack has one"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
+    if machine.backups(StoreName.POSTGRESQL).is_pgbackrest:
+        cause = "its backups are pgBackRest's, which the embedded stack cannot continue"
+        raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
     if machine.backups(StoreName.POSTGRESQL).is_logical:
         hint = "Restore into an empty database with `tiering recover` (docs/runbooks/managed-postgresql.md)."
         raise errors.Unsupported("rebuild", "PostgreSQL", "its backups are logical", hint)

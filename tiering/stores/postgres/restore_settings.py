@@ -103,6 +103,17 @@ def mark_as_replacement(directory: Path) -> None:
     _write_lines(file, [f"{RECOVERY_ID} = '{secrets.token_hex(8)}'", *lines])
 
 
+def detach_from_archive(directory: Path) -> None:
+    """Keep a directory that pgBackRest has restored from writing to its repository, until a person allows it.
+
+    With an empty `archive_command` the server retains its WAL, so the archive gets no gap.
+    """
+    file = directory / "postgresql.auto.conf"
+    lines = _without_restore_settings(_read_lines(file))
+    lines = [line for line in lines if _parse_setting(line)[0] != "restore_command"]  # it names temporary paths
+    _write_lines(file, [*lines, "archive_command = ''", "archive_library = ''"])
+
+
 def allow_in_place_tablespaces(directory: Path) -> None:
     """Let a server, and later its standbys, recover with tablespaces that are directories in pg_tblspc."""
     file = directory / "postgresql.auto.conf"

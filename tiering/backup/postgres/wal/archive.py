@@ -248,7 +248,7 @@ def _history_prefix(source: str, incarnation: str) -> str:
 def readable_backups(catalogue: Catalogue, source: str) -> list[Backup]:
     """Return a source's readable physical backups, oldest first; raise NotFound if there is none."""
     entries = catalogue.entries(STORE, source)
-    if backups := [entry.backup for entry in entries if entry.backup.facts and not entry.backup.is_logical]:
+    if backups := [entry.backup for entry in entries if entry.backup.facts and entry.backup.incarnation]:
         return backups
     raise NotFound("restore", f"{STORE}/{source}", "there is no readable backup", _TAKE_BACKUP)
 

@@ -243,7 +243,7 @@ class WalServer:
             execute(connection, "SET synchronous_commit = off")
             execute(connection, "SELECT pg_logical_emit_message(true, 'tiering', '')")
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self, *, allows_tablespaces: bool = False) -> dict[str, Any]:
         """Collect the properties of this server that a restore needs.
 
         Raises:
@@ -253,7 +253,7 @@ class WalServer:
             tablespaces = fetch(
                 connection, "SELECT spcname FROM pg_tablespace WHERE oid NOT IN (1663, 1664) ORDER BY 1"
             )
-            if tablespaces:
+            if tablespaces and not allows_tablespaces:
                 names = ", ".join(str(name) for (name,) in tablespaces)
                 hint = "Move their tables to pg_default: ALTER DATABASE … SET TABLESPACE pg_default."
                 raise PermanentError("back up", "PostgreSQL", f"it has user tablespaces: {names}", hint)

@@ -1,0 +1,239 @@
+"""`method: pgbackrest` on a real repository: backups, drills, PITR, isolation, gaps and refusals."""
+
+import os
+import signal
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from flows.backup import backup
+from flows.drill import dr_drill
+from tests.support.servers.pgbackrest import PASSPHRASE, ArchivedServer, installed_programs
+from tests.support.setups.installation import days_ago
+from tests.support.setups.rented_postgres import POLICY, RentedShop
+from tiering.backup import api
+from tiering.backup.stores.postgres.programs import major_version
+from tiering.embedded.ports import choose_port
+from tiering.monitor.backups import collect_overdue_backups
+
+pytestmark = pytest.mark.slow
+
+TAKEN = POLICY.replace("postgresql: {", "postgresql: {method: pgbackrest, stanza: shop, log: continuous, ")
+FOLLOWED = TAKEN.replace("stanza: shop", "stanza: shop, follow: true")
+TWIN = "SELECT id, buyer, state, amount FROM twin ORDER BY id"
+
+
+@pytest.fixture(scope="module")
+def programs():
+    with installed_programs() as directory:
+        yield directory
+
+
+@pytest.fixture
+def server(programs, fresh_settings, monkeypatch):
+    with ArchivedServer(programs) as running:
+        running.create()
+        for name, value in running.variables.items():
+            monkeypatch.setenv(name, value)
+        major_version.cache_clear()  # of the programs on PATH
+        running.callback(major_version.cache_clear)
+        yield running
+
+
+@pytest.fixture
+def shop(server, fresh_settings, tmp_path):
+    created = RentedShop.create(server, fresh_settings, tmp_path)
+    created.write_policy(TAKEN)
+    return created
+
+
+def add_order(shop, days):
+    insert = "INSERT INTO orders (placed_at, buyer, state, amount) VALUES (%s, 'late', 'open', 1) RETURNING *"
+    shop.sql(f"WITH added AS ({insert}) INSERT INTO twin TABLE added", (days_ago(days),))
+
+
+def archive_problems(shop):
+    with shop.entered():
+        return "; ".join(gap.text for gap in api.check_configured_archives(datetime.now(UTC), timedelta()))
+
+
+def states(shop):
+    return [entry["state"] for entry in shop.ok("backups", "--store", "postgresql", "--json").json["backups"]]
+
+
+def restore(shop, into, *options):
+    return shop.tiering("restore", "--store", "postgresql", "--into", into, *options, "--json")
+
+
+def files_in(*directories):
+    return {path: path.read_bytes() for directory in directories for path in directory.rglob("*") if path.is_file()}
+
+
+def test_the_flows_take_a_backup_and_pass_the_drill(prefect, server, shop):
+    shop.tier()
+    shop.ok("heartbeat", "--seconds", 1)
+    shop.ok("backup", "lake", "--no-prove")
+    with shop.entered():
+        assert backup("postgresql").proven
+    server.time_after_backups()
+    shop.ok("heartbeat", "--seconds", 1)
+    server.archive()
+    with shop.entered():
+        drill = dr_drill(tier=1, seed=1, return_state=True)
+        assert drill.is_completed(), drill.message
+        assert not any(collect_overdue_backups(*api.open_configured_catalogue()).values.values())
+    assert not archive_problems(shop)
+    assert shop.backup_remarks()[0]["text"] == "pgBackRest's stanza shop in repo1 has 1 backup"
+
+
+def test_a_pitr_to_before_a_move_gives_the_rows_of_a_plain_table(server, shop):
+    shop.write_policy(TAKEN.replace("undo_window: 50y", "undo_window: 1d"))
+    shop.sql("CREATE TABLE twin AS TABLE orders")
+    shop.tier()
+    shop.back_up("--no-prove")
+    add_order(shop, 210)
+    twin = [list(row) for row in shop.sql(TWIN)]
+    before_move = server.time_after_backups()
+    add_order(shop, 210)
+    shop.move("orders", "hot-to-warm", "merge", at=before_move)
+    assert "a pgBackRest backup may need it" in shop.ok("sweep", "--at", before_move + timedelta(days=60), "--json").out
+    assert shop.back_up("--kind", "incremental", "--no-prove")["parent_id"]
+    server.time_after_backups()
+    server.stop()
+    phrase = f"overwrite postgresql with {before_move.astimezone(UTC):%F %T}Z"
+    shop.ok(
+        "recover", "--to", before_move, "--into", f"postgresql={server.data}", "--approve", "me", "--confirm", phrase
+    )
+    server.start()
+    shop.ok("reconcile")
+    assert shop.sql("SELECT tier FROM tiering.unit ORDER BY 1") == [("cold",), ("warm",)]
+    assert shop.orders() == twin
+    shop.write_policy(TAKEN)  # or the trash of the first moves, which the recovery brought back, would be overdue
+    findings = shop.tiering("fsck", "--deep", "--json").json["findings"]
+    assert [finding["code"] for finding in findings] == ["restored_chain"]
+
+    server.switch_wal()
+    server.stop()  # which waits for the archiver
+    server.start()
+    assert not server.archived("00000002*")
+    assert "archives no WAL" in archive_problems(shop)
+    server.admin(f"ALTER SYSTEM SET archive_command = '{server.archive_command}'")
+    server.admin("SELECT pg_reload_conf()")
+    add_order(shop, 0)
+    server.archive()
+    assert not archive_problems(shop)
+    for name, options, last_id in (("new", (), shop.sql(TWIN)[-1][0]), ("abandoned", ("--timeline", 1), 32)):
+        restored = restore(shop, server.directory / name, *options)
+        assert restored.code == 0, restored
+        server.start_on(server.directory / name, port := choose_port(set()))
+        assert server.admin(TWIN, port=port)[-1][0] == last_id
+
+
+def test_a_side_copy_crosses_a_failover_and_touches_nothing_outside_its_directory(server, shop):
+    shop.ok("install")
+    early = server.create_tablespace("early")
+    assert shop.back_up()["state"] == "PROVEN"
+    server.time_after_backups()
+    late = server.create_tablespace("late")
+    server.stop(signal.SIGQUIT)  # the segment with that tablespace is never completed on timeline 1
+    (server.data / "standby.signal").touch()
+    server.start()
+    server.admin("SELECT pg_promote()")
+    server.admin("INSERT INTO early VALUES (2); INSERT INTO late VALUES (2)")
+    server.archive()
+    assert not archive_problems(shop)
+    server.stop()
+
+    elsewhere = server.directory / "elsewhere"
+    with server.configuration.open("a") as file:
+        file.write(f"tablespace-map=early={elsewhere}/early\nlink-map=pg_wal={elsewhere}/wal\nlink-all=y\ndelta=y\n")
+        file.write("db-exclude=shop\nrecovery-option=recovery_min_apply_delay=1d\npg1-host=127.0.0.1\n")
+    spool = server.directory / "spool/archive/shop/out"
+    spool.mkdir(parents=True)
+    (spool / "segment.ok").touch()
+    outside = (early, late, spool, server.data, server.directory / "repository")
+    before = files_in(*outside)
+    restored = restore(shop, server.directory / "copy")
+    assert "directories in pg_tblspc" in restored.out
+    server.data = server.directory / "copy"
+    server.start()
+    assert server.admin("TABLE early UNION ALL TABLE late") == [(1,), (2,), (1,), (2,)]
+    server.admin("DELETE FROM early; DELETE FROM late")
+    server.switch_wal()
+    assert "copy" in shop.tiering("backup", "postgresql").err
+    server.stop()
+    assert files_in(*outside) == before
+    assert not elsewhere.exists()
+
+
+def test_the_owners_backups_are_followed_and_only_the_owner_expires_them(prefect, server, shop):
+    shop.write_policy(POLICY)
+    shop.ok("install")
+    server.pgbackrest("backup")
+    server.admin("ALTER ROLE owner REPLICATION")
+    built_in = shop.back_up("--no-prove")["backup_id"]
+    shop.write_policy(FOLLOWED)
+    with shop.entered():
+        assert backup("postgresql", if_changed=True).proven
+        assert backup("postgresql", if_changed=True, return_state=True).name == "Skipped"
+    assert len(server.backups()) == 1
+    server.archive()
+    assert not archive_problems(shop)
+    assert built_in in restore(shop, server.directory / "built-in", "--backup", built_in).json["what"]
+
+    server.pgbackrest("backup", "--type=full")  # and expires the only one that is recorded
+    [second] = server.backups()
+    assert second["label"] in restore(shop, server.directory / "unrecorded").json["what"]
+    shop.write_policy(TAKEN)
+    shop.back_up("--no-prove")
+    shop.ok("backups", "retention", "--apply")
+    assert len(server.backups()) == 2
+    assert states(shop) == ["VERIFIED", "UPLOADED", "UPLOADED"]
+
+
+def test_gaps_and_damage_are_reported_and_an_unreadable_repository_condemns_no_backup(server, shop, monkeypatch):
+    shop.ok("install")
+    shop.write_policy(FOLLOWED)
+    assert "no online backup" in shop.tiering("backup", "postgresql", "--json").out
+    shop.write_policy(TAKEN.replace("stanza: shop", "stanza: other"))
+    assert "missing stanza" in shop.tiering("backup", "postgresql", "--json").out
+    shop.write_policy(TAKEN)
+    assert "archive_command" in shop.tiering("stream", "postgresql", "--json").out
+    if os.geteuid() == 0:
+        with monkeypatch.context() as environment:
+            environment.delenv("PGBACKREST_ALLOW_ROOT")
+            assert "a backup by root" in shop.tiering("backup", "postgresql", "--json").out
+    shop.back_up("--no-prove")
+
+    configuration = server.configuration.read_text()
+    for wrong in ("cipher-pass=not-", "cipher-pass "):
+        server.configuration.write_text(configuration.replace("cipher-pass=", wrong))
+        refused = shop.tiering("verify", "--store", "postgresql", "--prove", "--json")
+        assert refused.code in (1, 2)
+        assert PASSPHRASE not in refused.out + refused.err
+        assert states(shop) == ["UPLOADED"]
+        assert archive_problems(shop)
+    server.configuration.write_text(configuration)
+
+    segment = server.archive()
+    server.archive()
+    segment.write_bytes(server.archive().read_bytes())
+    assert "does not match its checksum" in restore(shop, server.directory / "damaged").out
+    segment.unlink()
+    assert "WAL is missing" in archive_problems(shop)
+    assert "has a gap" in restore(shop, server.directory / "gap").out
+    server.admin("ALTER SYSTEM SET archive_command = 'false'")
+    server.stop()
+    server.start()
+    server.switch_wal()
+    server.switch_wal()
+    assert "the repository lacks the WAL" in archive_problems(shop)
+
+    next(server.directory.glob("repository/backup/shop/*F/bundle/1")).unlink()
+    assert shop.tiering("verify", "--store", "postgresql", "--prove").code == 3
+    assert states(shop) == ["FAILED"]
+    with ArchivedServer(server.programs) as other:
+        other.create()
+        server.configuration.write_text(other.configuration.read_text())
+        assert "the server is cluster" in shop.tiering("backup", "postgresql", "--json").out
+        assert not other.backups()

@@ -1,0 +1,89 @@
+"""Translate the JSON of pgBackRest's `info` and `repo-ls` into backups and WAL ranges."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import pairwise
+from typing import Any
+
+from tiering.backup.plan import wal
+from tiering.model.backup import (
+    HAS_ALL_BLOCKS,
+    PGBACKREST_SUFFIX,
+    Backup,
+    BackupKind,
+    LogRange,
+    StoreName,
+    lsn_number,
+    lsn_text,
+)
+
+
+def current_cluster(info: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the cluster that a stanza archives now. Each `stanza-upgrade` adds one."""
+    clusters: list[Mapping[str, Any]] = info["db"]
+    return max(clusters, key=lambda cluster: cluster["id"])
+
+
+def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[str, object]) -> list[Backup]:
+    """Return the online backups of a stanza's current cluster, oldest first.
+
+    They have no incarnation, so that the built-in method never takes them for its own.
+    """
+    cluster = current_cluster(info)
+    by_label: dict[str, Backup] = {}
+    for item in info["backup"]:
+        if item["database"]["id"] != cluster["id"] or not item.get("lsn"):
+            continue
+        kind = BackupKind.FULL if item["type"] == "full" else BackupKind.INCREMENTAL
+        began_at = datetime.fromtimestamp(item["timestamp"]["start"], UTC)
+        ended_at = datetime.fromtimestamp(item["timestamp"]["stop"] + 1, UTC)  # pgBackRest rounds down
+        digest = hashlib.sha256(f"{info['name']}/{cluster['repo-key']}/{item['label']}".encode()).hexdigest()
+        facts = {
+            **server_facts,
+            "stanza": info["name"],
+            "repo": cluster["repo-key"],
+            "label": item["label"],
+            "system_id": str(cluster["system-id"]),
+            "archive_path": f"archive/{info['name']}/{cluster['version']}-{cluster['id']}",
+            "timeline": int(item["archive"]["stop"][:8], 16),
+            "file_bytes": item["info"]["size"],
+            "repository_bytes": item["info"]["repository"]["delta"],
+            "has_page_errors": bool(item.get("error")),
+            HAS_ALL_BLOCKS: True,
+        }
+        backup_id = f"{began_at:%Y%m%dT%H%M%SZ}-{kind}-{digest[:6]}{PGBACKREST_SUFFIX}"
+        parent = by_label.get(item["prior"])
+        by_label[item["label"]] = Backup(
+            backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, "", began_at, ended_at,
+            item["lsn"]["start"], item["lsn"]["stop"], (), facts,
+        )  # fmt: skip
+    return list(by_label.values())
+
+
+def find_inherited_ranges(segments: Sequence[LogRange], histories: Mapping[int, str]) -> list[LogRange]:
+    """Return the WAL of ancestors with which the first segment of each timeline begins.
+
+    After a failover that is the only copy, because the old primary never completed the segment.
+    """
+    paths = {timeline: wal.parse_history(timeline, text) for timeline, text in histories.items()}
+    inherited = []
+    for segment in segments:
+        for ancestor in paths.get(segment.timeline, ())[:-1]:
+            if lsn_number(segment.begins) < ancestor.ends < lsn_number(segment.ends):
+                inherited.append(replace(segment, timeline=ancestor.timeline, ends=lsn_text(ancestor.ends)))
+    return inherited
+
+
+def find_holes(
+    bases: Sequence[Backup], spans: wal.Spans, path: Sequence[wal.WalRange]
+) -> tuple[tuple[datetime, datetime], ...]:
+    """Return the times between two backups that WAL does not connect. `bases` has the newest first."""
+    return tuple(
+        (older.ended_at, newer.ended_at)
+        for newer, older in pairwise(bases)
+        if wal.covered_until(spans, path, lsn_number(older.begins)) < lsn_number(newer.ends)
+    )

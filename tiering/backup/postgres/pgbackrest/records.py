@@ -1,0 +1,94 @@
+"""Keep a record of each pgBackRest backup in the vault, for its test restores, the sweep and the monitor."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import cached_property
+
+from typing_extensions import override
+
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.plan.pgbackrest import parse_backups
+from tiering.backup.stores.postgres.pgbackrest import PgBackRest
+from tiering.errors import NotFound
+from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoreName
+
+STORE = StoreName.POSTGRESQL
+_HINT = "Run `tiering backup postgresql`."
+
+
+def repository_of(backup: Backup) -> PgBackRest:
+    """Return the stanza and the repository that have a backup."""
+    return PgBackRest(str(backup.facts["stanza"]), int(str(backup.facts["repo"])))
+
+
+def record_backups(
+    catalogue: Catalogue, source: str, repository: PgBackRest, server_facts: Mapping[str, object], now: datetime
+) -> list[Backup]:
+    """Record new backups, remove the records of those that pgBackRest has expired, and return all, oldest first.
+
+    Raises:
+        NotFound: the stanza has no backup. No record is removed then, because it may be the wrong repository.
+    """
+    info = repository.read_info()
+    backups = parse_backups(info, source, {**server_facts, "recorded_at": now.isoformat()})
+    if not backups:
+        raise NotFound("follow", str(repository), "it has no online backup of this cluster", "Run `pgbackrest backup`.")
+    listed_by_id = {listed.backup_id: listed for listed in catalogue.list_backups(STORE, source)}
+    for backup in backups:
+        if backup.backup_id not in listed_by_id:
+            catalogue.publish(backup)
+    labels = {item["label"] for item in info["backup"]}
+    for entry in _read_records(catalogue, source):
+        if repository_of(entry.backup) == repository and entry.backup.facts["label"] not in labels:
+            catalogue.mark_removed(listed_by_id[entry.backup.backup_id], "pgBackRest has expired it", now)
+    return backups
+
+
+@dataclass(frozen=True)
+class RepositoryCatalogue(Catalogue):
+    """The backups that a repository has now, with their recorded states. A restore cannot rely on the records alone.
+
+    They have no parents here, because pgBackRest restores a whole chain in one step.
+    """
+
+    records: Catalogue = field(kw_only=True)
+    source: str = field(kw_only=True)
+
+    @override
+    def all_entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
+        return list(self._repository_entries)
+
+    @override
+    def incarnations(self, store: StoreName, source: str) -> list[str]:
+        return []
+
+    @cached_property
+    def _repository_entries(self) -> list[CatalogueEntry]:
+        recorded = {entry.backup.backup_id: entry for entry in _read_records(self.records, self.source)}
+        if not recorded:
+            self.records.entries(STORE, self.source)  # raises if the key is the reason
+            raise NotFound("find", f"{STORE}/{self.source}", "no backup of pgBackRest is recorded", _HINT)
+        newest = max((entry.backup for entry in recorded.values()), key=lambda backup: backup.recorded_at)
+        repository = repository_of(newest)
+        entries: dict[str, CatalogueEntry] = {}
+        for backup in parse_backups(repository.read_info(), self.source, newest.facts):
+            system_id = str(backup.facts["system_id"])
+            if system_id != newest.facts["system_id"]:
+                cause = f"it has cluster {system_id}, but the recorded backups are of {newest.facts['system_id']}"
+                raise NotFound("read pgBackRest's", str(repository), cause, f"After a major upgrade: {_HINT}")
+            entry = recorded.get(backup.backup_id) or CatalogueEntry(backup, BackupState.UPLOADED)
+            parent = entries.get(backup.parent_id or "")
+            if parent and parent.state is BackupState.FAILED and entry.state is BackupState.UPLOADED:
+                entry = replace(entry, state=parent.state, problem=parent.problem)
+            whole_backup = replace(entry.backup, incarnation=system_id, parent_id=None)
+            entries[backup.backup_id] = replace(entry, backup=whole_backup)
+        return list(entries.values())
+
+
+def _read_records(catalogue: Catalogue, source: str) -> list[CatalogueEntry]:
+    return [
+        entry for entry in catalogue.all_entries(STORE, source) if entry.backup.is_pgbackrest and entry.backup.facts
+    ]

@@ -1,0 +1,197 @@
+"""PostgreSQL backups in the owner's pgBackRest repository."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from pydantic import SecretStr
+from typing_extensions import override
+
+from tiering import errors
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.interface import Details, RestoreResult, side_copy_error
+from tiering.backup.plan import wal
+from tiering.backup.plan.method import PHYSICAL_VERSION_MIN
+from tiering.backup.plan.pgbackrest import current_cluster, find_holes
+from tiering.backup.postgres.backups import PostgresBackups
+from tiering.backup.postgres.pgbackrest.archive import RepositoryArchive
+from tiering.backup.postgres.pgbackrest.records import RepositoryCatalogue, record_backups
+from tiering.backup.postgres.restore import RestoredDirectory
+from tiering.backup.postgres.wal.archive import LogArchive, newest_backup, segment_bytes_of
+from tiering.backup.stores.postgres.archiving import read_archiving_status
+from tiering.backup.stores.postgres.pgbackrest import GUIDE_HINT, PgBackRest
+from tiering.backup.stores.postgres.wal import WalServer, parse_segment_name
+from tiering.model.backup import Backup, BackupKind, BackupState, PgBackRestRules, StoreName, lsn_number, lsn_text
+from tiering.model.recovery import Window
+from tiering.settings import Settings
+
+NOT_ARCHIVING = "the server archives no WAL: archive_mode is off, or archive_command is empty, as after a recovery"
+_POLL_SECONDS = 2.0
+
+
+@dataclass(frozen=True)
+class PgBackRestBackups(PostgresBackups):
+    """The backups of one stanza. `catalogue` shows the repository.
+
+    Attributes:
+        records: the vault's catalogue.
+        rules: the policy's, which only taking a backup needs.
+    """
+
+    is_pgbackrest = True
+    records: Catalogue = field(kw_only=True)
+    rules: PgBackRestRules | None = field(default=None, kw_only=True)
+
+    @classmethod
+    def open(
+        cls, records: Catalogue, source: str, scratch_dir: Path | None = None, rules: PgBackRestRules | None = None
+    ) -> PgBackRestBackups:
+        """Open a source's backups. The repository is read when it is first needed."""
+        catalogue = RepositoryCatalogue(records.vault, records=records, source=source)
+        return cls(catalogue, source, scratch_dir, records=records, rules=rules)
+
+    @property
+    @override
+    def vault_catalogue(self) -> Catalogue:
+        return self.records
+
+    @override
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
+        """With `follow`, only record the owner's backups, and return the newest."""
+        assert self.rules is not None
+        repository, server_facts = admit_server(url, self.source, self.rules)
+        with self.records.lease(self.store, self.source, f"{kind} backup", now):
+            if not self.rules.follows:
+                repository.back_up(kind)
+            return record_backups(self.records, self.source, repository, server_facts, now)[-1]
+
+    @override
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Check the backup's WAL and pgBackRest's verdict. Only a test restore reads the files, and sets a state."""
+        backup = self._find_in_repository(backup)
+        begins = lsn_number(backup.begins) - lsn_number(backup.begins) % segment_bytes_of(backup)
+        archive = RepositoryArchive(self.catalogue, backup, int(str(backup.facts["timeline"])), begins)
+        try:
+            if backup.facts["has_page_errors"]:
+                hint = f"`pgbackrest info --set={backup.facts['label']}` names the files. Check them on the server."
+                raise errors.CorruptCopy("verify", backup.backup_id, "pgBackRest found invalid page checksums", hint)
+            for start in range(begins, lsn_number(backup.ends), archive.segment_bytes):
+                archive.read_segment(start)
+        except (errors.CorruptCopy, errors.NotFound) as exc:
+            self.records.mark_state(backup, BackupState.FAILED, now, {"check": "verify"}, " ".join(str(exc).split()))
+            raise
+        return {}
+
+    @override
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        return super().prove(self._find_in_repository(backup), now, progress)
+
+    @override
+    def make_primary(self, url: SecretStr) -> None:
+        WalServer(url).end_isolation()
+
+    @override
+    def find_gaps(self, newest: Backup) -> list[str]:
+        try:
+            return _describe_gaps(self._open_recent_archive(self._timeline_number()))
+        except errors.TieringError as exc:
+            return [str(exc)]
+
+    @override
+    def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
+        """Only completed segments count as lag. `archive_timeout` limits the age of the current one."""
+        status = read_archiving_status(url)
+        if not status.is_enabled:
+            return [NOT_ARCHIVING]
+        timeline, completed = parse_segment_name(status.segment_name, WalServer(url).segment_bytes())
+        deadline = time.monotonic() + max_lag.total_seconds()
+        try:
+            while True:
+                archive = self._open_recent_archive(timeline)
+                if archive.incarnation != status.system_id:
+                    return [f"the backups are of cluster {archive.incarnation}, but the server is {status.system_id}"]
+                problems = _describe_gaps(archive)  # parallel archiving leaves gaps for a moment, so these wait too
+                if archive.covered_until(completed - 1) < completed:
+                    problems.append(
+                        f"the repository lacks the WAL before {lsn_text(completed)}; run `pgbackrest check`"
+                    )
+                if not problems or time.monotonic() >= deadline:
+                    return problems
+                time.sleep(_POLL_SECONDS)
+        except errors.TieringError as exc:  # which must not hide the gaps of other stores
+            return [str(exc)]
+
+    @override
+    def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
+        """Only a gap after the newest backup is a defect: `repo-retention-archive` makes the others on purpose."""
+        holes = find_holes(_list_bases(archive), archive.spans, archive.path)
+        return replace(window, gap="; ".join(_describe_gaps(archive)), holes=window.holes + holes)
+
+    @override
+    def _result(self, restored: RestoredDirectory) -> RestoreResult:
+        result = super()._result(restored)
+        remarks = [result.contents, f"pgBackRest's label is {restored.moment.links[-1].facts['label']}"]
+        if any((restored.directory / "pg_tblspc").iterdir()):
+            remarks.append("the backup's tablespaces are directories in pg_tblspc")
+        remarks.append("the server archives no WAL until you put it into service (docs/guides/pgbackrest.md)")
+        return replace(result, contents="; ".join(remarks))
+
+    def _find_in_repository(self, backup: Backup) -> Backup:
+        for entry in self.catalogue.entries(self.store, self.source):
+            if entry.backup.backup_id == backup.backup_id:
+                return entry.backup
+        cause = "pgBackRest has expired it, or it is of a former stanza or cluster"
+        raise errors.NotFound("verify", backup.backup_id, cause, "`pgbackrest info` lists the backups.")
+
+    def _open_recent_archive(self, timeline: int) -> RepositoryArchive:
+        """List the WAL since a timeline's newest backup. All of it may be hundreds of thousands of files."""
+        newest = newest_backup(self.catalogue, self.source)
+        archive = RepositoryArchive(self.catalogue, newest, timeline, lsn_number(newest.begins))
+        bases = _list_bases(archive)
+        if bases and bases[0] != newest:
+            return RepositoryArchive(self.catalogue, newest, timeline, lsn_number(bases[0].begins))
+        return archive
+
+
+def admit_server(url: SecretStr, source: str, rules: PgBackRestRules) -> tuple[PgBackRest, dict[str, object]]:
+    """Check that the policy's stanza is that of a server; return it, and what a restore needs to know of the server."""
+    subject = f"{StoreName.POSTGRESQL}/{source}"
+    if source not in rules.stanzas:
+        hint = "Write `stanza: NAME` for one server, and `stanza: {hot: NAME, warm: NAME}` for two."
+        raise errors.SettingsError("back up", subject, "the policy names no stanza for this server", hint)
+    # Recent versions of pgBackRest have this rule themselves.
+    if os.geteuid() == 0 and not rules.follows and os.environ.get("PGBACKREST_ALLOW_ROOT") != "y":
+        cause = "a backup by root leaves files in the repository that the server cannot read, which stops its archiving"
+        raise errors.SettingsError("back up", subject, cause, f"Run Tiering as pgBackRest's usual user. {GUIDE_HINT}")
+    server = WalServer(url)
+    if server.is_side_copy():
+        raise side_copy_error(StoreName.POSTGRESQL, source)
+    server_facts = server.facts(allows_tablespaces=True)
+    if server_facts["server_version"] // 10_000 < PHYSICAL_VERSION_MIN:
+        cause = f"`method: pgbackrest` needs PostgreSQL {PHYSICAL_VERSION_MIN}"
+        raise errors.SettingsError("back up", subject, cause, "Until you upgrade, write `method: logical`.")
+    repository = PgBackRest(rules.stanzas[source], rules.repo)
+    stanza_id = str(current_cluster(repository.read_info())["system-id"])
+    server_id = read_archiving_status(url).system_id
+    if stanza_id != server_id:
+        cause = f"the server is cluster {server_id}, but {repository} is of cluster {stanza_id}"
+        hint = f"Name this server's stanza, or run `pgbackrest stanza-upgrade` after a major upgrade. {GUIDE_HINT}"
+        raise errors.SettingsError("back up", subject, cause, hint)
+    return repository, server_facts
+
+
+def _list_bases(archive: LogArchive) -> list[Backup]:
+    entries = archive.catalogue.entries(StoreName.POSTGRESQL, archive.source)
+    return wal.usable_bases(entries, archive.path, archive.incarnation)
+
+
+def _describe_gaps(archive: LogArchive) -> list[str]:
+    """Describe the gaps after the start of the newest backup."""
+    if not (bases := _list_bases(archive)):
+        return ["a new full backup is needed: this timeline has no usable one"]
+    gaps = wal.find_gaps(archive.spans, archive.path, lsn_number(bases[0].begins))
+    return [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}; take a backup" for gap in gaps]

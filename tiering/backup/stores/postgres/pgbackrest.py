@@ -1,0 +1,176 @@
+"""Run pgBackRest's commands `info`, `backup`, `restore`, `repo-ls` and `repo-get`. Only `backup` changes a repository.
+
+The program is found on PATH, and reads the owner's configuration and `PGBACKREST_*` variables itself.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import shutil
+import subprocess
+from collections import deque
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import pyarrow as pa
+
+from tiering import errors
+from tiering.model.backup import BackupKind
+from tiering.stores.activity import record_store_call
+
+GUIDE_HINT = "See docs/guides/pgbackrest.md."
+
+_USABLE_STATUSES = (0, 2)  # "ok" and "no valid backups"
+_OTHER_STATUS = 99
+_DAMAGE_CODES = (26, 29, 55, 95)  # checksum, format, missing file, decryption
+_OUTAGE_CODES = (39, 49, 50, 56, 63, 82, 101)  # protocol, host, lock, database, signal, archive timeout, service
+_CODECS = {"": None, ".gz": "gzip", ".bz2": "bz2", ".lz4": "lz4", ".zst": "zstd"}
+_LOG_LINES_MAX = 40
+
+# The owner's configuration may send a restore to the primary's paths, or leave databases out of it.
+_CONFINED_RESTORE = (
+    "--reset-pg1-host",
+    "--reset-tablespace-map",
+    "--reset-link-map",
+    "--no-link-all",
+    "--reset-db-include",
+    "--reset-db-exclude",
+    "--reset-recovery-option",
+    "--archive-mode=preserve",
+    "--no-delta",
+    "--log-level-file=off",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PgBackRest:
+    """One stanza in one repository."""
+
+    stanza: str
+    repo: int
+
+    def __str__(self) -> str:
+        return f"stanza {self.stanza} in repo{self.repo}"
+
+    def read_info(self) -> dict[str, Any]:
+        """Return the stanza's part of `info`. That command also succeeds if it cannot read the repository.
+
+        Raises:
+            SettingsError, StoreUnavailable: the stanza does not exist, or cannot be read.
+        """
+        [stanza] = self._read_json("info")
+        status = (stanza.get("repo") or [stanza])[0]["status"]
+        if status["code"] not in _USABLE_STATUSES:
+            error_type = errors.StoreUnavailable if status["code"] == _OTHER_STATUS else errors.SettingsError
+            hint = f"`pgbackrest info` must show it to this user on this machine. {GUIDE_HINT}"
+            raise error_type("read pgBackRest's", str(self), _summarize(status["message"]), hint)
+        return dict(stanza)
+
+    def back_up(self, kind: BackupKind) -> None:
+        """Take a full or a differential backup."""
+        # Retention usually counts backups, so ours would make the owner's expire early.
+        self._run_long("backup", "--type=full" if kind is BackupKind.FULL else "--type=diff", "--no-expire-auto")
+
+    def restore(self, label: str, data_dir: Path, work_dir: Path) -> None:
+        """Restore a backup's files to `data_dir`, and its tablespaces to `work_dir`. Nothing else is written."""
+        self._run_long(
+            "restore",
+            f"--set={label}",
+            "--type=immediate",  # with any other type, a backup that is not on the highest timeline is refused
+            f"--pg1-path={data_dir}",
+            f"--tablespace-map-all={work_dir}/tablespaces",
+            f"--spool-path={work_dir}/spool",  # a restore empties it, and the primary may be using the usual one
+            f"--lock-path={work_dir}/lock",
+            *_CONFINED_RESTORE,
+        )
+
+    def list_paths(self, path: str, *, is_recursive: bool = False) -> dict[str, dict[str, Any]]:
+        """Describe what is in a directory of the repository, by its path in the repository."""
+        listing = self._read_json("repo-ls", *(["--recurse"] if is_recursive else []), path)
+        return {f"{path}/{name}": stat for name, stat in listing.items() if name != "."}
+
+    def read_file(self, path: str) -> bytes:
+        """Read and decrypt a file of the repository."""
+        return self._read("repo-get", path)
+
+    def read_segment(self, path: str, segment_bytes: int) -> bytes:
+        """Read a WAL segment; raise CorruptCopy unless it has the checksum that is in its name.
+
+        `archive-get` would need a data directory, and the WAL decides which backup is restored.
+        """
+        file = PurePosixPath(path)
+        hint = "Take a backup now, and run `pgbackrest verify`."
+        stored = pa.py_buffer(self.read_file(path))
+        try:
+            segment: bytes = pa.input_stream(stored, compression=_CODECS[file.suffix]).read(segment_bytes + 1)
+        except OSError as exc:
+            raise errors.CorruptCopy("read", path, str(exc), hint) from exc
+        if not file.stem.endswith(hashlib.sha1(segment, usedforsecurity=False).hexdigest()):
+            raise errors.CorruptCopy("read", path, "it does not match its checksum", hint)
+        return segment
+
+    def _read_json(self, command: str, *arguments: str) -> Any:
+        output = self._read(command, "--output=json", *arguments)
+        try:  # with a wrong passphrase, the status message quotes random bytes
+            return json.loads(output.decode(errors="replace"), strict=False)
+        except ValueError as exc:
+            cause = f"its output is not JSON: {exc}"
+            raise errors.SettingsError(f"run pgbackrest {command} on", str(self), cause, GUIDE_HINT) from exc
+
+    def _read(self, command: str, *arguments: str) -> bytes:
+        quiet = ("--log-level-console=off", "--log-level-stderr=error", "--log-level-file=off")
+        words = self._build_command(command, *quiet, *arguments)
+        result = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        if result.returncode:
+            output = result.stderr or (result.stdout if command == "info" else b"")
+            raise self._build_error(command, result.returncode, output)
+        record_store_call()
+        return result.stdout
+
+    def _run_long(self, command: str, *arguments: str) -> None:
+        """Run a command that may take hours. It logs each file, which shows the watchdog work on other hosts too."""
+        words = self._build_command(command, "--log-level-console=detail", *arguments)
+        last_lines = deque[bytes](maxlen=_LOG_LINES_MAX)
+        with subprocess.Popen(
+            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        ) as child:
+            assert child.stdout is not None
+            try:
+                for line in child.stdout:
+                    last_lines.append(line)
+                    record_store_call()
+                child.wait()
+            finally:
+                child.terminate()
+        if child.returncode:
+            raise self._build_error(command, child.returncode, b"".join(last_lines))
+
+    def _build_command(self, command: str, *arguments: str) -> list[str]:
+        program = shutil.which("pgbackrest")
+        if program is None:
+            hint = f"Install it on this machine, with the configuration of {self}. {GUIDE_HINT}"
+            raise errors.SettingsError("find", "pgbackrest", "it is not on PATH", hint)
+        return [program, f"--stanza={self.stanza}", f"--repo={self.repo}", command, *arguments]
+
+    def _build_error(self, command: str, code: int, output: bytes) -> errors.TieringError:
+        """Classify a failure. Only the exit codes for damage may mark a backup FAILED."""
+        _, is_logged, message = output.decode(errors="replace").partition("ERROR: ")
+        cause = _summarize(message) if is_logged else f"it exited with {code}"
+        error_type: type[errors.TieringError] = errors.SettingsError
+        if "No space left" in cause or "quota exceeded" in cause:
+            error_type = errors.StoreFull
+        elif code in _OUTAGE_CODES or code < 0:
+            error_type = errors.StoreUnavailable
+        elif code in _DAMAGE_CODES and command in ("restore", "repo-get"):
+            self.read_info()  # a repository that was unmounted meanwhile has missing files too
+            error_type = errors.CorruptCopy
+        return error_type(f"run pgbackrest {command} on", str(self), cause, GUIDE_HINT)
+
+
+def _summarize(message: str) -> str:
+    """Shorten a message to one line. It must not quote a line of the configuration, which may have a secret."""
+    message = re.sub(r"(?<=at line )(\d+).*|.* command end: .*", r"\1", message)
+    return " ".join(message.split())[:600]
