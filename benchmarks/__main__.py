@@ -17,7 +17,20 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import access, backup, cold_rows, drill, gateway, loading, mirror, monitor, regions, scaling, warming
+from benchmarks import (
+    access,
+    backup,
+    cold_rows,
+    drill,
+    gateway,
+    loading,
+    mirror,
+    monitor,
+    pgbackrest,
+    regions,
+    scaling,
+    warming,
+)
 from benchmarks.flow import commands, idle, units, weekend, workers
 from benchmarks.flow import runs as flow
 from benchmarks.growth import documents as hourly
@@ -68,6 +81,7 @@ GROUPS = tuple(
         wide,
         space,
         footprint_speed,
+        pgbackrest,
     )
     for group in module.GROUPS
 )

@@ -16,11 +16,13 @@ import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 
 from psycopg2 import sql
 from pydantic import SecretStr
 
+from benchmarks.child import catalogue_of
 from benchmarks.ground import BenchmarkContext, libpq_environment
 from benchmarks.rows import Group, Row, alternate, lower
 from tests.support.wait import wait_until
@@ -28,10 +30,9 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.backup.stores.postgres.wal import WalServer
-from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.s3 import BUCKETS, REGION
 from tiering.model.backup import Backup, BackupKind
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.objects.directory import BackupDirectory
 
 NAME = "bench_backup"
 ROWS_PER_SCALE = 37_000
@@ -66,18 +67,26 @@ def backups(ground: BenchmarkContext) -> Iterator[Row]:
 class BackupTools:
     """The server, the bucket and the three programs."""
 
-    def __init__(self, ground: BenchmarkContext) -> None:
+    def __init__(self, ground: BenchmarkContext, vault_dir: Path | None = None) -> None:
         self._ground = ground
         stack = ground.stack
         self._url = SecretStr(stack.postgres.url(NAME))
         self._tools = PgTools(stack.postgres.bin)
-        access, secret = stack.s3.credentials
         self._key = b64encode(os.urandom(32)).decode()
-        self._store = {"url": stack.s3.url, "bucket": BUCKETS[1], "access": access, "secret": secret, "region": REGION}
-        objects = S3Objects(stack.s3.url, BUCKETS[1], SecretStr(access), SecretStr(secret), REGION)
-        self._catalogue = Catalogue(Vault(objects, Keyring(SecretStr(self._key))))
+        if vault_dir:
+            BackupDirectory(vault_dir).initialize()
+            self._store = {"directory": str(vault_dir)}
+        else:
+            access, secret = stack.s3.credentials
+            self._store = {
+                "url": stack.s3.url,
+                "bucket": BUCKETS[1],
+                "access": access,
+                "secret": secret,
+                "region": REGION,
+            }
+        self._catalogue: Catalogue = catalogue_of(self._store, self._key)
         self._libpq = {**os.environ, **libpq_environment(self._url.get_secret_value())}
-        self._barman = self._find_barman()
         self.last: Backup | None = None
 
     @contextmanager
@@ -104,6 +113,12 @@ class BackupTools:
     def ours_whole(self) -> float:
         """Take a full backup; return the seconds of the whole process."""
         return self._backup(BackupKind.FULL)[1]["process_seconds"]
+
+    def restore(self, into: Path) -> dict[str, float]:
+        """Restore the newest backup in a process of its own; return the seconds, as `ours` does."""
+        assert self.last is not None
+        place = {"into": str(into), "programs": str(self._tools.bin)}
+        return self._ground.child("restore", store=self._store, key=self._key, lsn=self.last.ends, **place)
 
     def raw(self) -> float:
         """Run pg_basebackup onto the disk; return the seconds."""
@@ -150,7 +165,7 @@ class BackupTools:
         """Describe the size of what was measured."""
         assert self.last is not None
         size, stored = self.last.size_bytes >> 20, self.last.stored_bytes >> 20
-        return f"{size} MiB, {stored} MiB in the bucket; SHA-256, zstd and AES-256-GCM included"
+        return f"{size} MiB, {stored} MiB stored; SHA-256, zstd and AES-256-GCM included"
 
     def _backup(self, kind: BackupKind) -> tuple[Backup, dict[str, float]]:
         """Take a backup in its own process, like a flow run; return it and the process's measurements."""
@@ -182,7 +197,8 @@ class BackupTools:
         run()
         return time.monotonic() - began
 
-    def _find_barman(self) -> Path:
+    @cached_property
+    def _barman(self) -> Path:
         """Install Barman in a separate directory. It requires psycopg2 from source, but works with the wheel."""
         target = self._ground.directory / "barman"
         arguments = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(target), BARMAN]

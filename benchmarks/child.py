@@ -220,19 +220,43 @@ def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
 
     from pydantic import SecretStr
 
-    from tiering.backup.catalogue import Catalogue
     from tiering.backup.postgres import take as backup_postgres
-    from tiering.backup.vault.encrypted import Keyring, Vault
     from tiering.model.backup import BackupKind
-    from tiering.stores.objects.s3 import S3Objects
 
-    access, secret = SecretStr(store["access"]), SecretStr(store["secret"])
-    objects = S3Objects(store["url"], store["bucket"], access, secret, store["region"])
-    catalogue = Catalogue(Vault(objects, Keyring(SecretStr(key))))
+    catalogue = catalogue_of(store, key)
     catalogue.entries()  # the bucket's client is made once in a process, as other code is loaded once
     began = time.perf_counter()
     found = backup_postgres.take_backup(catalogue, SecretStr(url), "main", BackupKind(kind), datetime.now(UTC))
     return {"seconds": time.perf_counter() - began, "backup_id": found.backup_id}
+
+
+def restore(store: dict[str, str], key: str, lsn: str, into: str, programs: str) -> Found:
+    """Restore PostgreSQL to an LSN, and sync the files, which is otherwise left to the server's start."""
+    from tiering.backup.plan.wal import parse_target
+    from tiering.backup.postgres.restore import restore_directory
+    from tiering.backup.stores.postgres.programs import PgTools
+
+    catalogue = catalogue_of(store, key)
+    began = time.perf_counter()
+    restore_directory(catalogue, parse_target(lsn, inclusive=False), Path(into), "main", PgTools(Path(programs)))
+    os.sync()
+    return {"seconds": time.perf_counter() - began}
+
+
+def catalogue_of(store: dict[str, str], key: str) -> Any:
+    """Open the vault in a directory or a bucket."""
+    from pydantic import SecretStr
+
+    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.vault.encrypted import Keyring, Vault
+    from tiering.stores.objects.directory import BackupDirectory
+    from tiering.stores.objects.s3 import S3Objects
+
+    keys = Keyring(SecretStr(key))
+    if "directory" in store:
+        return Catalogue(Vault(BackupDirectory(Path(store["directory"])), keys))
+    credentials = (SecretStr(store["access"]), SecretStr(store["secret"]))
+    return Catalogue(Vault(S3Objects(store["url"], store["bucket"], *credentials, store["region"]), keys))
 
 
 def small_units(environment: dict[str, str], dataset: str, instants: list[str], servers: list[int]) -> Found:
@@ -404,7 +428,7 @@ JOBS: dict[str, Callable[..., Found]] = {
     job.__name__: job
     for job in (
         *(export, duckdb, move, parts, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
-        *(copy_csv, load_csv, adopt, tier, rows_to_lake, archive_script, ask_and_plan, backlog, command),
+        *(copy_csv, load_csv, adopt, tier, rows_to_lake, archive_script, ask_and_plan, backlog, command, restore),
     )
 }
 
