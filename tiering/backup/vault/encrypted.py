@@ -169,26 +169,31 @@ class Vault:
             CorruptCopy: it fails authentication under this name, or exceeds the size limit.
             KeyMissing: its key is not in the keyring.
         """
-        return self._decrypt_object(name, self._load_ciphertext(name), ratio, limit)
+        return _join_frames(self._decrypt_object(name, self._load_ciphertext(name), ratio, limit))
 
-    def fetch(self, stored: StoredObject, cancelled: threading.Event | None = None) -> bytes:
+    def fetch(self, stored: StoredObject) -> bytes:
         """Return the plaintext of a part, after checking the object against its hash in the catalogue.
 
         Raises as `read`, and CorruptCopy if the object is an older one with the same name.
         """
+        return _join_frames(self.fetch_frames(stored))
+
+    def fetch_frames(self, stored: StoredObject, cancelled: threading.Event | None = None) -> deque[bytes]:
+        """Like `fetch`, without the copy that joins the frames."""
         body = self._load_ciphertext(stored.name, cancelled)
-        data = self._decrypt_object(stored.name, body)
+        frames = self._decrypt_object(stored.name, body)
+        is_recorded = not stored.sha256 or hashlib.sha256(body).hexdigest() == stored.sha256
         # Early builds recorded the hash of the plaintext, and their backups remain valid.
-        if stored.sha256 and all(hashlib.sha256(content).hexdigest() != stored.sha256 for content in (body, data)):
+        if not is_recorded and hashlib.sha256(b"".join(frames)).hexdigest() != stored.sha256:
             raise _corrupt_error(stored.name, "its hash differs from the one in the catalogue")
-        return data
+        return frames
 
     def stream(self, objects: Sequence[StoredObject]) -> BinaryIO:
         """Open parts as one plaintext stream with read-ahead. Each part is checked before any of it is returned.
 
         Reading raises as `fetch`. Close the stream to stop its threads.
         """
-        return cast(BinaryIO, io.BufferedReader(_PartStream(self, objects), buffer_size=1 << 20))
+        return cast(BinaryIO, io.BufferedReader(_PartStream(self, objects), buffer_size=64 << 10))
 
     def list_objects(self, prefix: str, *, after: str = "") -> Iterator[ObjectStat]:
         """List the objects under a prefix whose names sort after `after`, in order."""
@@ -251,14 +256,19 @@ class Vault:
         pause(self.transfer.downloads.reserve(len(body)), cancelled)
         return memoryview(body)
 
-    def _decrypt_object(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, limit: int = 0) -> bytes:
-        """Concatenate the decrypted frames, enforcing the limit on the plaintext size."""
-        plain, limit = io.BytesIO(), max(limit, decompressed_limit(len(body), ratio))
+    def _decrypt_object(
+        self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, limit: int = 0
+    ) -> deque[bytes]:
+        """Decrypt all frames, enforcing the limit on the plaintext size."""
+        limit = max(limit, decompressed_limit(len(body), ratio))
+        frames: deque[bytes] = deque()
+        size = 0
         for block in self._decrypt_frames(name, body):
-            if plain.tell() + len(block) > limit:
-                raise over_limit_error("decrypt", name, "bytes or more", plain.tell() + len(block), limit, _HINT)
-            plain.write(block)
-        return plain.getvalue()
+            size += len(block)
+            if size > limit:
+                raise over_limit_error("decrypt", name, "bytes or more", size, limit, _HINT)
+            frames.append(block)
+        return frames
 
     def _decrypt_frames(self, name: str, body: memoryview) -> Iterator[bytes]:
         if len(body) < HEADER.size or bytes(body[:8]) != MAGIC:
@@ -313,7 +323,8 @@ class _PartStream(io.RawIOBase):
         self._vault = vault
         self._cancelled = threading.Event()
         self._left = deque(objects)
-        self._waiting: deque[Future[bytes]] = deque()
+        self._waiting: deque[Future[deque[bytes]]] = deque()
+        self._frames: deque[bytes] = deque()
         self._now = memoryview(b"")
         self._read_ahead()
 
@@ -322,10 +333,12 @@ class _PartStream(io.RawIOBase):
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         while not self._now:
-            if not self._waiting:
-                return 0
-            self._now = memoryview(self._waiting.popleft().result())
-            self._read_ahead()
+            if not self._frames:
+                if not self._waiting:
+                    return 0
+                self._frames = self._waiting.popleft().result()
+                self._read_ahead()
+            self._now = memoryview(self._frames.popleft())
         count = min(len(buffer), len(self._now))
         buffer[:count] = self._now[:count]
         self._now = self._now[count:]
@@ -338,7 +351,7 @@ class _PartStream(io.RawIOBase):
 
     def _read_ahead(self) -> None:
         while self._left and len(self._waiting) < 2:
-            self._waiting.append(self._pool.submit(self._vault.fetch, self._left.popleft(), self._cancelled))
+            self._waiting.append(self._pool.submit(self._vault.fetch_frames, self._left.popleft(), self._cancelled))
 
 
 def _read_blocks(
@@ -384,6 +397,16 @@ def _drain_results(frames: deque[Future[bytes]]) -> Iterator[bytes]:
     """Yield the results in order, releasing each one."""
     while frames:
         yield frames.popleft().result()
+
+
+def _join_frames(frames: deque[bytes]) -> bytes:
+    """Concatenate the frames, releasing each one."""
+    if len(frames) == 1:
+        return frames.pop()
+    plain = io.BytesIO()
+    while frames:
+        plain.write(frames.popleft())
+    return plain.getvalue()
 
 
 def _object_key(master: bytes, salt: bytes) -> bytes:

@@ -6,7 +6,9 @@ import hashlib
 import os
 import re
 import tarfile
+from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO
 
@@ -22,12 +24,13 @@ from tiering.backup.stores.postgres.manifest import (
     parse_manifest,
     rehash_manifest,
 )
-from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CorruptCopy
 from tiering.model.backup import lsn_number
 from tiering.stores.limits import over_limit_error
 
 _BLOCK = 512
+_READ_BYTES = 1 << 20
+_HASH_QUEUE_MAX = 8
 _UNLISTED_BYTES_MAX = 1 << 30
 """The size limit for files that the manifest does not list, of which WAL segments are the largest."""
 _SIZE = slice(124, 136)
@@ -172,15 +175,23 @@ def _parse_header(header: bytes, subject: str) -> tuple[str, bool, int]:
 
 
 def _unpack_file(stream: IO[bytes], name: str, size: int, path: str, subject: str) -> ManifestFile:
+    """Write and hash one file. The hash takes as long as all other work, so a large file's has its own thread."""
     digest = hashlib.sha256()
+    updates: deque[Future[None]] = deque()
     target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        for begin in range(0, size, BLOCK_BYTES):
-            block = _read_exactly(stream, min(size + -size % _BLOCK - begin, BLOCK_BYTES), subject)
-            data = memoryview(block)[: size - begin]
-            digest.update(data)
-            while data:
-                data = data[os.write(target, data) :]
+        with ThreadPoolExecutor(1, "hash") as hasher:
+            for begin in range(0, size, _READ_BYTES):
+                block = _read_exactly(stream, min(size + -size % _BLOCK - begin, _READ_BYTES), subject)
+                data = memoryview(block)[: size - begin]
+                if size > _READ_BYTES:
+                    updates.append(hasher.submit(digest.update, data))
+                else:
+                    digest.update(data)
+                while data:
+                    data = data[os.write(target, data) :]
+                if len(updates) > _HASH_QUEUE_MAX:
+                    updates.popleft().result()
     finally:
         os.close(target)
     return ManifestFile(name, size, digest.hexdigest())
