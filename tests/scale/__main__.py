@@ -15,14 +15,17 @@ from deployments.runtime.interrupts import ignore_interrupts
 from tests.faults.rows import OUT
 from tests.scale.campaign import Campaign
 from tests.scale.installation import LargeInstallation
-from tests.scale.operations import OPERATIONS, select_operations
+from tests.scale.operations import GROUPS, OPERATIONS, select_operations
 from tests.scale.tables import Layout
 from tests.scale.verdicts import format_table
 from tests.support.interrupts import run_interruptible
 
 GB_MIN = 0.01
 SPACE_FACTOR = 2.8
-"""The primary and the replica, each with a second copy of the large partition, and their WAL, the lake and scratch."""
+"""The primary and the replica, each with a second copy of the large partition, and their WAL, the lake and scratch.
+
+The backups fit into the same space: the vault and one restore take that of the replica.
+"""
 SPACE_EXTRA_GB = 3
 
 
@@ -41,10 +44,12 @@ def find_obstacle(directory: Path, size_gb: float) -> str:
 
 
 def parse_arguments() -> argparse.Namespace:
-    names = [operation.name for operation in OPERATIONS]
+    names = [*GROUPS, *(operation.name for operation in OPERATIONS)]
     parser = argparse.ArgumentParser(prog="python -m tests.scale", description=__doc__)
     parser.add_argument("--gb", type=float, default=20, help="the size of the database, with indexes")
-    parser.add_argument("--only", nargs="+", choices=names, default=names, help="with the operations that they need")
+    parser.add_argument(
+        "--only", nargs="+", choices=names, default=["lifecycle"], help="with the operations that they need"
+    )
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="where the servers keep their data")
     parser.add_argument("--out", type=Path, default=OUT.with_name("scale.json"))
     arguments = parser.parse_args()

@@ -9,8 +9,9 @@ import math
 import os
 import signal
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager
 from pathlib import Path
 
 from deployments.runtime.interrupts import stop_children
@@ -38,6 +39,7 @@ class LargeInstallation(CrashableInstallation):
     def __init__(self, directory: Path, layout: Layout) -> None:
         super().__init__(directory)
         self.layout = layout
+        self.has_replica = True
         self.removed: dict[str, set[str]] = {dataset: set() for dataset in layout.due_rows}
         self.added: list[RowSeries] = []
         self.stores = Stack(directory / "stores", ("postgres", "s3"))
@@ -72,6 +74,10 @@ class LargeInstallation(CrashableInstallation):
         self.stores.set_replicas(1)
         self.stores.postgres.publish_replicas({})  # all reads stay on the primary, where they are counted
 
+    def remove_replica(self) -> None:
+        self.has_replica = False
+        self.stores.set_replicas(0)
+
     def stop(self) -> None:
         """Stop every process. The data is about to be deleted, so PostgreSQL need not write a checkpoint."""
         try:
@@ -104,11 +110,18 @@ class LargeInstallation(CrashableInstallation):
         self.run_program(*command_of("tiering.cli", *words))
 
     def run_program(self, *arguments: str) -> None:
+        with self.running_program(*arguments):
+            pass
+
+    @contextmanager
+    def running_program(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Start a program, and after the body wait for it to succeed."""
         log = self.stack.directory / "logs" / "commands.log"
         with log.open("ab") as output:
             offset = output.tell()
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             process = subprocess.Popen(arguments, cwd=self.directory, env=self.environment, **streams)
+        yield process
         self.wait_until(lambda: process.poll() is not None, f"{arguments} has ended")
         printed = log.read_bytes()[offset:].decode()[-OUTPUT_CHARACTERS_SHOWN:]
         assert process.returncode == 0, f"{arguments} exited with {process.returncode}:\n{printed}"

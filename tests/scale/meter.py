@@ -82,6 +82,8 @@ def _read_counters(site: LargeInstallation, writer: SteadyWriter) -> dict[str, f
 
 
 def _wait_for_replica(site: LargeInstallation) -> None:
+    if not site.has_replica:
+        return
     [(flushed, _, _)] = site.sql(REPLICATION)
     site.wait_until(lambda: site.sql(REPLICATION)[0][1] >= flushed, "the replica has caught up")
 
@@ -118,6 +120,7 @@ class Sampler:
     def __init__(self, site: LargeInstallation, figures: Figures) -> None:
         self._connection = psycopg2.connect(site.setting("hot_pg_url"), application_name=APPLICATION_NAME)
         self._connection.autocommit = True
+        self._site = site
         self._figures = figures
         self._hot_tables = list(site.layout.due_rows)
         self._stopping = threading.Event()
@@ -168,8 +171,10 @@ class Sampler:
                 figures.transaction_query = " ".join(query.split())
 
     def _sample_lag(self) -> None:
-        [(_, _, seconds)] = self._query(REPLICATION)
-        self._figures.lag_seconds = max(self._figures.lag_seconds, seconds)
+        rows = self._query(REPLICATION)
+        if self._site.has_replica:  # checked last, because the replica may be removed meanwhile
+            [(_, _, seconds)] = rows
+            self._figures.lag_seconds = max(self._figures.lag_seconds, seconds)
 
     def _sample_tables(self) -> None:
         """Add the reads since the last sample, because a table's statistics are dropped with it."""

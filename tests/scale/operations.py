@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
+from tests.scale import backups
 from tests.scale.installation import LargeInstallation
 from tests.scale.tables import ERASED_USER, EVENTS, READINGS
 from tests.scale.verdicts import IDLE, ONE_SCAN, SMALL_CHANGE, Targets
@@ -61,7 +62,7 @@ def erase(site: LargeInstallation) -> int:
     for conditions in site.removed.values():
         conditions.add(f"user_id = {ERASED_USER}")
     _expect_rows(site, READINGS, "cold", row_count - 10)
-    return _count_loaded_rows(site)
+    return site.layout.loaded_rows
 
 
 def idle_for_an_hour(site: LargeInstallation) -> int:
@@ -73,7 +74,7 @@ def idle_for_an_hour(site: LargeInstallation) -> int:
     site.run_command("plan")
     site.run_command("doctor")
     assert site.sql("SELECT count(*) FROM tiering.move") == moves, "something was due"
-    return _count_loaded_rows(site)
+    return site.layout.loaded_rows
 
 
 def fsck(site: LargeInstallation) -> int:
@@ -110,12 +111,23 @@ OPERATIONS = (
     Operation("sweep", sweep, BOTH_COLD),
     Operation("untier-partition", partial(untier, READINGS), ("partition-to-cold",)),
     Operation("untier-json", partial(untier, EVENTS), ("json-to-cold",)),
+    Operation("full-backup", backups.take_full_backup),
+    Operation("incremental-backup", backups.take_incremental_backup, ("full-backup",)),
+    Operation("test-restore", backups.run_test_restore, ("incremental-backup",)),
+    Operation("pitr", backups.restore_to_a_time, ("incremental-backup",)),
 )
+BACKUPS = ("full-backup", "incremental-backup", "test-restore", "pitr")
+GROUPS = {
+    "lifecycle": tuple(operation.name for operation in OPERATIONS if operation.name not in BACKUPS),
+    "backups": BACKUPS,
+}
 
 
 def select_operations(names: Collection[str]) -> list[Operation]:
-    """Return the named operations and those that they need."""
+    """Return the named operations or groups, and the operations that they need."""
     selected = set(names)
+    for name in names:
+        selected.update(GROUPS.get(name, ()))
     for operation in reversed(OPERATIONS):
         if operation.name in selected:
             selected.update(operation.needs)
@@ -124,10 +136,6 @@ def select_operations(names: Collection[str]) -> list[Operation]:
 
 def _due_condition(site: LargeInstallation) -> str:
     return f"created_at < '{site.layout.due_before}'"
-
-
-def _count_loaded_rows(site: LargeInstallation) -> int:
-    return sum(len(series.ids) for series in site.layout.loaded)
 
 
 def _count_rows(site: LargeInstallation, dataset: str, tier: str) -> int:

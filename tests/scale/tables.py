@@ -98,6 +98,7 @@ class Layout:
         recent = self._spread(READINGS, "readings_recent", recent_ids, last_month, 28)
         events = self._spread(EVENTS, EVENTS, event_ids, first_day, EVENT_DAYS)
         self.loaded = (self.large, recent, events)
+        self.loaded_rows = sum(len(series.ids) for series in self.loaded)
         self.late_row = replace(self.large, ids=range(1), begin=large_month + timedelta(days=14))
         self.deleted_ids = tuple(self.large.ids[100 :: len(self._users)])
 

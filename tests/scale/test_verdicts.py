@@ -62,6 +62,11 @@ def test_a_selected_operation_runs_after_those_that_it_needs():
     assert names == ["partition-to-warm", "partition-to-cold", "delete"]
 
 
+def test_the_backups_run_without_any_move():
+    names = [operation.name for operation in select_operations(["backups"])]
+    assert names == ["full-backup", "incremental-backup", "test-restore", "pitr"]
+
+
 def test_a_directory_that_cannot_hold_the_database_is_refused(tmp_path):
     assert "not a directory" in find_obstacle(tmp_path / "missing", 1)
     assert find_obstacle(tmp_path, 1e9).endswith(("needs 2800000003", "not on a disk"))

@@ -6,6 +6,7 @@ import re
 import socket
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 
 from tests.support.servers.faulty_proxy import FaultyProxy
@@ -19,6 +20,8 @@ class DistantProxy(FaultyProxy):
     def __init__(self, target_url: str, delay_seconds: float) -> None:
         self._delay_seconds = delay_seconds
         self._counts: Counter[str] = Counter()
+        self._cut_until = 0.0
+        self.on_request: Callable[[bytes], str] = lambda _: ""  # may name a counter for the request's bytes
         super().__init__(target_url)
 
     def counts(self) -> Counter[str]:
@@ -26,13 +29,25 @@ class DistantProxy(FaultyProxy):
         with self._lock:
             return self._counts.copy()
 
+    def cut_for(self, seconds: float) -> None:
+        """Break all connections, and each new one for this long."""
+        self._cut_until = time.monotonic() + seconds
+        self._cut_all()
+
     def _pump(self, source: socket.socket, sink: socket.socket, direction: str) -> None:
+        counter = ""
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Nagle's algorithm would add its own delay
             while data := source.recv(_CHUNK_BYTES):
+                if time.monotonic() < self._cut_until:
+                    break
                 is_request = direction == "up" and _REQUEST_LINE.match(data) is not None
+                if is_request:
+                    counter = self.on_request(data)
                 with self._lock:
                     self._counts.update({direction: len(data), "requests": int(is_request)})
+                    if counter:
+                        self._counts[counter] += len(data)
                 if is_request:
                     time.sleep(self._delay_seconds)
                 sink.sendall(data)
