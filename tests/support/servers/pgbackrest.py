@@ -79,13 +79,13 @@ def installed_programs():
     with tempfile.TemporaryDirectory(prefix="tiering-programs-", dir="/var/tmp") as name:  # /dev/shm may be noexec
         directory = Path(name)
         directory.chmod(0o755)
-        programs = find_postgres_bin()
+        programs = []
         if program.match("backrest/usr/bin/pgbackrest"):
             shutil.copytree(program.parents[1], directory / "usr", symlinks=True)
-            [programs] = directory.glob("usr/lib/postgresql/*/bin")
+            programs = list(directory.glob("usr/lib/postgresql/*/bin/*"))
         libraries = ":".join(map(str, directory.glob("usr/lib/*-linux-gnu")))
         (directory / "bin").mkdir()
-        for path in (Path(shutil.copy(program, directory)), *programs.iterdir()):
+        for path in (Path(shutil.copy(program, directory)), *programs):
             if path.name.startswith(("pg", "postgres", "initdb")):
                 wrapper = directory / "bin" / path.name
                 wrapper.write_text(WRAPPER.format(libraries=libraries, path=path, user=NOBODY))
@@ -187,4 +187,5 @@ class ArchivedServer(ExitStack):
     def _command(self, name, *words):
         log = self.directory / f"{name}.log"
         environment = bare_environment(self.directory)
-        return ServerCommand(name, [self.programs / name, *words], log, environment, self.directory, True)
+        programs = self.programs if (self.programs / name).exists() else find_postgres_bin()
+        return ServerCommand(name, [programs / name, *words], log, environment, self.directory, True)
