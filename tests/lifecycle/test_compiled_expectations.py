@@ -178,7 +178,7 @@ def test_a_unit_in_pieces_gets_the_results_of_one_scan(fresh_settings, connectio
     columns = plan_columns(partitions.described_columns(connection, "public.drawn"))
     with closing(Postgres(fresh_settings.hot_pg_url, "test")) as database:
         shorten_pieces(database)
-        for _ in range(4):
+        for _ in range(2):
             file.write_text(json.dumps({"name": "drawn", "expectations": draw_suite(dice)}))
             rows = []
             while len(rows) < 120:

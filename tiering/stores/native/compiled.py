@@ -83,6 +83,11 @@ def compiled(function: Callable[..., object]) -> Any:
     return _compile_cached(function, _nrt=False)
 
 
+def compiled_inline(function: Callable[..., object]) -> Any:
+    """Like `compiled`, for a function that is called per row with many arrays, each of which is several arguments."""
+    return _compile_cached(function, _nrt=False, forceinline=True)
+
+
 def compiled_allocating(function: Callable[..., object]) -> Any:
     """Like `compiled`, for a function that allocates arrays. Do not use it for functions that are called per row."""
     return _compile_cached(function)

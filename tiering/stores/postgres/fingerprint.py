@@ -72,6 +72,13 @@ _SQL: dict[Kind, str] = {
     Kind.TIMESTAMPTZ: _record_hash_sql("timestamptz_send({c})"),
     Kind.UUID: "uuid_hash_extended({c}, {k})",
 }
+_SQL_SINCE_18 = _SQL | {
+    Kind.FLOAT4: "hashbyteaextended(float4send({c}), {k})",
+    Kind.FLOAT8: "hashbyteaextended(float8send({c}), {k})",
+    Kind.TIMESTAMP: "hashbyteaextended(timestamp_send({c}), {k})",
+    Kind.TIMESTAMPTZ: "hashbyteaextended(timestamptz_send({c}), {k})",
+}
+"""The same hashes without building a record, with a function that PostgreSQL 18 has added."""
 _SQL_1 = _SQL | {
     Kind.INT8: "hashint8extended({c}, {k})",
     Kind.DECIMAL: "hash_numeric_extended({c}, CASE WHEN {c} < 0 THEN ~{k} ELSE {k} END)",
@@ -103,6 +110,7 @@ def fingerprint_query(
     key: Sequence[str],
     version: int = FINGERPRINT_VERSION,
     is_utf8: bool = True,
+    server_version: int = 0,
 ) -> sql.Composed:
     """Build the single-scan query whose row `parse_fingerprint` reads.
 
@@ -114,11 +122,12 @@ def fingerprint_query(
         key: the names of the columns that identify a row.
         version: the fingerprint's version.
         is_utf8: whether the database's encoding is UTF-8.
+        server_version: as libpq reports it. The default gives a query for every version.
 
     Raises:
         SchemaMismatch: a key column is not among `columns`.
     """
-    hashes = _hash_templates(version, is_utf8)
+    hashes = _hash_templates(version, is_utf8, server_version)
     prints: list[sql.Composable] = []
     for column in (c for c in columns if c.name not in key):
         prints += [_count_sql(column), _hash_sum_sql(hashes[column.kind], column)]
@@ -130,8 +139,8 @@ def _is_utf8(connection: Connection) -> bool:
     return bool(connection.get_parameter_status("server_encoding") == "UTF8")
 
 
-def _hash_templates(version: int, is_utf8: bool) -> Mapping[Kind, str]:
-    hashes = {1: _SQL_1, 2: _SQL}[version]
+def _hash_templates(version: int, is_utf8: bool, server_version: int) -> Mapping[Kind, str]:
+    hashes = {1: _SQL_1, 2: _SQL_SINCE_18 if server_version >= 180_000 else _SQL}[version]
     return hashes if is_utf8 else hashes | {Kind.TEXT: _RECODED, Kind.EXACT_TEXT: _RECODED}
 
 
@@ -179,7 +188,8 @@ def fingerprint(
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
     """Compute a relation's fingerprint in PostgreSQL, with one scan in the caller's transaction."""
-    row = fetch_one(connection, fingerprint_query(relation, columns, key, version, _is_utf8(connection)))
+    query = fingerprint_query(relation, columns, key, version, _is_utf8(connection), connection.server_version)
+    row = fetch_one(connection, query)
     assert row is not None, "an aggregate returns one row"
     return parse_fingerprint(row, columns, key, version)
 
@@ -194,7 +204,7 @@ def hash_sums(
     after a mismatch `fingerprint` decides.
     """
     value_columns = [column for column in columns if column.name not in key]
-    hashes = _hash_templates(FINGERPRINT_VERSION, _is_utf8(connection))
+    hashes = _hash_templates(FINGERPRINT_VERSION, _is_utf8(connection), connection.server_version)
     sums = [
         _hash_sum_sql(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else hashes[c.kind], c)
         for c in value_columns

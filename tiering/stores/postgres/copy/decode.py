@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from tiering.stores.native.compiled import compiled
+from tiering.stores.native.compiled import compiled, compiled_inline
 from tiering.stores.native.memory import (
     copy_memory,
     load_be16,
@@ -45,7 +45,7 @@ _INVERSE = np.array([-(-(2**32) // 10**i) for i in range(4)], np.int64)
 """(group * _INVERSE[i]) >> 32 equals group // 10**i for every four-digit group."""
 
 
-@compiled
+@compiled_inline
 def _read_decimal(at, scale):
     """Read a finite numeric of at most 18 digits as an unscaled integer; also return whether it fits."""
     count, weight = np.int64(load_be16(at)), np.int64(load_be16(at + 2))
@@ -125,7 +125,7 @@ def _read_int(at, length):
     return np.int64(load_u8(at))
 
 
-@compiled
+@compiled_inline
 def _decode_cells(
     at, end, top, left, count, across, wire, scale, slot, values, extra, valid, heap, special, state, limbs
 ):

@@ -14,18 +14,18 @@ from __future__ import annotations
 import numpy as np
 from numba import uint32, uint64
 
-from tiering.stores.native.compiled import compiled, compiled_allocating
+from tiering.stores.native.compiled import compiled, compiled_allocating, compiled_inline
 from tiering.stores.native.lookup3 import SHORT_BYTES_MAX, hash_bytes, hash_words
 from tiering.stores.native.memory import load_u8
 from tiering.stores.postgres.copy.encode import DIGITS_SIZE, GROUPS_MAX, split_decimal
 
 HASH_INT4, HASH_INT8, HASH_BITS4, HASH_BITS8, HASH_NUMERIC, HASH_BYTES = range(6)
-_SPECIAL, _NAN = 2, 0xC000
+_PRESENT, _SPECIAL, _NAN = 1, 2, 0xC000
 _LONG = 0
 """In place of a length, marks a value that is hashed individually."""
 
-_ALIGNED_MAX = 9_000_000_000_000_000
-"""Below this, a value times 1,000 still fits in 64 bits."""
+_INVERSE_10_000 = -(-(2**40) // 10_000)
+"""(n * _INVERSE_10_000) >> 40 equals n // 10,000 for every n below 10**8."""
 
 
 @compiled
@@ -54,31 +54,37 @@ def _swap_bytes(value, size):
     return swapped
 
 
+@compiled_inline
+def _split_groups(eight_digits):
+    """Pack the two base-10000 groups of a number below 10**8 into 32 bits, highest first."""
+    upper = (eight_digits * uint64(_INVERSE_10_000)) >> uint64(40)
+    return upper | (eight_digits - upper * uint64(10_000)) << uint64(16)
+
+
 @compiled
-def _pack_numeric(value, scale):
-    """Pack a number's base-10000 groups into words, highest first; return them with their length and weight."""
-    low, high, count, groups = uint64(0), uint64(0), np.int64(0), np.int64(0)
-    if -_ALIGNED_MAX < value < _ALIGNED_MAX:
-        remainder = uint64(abs(value))
-        extra_digits = scale % 4
-        if extra_digits == 1:
-            remainder *= uint64(1000)
-        elif extra_digits == 2:
-            remainder *= uint64(100)
-        elif extra_digits == 3:
-            remainder *= uint64(10)
-        while remainder:
-            quotient = remainder // uint64(10_000)
-            group = remainder - quotient * uint64(10_000)
-            remainder = quotient
-            groups += 1
-            if group or count:
-                high = (high << uint64(16)) | (low >> uint64(48))
-                low = (low << uint64(16)) | group
-                count += 1
-    if 2 * count > SHORT_BYTES_MAX:
-        count = np.int64(0)
-    return low, high, 2 * count, groups - 1 - (scale + 3) // 4
+def _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
+    """Pack each number's base-10000 groups into words, highest first. Zero, and more than four groups, are `_LONG`."""
+    factor = uint64(10 ** (-scale % 4))
+    magnitude_max = uint64(10**16) // factor
+    top_weight = 3 - (scale + 3) // 4
+    for row in range(values.size):
+        value = values[row]
+        magnitude = uint64(abs(value))
+        upper = magnitude * factor // uint64(10**8)
+        groups = _split_groups(upper) | _split_groups(magnitude * factor - upper * uint64(10**8)) << uint64(32)
+        leading = 0
+        trailing = 0
+        for shift in range(16, 64, 16):
+            leading += 1 if groups << uint64(shift) == 0 else 0
+            trailing += 1 if groups >> uint64(shift) == 0 else 0
+        is_short = (state[row] == _PRESENT) & (extra[row] == value >> 63) & (value != 0) & (magnitude < magnitude_max)
+        lengths[row] = 2 * (4 - leading - trailing) if is_short else _LONG
+        groups >>= uint64(16 * leading)
+        words[0, row] = uint32(groups & uint64(0xFFFFFFFF))
+        words[1, row] = uint32(groups >> uint64(32))
+        words[2, row] = 0
+        own_seeds[row] = ~seeds[row] if version == 1 and value < 0 else seeds[row]
+        weights[row] = uint64(top_weight - leading)
 
 
 @compiled
@@ -95,9 +101,12 @@ def _pack_bytes(address, length):
 @compiled
 def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
     """Pack a column's values into words. Nulls and values that are too long are marked `_LONG`."""
+    if kind == HASH_NUMERIC:
+        _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, own_seeds, weights)
+        return
     last_value, last_length, low, high = np.int64(0), np.int64(-1), uint64(0), uint64(0)
     for row in range(values.size):
-        value, length, weight, seed = values[row], np.int64(4), np.int64(0), seeds[row]
+        value, length, seed = values[row], np.int64(4), seeds[row]
         if kind == HASH_INT4:
             low = uint64(value) & uint64(0xFFFFFFFF)
         elif kind == HASH_INT8:
@@ -105,11 +114,6 @@ def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, wor
             low = uint64((value ^ (top if value >= 0 else ~top)) & 0xFFFFFFFF)
             if version > 1:
                 seed ^= uint64((value >> 31) ^ (value >> 63))
-        elif kind == HASH_NUMERIC:
-            length = np.int64(_LONG)
-            if state[row] != _SPECIAL and extra[row] == value >> 63:
-                low, high, length, weight = _pack_numeric(value, scale)
-                seed = ~seed if value < 0 and version == 1 else seed
         elif kind == HASH_BYTES:
             length = extra[row]
             if length > SHORT_BYTES_MAX or state[row] == 0:
@@ -125,7 +129,7 @@ def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, wor
         words[1, row] = uint32(low >> uint64(32))
         words[2, row] = uint32(high << uint64(8))
         own_seeds[row] = seed
-        weights[row] = uint64(weight)
+        weights[row] = 0
 
 
 @compiled

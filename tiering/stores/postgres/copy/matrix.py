@@ -91,7 +91,9 @@ class ColumnMatrix:
             codes = _integer_view(array.indices, width)
             if array.null_count:
                 codes = np.where(validity_mask(array), codes, 0)
-            self.values[i], self.extra[i] = starts[codes], lengths[codes]
+            codes = codes.astype(np.intp)  # otherwise NumPy converts them, slowly, on each lookup
+            self.values[i] = starts.take(codes)
+            self.extra[i] = lengths.take(codes)
         else:
             self.values[i], self.extra[i] = self._value_spans(array)
 
