@@ -17,6 +17,7 @@ from tests.scale.meter import measure
 from tests.scale.operations import Operation
 from tests.scale.tables import select_digest
 from tests.scale.writer import SteadyWriter
+from tiering.launch import command_of
 
 
 class Campaign:
@@ -56,6 +57,7 @@ class Campaign:
         self._say("cloning the replica")
         site.clone_replica()
         self._say("starting Prefect and a worker")
+        site.run_program(*command_of("tiering.kernels"))  # or the first operation after an edit would compile them
         site.run_command("install")
         site.run_command("up")
 
