@@ -14,7 +14,21 @@ def test_saved_forms_give_the_same_ids(text, encoding):
 
 
 @pytest.mark.parametrize(
-    "line", ["user_id", "E-Mail", "March requests", "#list", "u7,u8", "u7\tAnn", "4.7E+15", "47.0", "'007", "u\u200b7"]
+    "line",
+    [
+        "user_id",
+        "E-Mail",
+        "March requests",
+        "#list",
+        "```",
+        "<b>u7</b>",
+        "u7,u8",
+        "u7\tAnn",
+        "4.7E+15",
+        "47.0",
+        "'007",
+        "u\u200b7",
+    ],
 )
 def test_a_doubtful_line_is_refused_by_its_number(line):
     with pytest.raises(ValueError, match="line 2") as caught:

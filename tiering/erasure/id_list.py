@@ -15,8 +15,8 @@ _HEADER = re.compile(
 )
 _PROBLEMS = (
     (re.compile(r"[,;\t|]"), "has several columns"),
-    (re.compile(r"^#|^sep=|\s"), "looks like a title or a comment"),
-    (re.compile(r"""["“”]|^['=]"""), "has a stray quote or a formula"),
+    (re.compile(r"^#|^sep=|\s"), "has a space, or is a comment"),
+    (re.compile(r"""["“”`<>]|^['=]"""), "has a stray quote, markup or a formula"),
     (re.compile(r"^-?\d+(\.\d+)?E\+\d+$|^-?\d+\.0+$|^\d{1,3}([.']\d{3}){1,2}$", re.I), "is a formatted number"),
 )
 
