@@ -26,7 +26,7 @@ from tiering.embedded.processes import (
 )
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
-from tiering.errors import VerificationError
+from tiering.errors import NoProgress
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value
 
 COMPUTE = "while True: pass"
@@ -158,7 +158,7 @@ def test_the_cpu_limit_of_a_replay_applies_to_each_wal_segment() -> None:
         ):
             assert fetch_value(connection, "SELECT count(*) FROM t4") == 0
         with (
-            pytest.raises(VerificationError, match="after 3 CPU seconds"),
+            pytest.raises(NoProgress, match="after 3 CPU seconds"),
             scratch.start(copies / "stuck", server.user),
         ):
             pass

@@ -64,7 +64,7 @@ TESTS = (
     Scenario("a holder thought dead", f"{_CATALOGUE}holder_of_an_expired_lease_cannot_publish"),
     Scenario("a clock that ran ahead, at retention", f"{_SWEEP}machine_whose_clock_is_ahead_deletes_nothing"),
     Scenario("retention killed at every call", f"{_SWEEP}run_killed_at_any_call_resumes_to_the_same_result"),
-    Scenario("retention beside a backup", f"{_SWEEP}source_that_is_being_backed_up_is_skipped"),
+    Scenario("retention beside a backup", f"{_SWEEP}retention_waits_for_a_running_backup"),
     Scenario("an older object of the same name", f"{_VAULT}older_object_with_the_same_name_is_rejected"),
     Scenario("frames left out or exchanged", f"{_VAULT}frames_cannot_be_omitted_or_reordered"),
     Scenario("evidence taken out", f"{_EVIDENCE}removed_record_is_detected"),
