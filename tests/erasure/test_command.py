@@ -65,6 +65,12 @@ def test_dry_run_refusal_erasure_and_verification(fresh_settings: Settings, run:
         assert people.persons_rows() == 0
 
 
+def test_an_id_in_another_encoding_is_refused(run: Run) -> None:
+    code, _, error = run("--user", "Zoë".encode("latin-1").decode(errors="surrogateescape"), "--dry-run")
+    assert code == 2
+    assert "not UTF-8" in error
+
+
 @pytest.mark.parametrize("arguments", [(), ("--reason", " "), ("--reason", f"{PERSON} asked")])
 def test_reason_is_required_and_must_not_contain_the_name(run: Run, arguments: tuple[str, ...]) -> None:
     code, output, error = run(*arguments)

@@ -36,6 +36,17 @@ def test_a_doubtful_line_is_refused_by_its_number(line):
     assert line not in str(caught.value)
 
 
+@pytest.mark.parametrize("text", ["rider_ref\nann@example.org", "Kundennummer\n7\n8", "email\nann"])
+def test_a_header_is_refused_whatever_the_column_is_called(text):
+    with pytest.raises(ValueError, match="line 1 looks like a header"):
+        parse_id_list(text.encode())
+
+
+@pytest.mark.parametrize("text", ["ann", "ann\nbob\nu7"])
+def test_ids_can_be_plain_words(text):
+    assert parse_id_list(text.encode()) == text.split()
+
+
 @pytest.mark.parametrize("data", [b"", b" \n", "张三".encode("gbk"), "u7\nu8".encode("utf-16-le")])
 def test_an_empty_or_undecodable_file_is_refused(data):
     with pytest.raises(ValueError, match=r"no ID|UTF-8"):

@@ -100,6 +100,10 @@ def _read_people(users: Sequence[str], users_file: Path | None) -> list[DataSubj
     names = [sys.stdin.readline().strip() if user == "-" else user for user in users]
     if not all(names):
         raise typer.BadParameter("the ID is empty", param_hint="--user")
+    try:
+        "".join(names).encode()
+    except UnicodeEncodeError:
+        raise typer.BadParameter("the ID is not UTF-8 text", param_hint="--user") from None
     if users_file is not None:
         try:
             names += parse_id_list(sys.stdin.buffer.read() if users_file == Path("-") else users_file.read_bytes())

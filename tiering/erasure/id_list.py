@@ -13,6 +13,7 @@ _HEADER = re.compile(
     r"(user|person|people|customer|account|subject|member|client|tenant|用户)?[_-]?(u{0,2}id|name|e-?mail|名)?s?",
     re.IGNORECASE,
 )
+_DIGIT_OR_AT = re.compile(r"[\d@]")
 _PROBLEMS = (
     (re.compile(r"[,;\t|]"), "has several columns"),
     (re.compile(r"^#|^sep=|\s"), "has a space, or is a comment"),
@@ -28,25 +29,33 @@ def parse_id_list(data: bytes) -> list[str]:
         text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError:
         raise ValueError("the file is not UTF-8 text; save it as such, with one ID per line") from None
-    names: list[str] = []
+    names_by_line: dict[int, str] = {}
     for number, line in enumerate(text.splitlines(), 1):
         name = line.strip().strip(",;").strip()  # a spreadsheet writes empty cells too
         if len(name) > 1 and name[0] == name[-1] == '"':
             name = name[1:-1].strip()
-        if not name:
-            continue
-        if problem := _find_problem(name, is_first=not names):
-            raise ValueError(f"line {number} {problem}. Write only IDs, one per line; give an unusual ID with --user")
-        names.append(name)
+        if name:
+            names_by_line[number] = name
+    names = list(names_by_line.values())
     if not names:
         raise ValueError("the file has no ID")
+    header = names[0] if _has_header(names) else None
+    for number, name in names_by_line.items():
+        if problem := _find_problem(name, is_header=name == header):
+            raise ValueError(f"line {number} {problem}. Write only IDs, one per line; give an unusual ID with --user")
     return names
 
 
-def _find_problem(name: str, *, is_first: bool) -> str:
+def _has_header(names: list[str]) -> bool:
+    """Return whether the first line is a usual column name, or the only one without a digit or an `@`."""
+    plain_words = [name for name in names if not _DIGIT_OR_AT.search(name)]
+    return bool(_HEADER.fullmatch(names[0])) or (len(names) > 1 and plain_words == names[:1])
+
+
+def _find_problem(name: str, *, is_header: bool) -> str:
     for pattern, problem in _PROBLEMS:
         if pattern.search(name):
             return problem
     if not name.isprintable():
         return "has an invisible character, or is not UTF-8"
-    return "looks like a header" if is_first and _HEADER.fullmatch(name) else ""
+    return "looks like a header" if is_header else ""
