@@ -195,6 +195,32 @@ def test_each_type_of_time_is_estimated_with_and_without_statistics(fresh_settin
     assert "1 row with a time outside" in site.ok("explain", "events", "--json").out
 
 
+@pytest.mark.parametrize(
+    "tables", [pytest.param(ORDINARY + BRIN, id="BRIN"), pytest.param(PARTITIONED + SPRING, id="partition", marks=SLOW)]
+)
+def test_a_deleted_row_in_the_statistics_expires_nothing(fresh_settings, tmp_path, tables):
+    site = Events.create(fresh_settings, tmp_path, tables)
+    later = NOW + timedelta(days=4000)
+    site.add(50, 10, NOW - timedelta(days=140))
+    site.add(50, 10, NOW - timedelta(days=170))
+    site.add(ROWS)
+    site.ok("install")
+    site.move("events", "merge", "hot-to-warm")
+
+    def count_expiries(at):
+        return len(site.ok("run", "expire", "--at", at, "--json").json["receipts"])
+
+    site.add(ROWS, 0, later)
+    site.vacuum()
+    site.own(f"DELETE FROM events WHERE at = '{later}'")
+    assert count_expiries(later) == 0
+
+    site.add(1, 0, later)
+    assert count_expiries(NOW.replace(year=2036, month=1)) == 1
+    site.add(20, 0)
+    assert count_expiries(later) == 1, "although the last rows are old"
+
+
 def test_rows_in_reused_space_keep_a_table_fresh(fresh_settings, tmp_path):
     site = Events.create(fresh_settings, tmp_path, ORDINARY + BRIN)
     site.add(ROWS)

@@ -29,11 +29,11 @@ from tiering.lifecycle.planning.row_survey import (
     estimate_units,
     without_tied_rows,
 )
-from tiering.lifecycle.planning.table_search import read_estimate
+from tiering.lifecycle.planning.table_search import confirm_time_reached, read_estimate
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
 from tiering.model.text import plural
-from tiering.policy.spans import overlaps_any
+from tiering.policy.spans import due_time, overlaps_any
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.placement import list_pins
@@ -405,7 +405,18 @@ def plan_dataset(
     residences, newest = survey_dataset(stores, dataset, is_routine=is_routine)
     pins = read_active_pins(stores, dataset, now)
     plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
-    return align_with_family(stores, plan, residences, is_preview=late_rows is LateRows.ASSUME_MERGED)
+    plan = align_with_family(stores, plan, residences, is_preview=late_rows is LateRows.ASSUME_MERGED)
+    if is_routine and not _confirm_expiries(stores, dataset, plan):
+        return plan_dataset(stores, dataset, now, transitions, late_rows)
+    return plan
+
+
+def _confirm_expiries(stores: Stores, dataset: Dataset, plan: Plan) -> bool:
+    """Return whether an existing row makes a plan's expiries due. The estimated newest row may have been deleted."""
+    ends = [move.unit.end for move in plan.moves if move.transition is Transition.EXPIRE]
+    if not ends or dataset.form is not Form.TABLE or dataset.policy.retention is None:
+        return True
+    return confirm_time_reached(stores, dataset.root, due_time(max(ends), dataset.policy.retention))
 
 
 def list_relatives(stores: Stores, name: str) -> list[Dataset]:

@@ -13,12 +13,14 @@ from __future__ import annotations
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_histogram
 from tiering.model import Dataset, Unit
@@ -188,6 +190,30 @@ def _count_periods(
                 newest = max(filter(None, (total.newest, period.newest)), default=None)
                 totals[period.begin] = PeriodCount(period.begin, total.row_count + period.row_count, newest)
     return list(totals.values()), table.page_count
+
+
+def confirm_time_reached(stores: Stores, dataset: Dataset, at: datetime) -> bool:
+    """Return whether a hot table has a row from `at` on, or is one whose newest row is never estimated.
+
+    Its last rows usually show that. Otherwise it is read in short pieces, up to the first such row.
+    """
+    with stores.hot.transaction("search", dataset.name, read_only=True) as connection:
+        table = time_survey.find_large_table(connection, dataset.hot_table, dataset, time_survey.TINY_PAGES_MAX)
+    if table is None or table.has_btree:
+        return True
+    heaps = [heap for heap in reversed(table.heaps) if heap.is_plain and heap.page_count]
+    with suppress(errors.NotFound):  # a partition has moved meanwhile
+        for heap in heaps:
+            with stores.hot.transaction("search", heap.name, read_only=True) as connection:
+                last_rows = time_survey.last_rows_condition(connection, heap)
+                if time_survey.has_row_since(connection, heap, dataset, last_rows, at):
+                    return True
+            for page in reversed(range(0, heap.page_count, PIECE_PAGES)):
+                piece = time_survey.pages_condition(page, page + PIECE_PAGES)
+                with stores.hot.transaction("search", heap.name, read_only=True) as connection:
+                    if time_survey.has_row_since(connection, heap, dataset, piece, at):
+                        return True
+    return not heaps
 
 
 def _signature(dataset: Dataset, table: LargeTable) -> str:

@@ -192,6 +192,16 @@ def pages_condition(begin: int, end: int, first_item: int = 0) -> sql.Composed:
     )
 
 
+def has_row_since(connection: Connection, heap: Heap, dataset: Dataset, pages: sql.Composable, at: datetime) -> bool:
+    """Return whether some pages have a dated row from `at` on."""
+    execute(connection, "SET LOCAL enable_seqscan = off")
+    statement = sql.SQL("SELECT FROM (SELECT {0} FROM {1} WHERE {2} OFFSET 0) page WHERE {0} >= {3} AND {4} LIMIT 1")
+    time = sql.Identifier(dataset.time_column)
+    bound = times.bound_literal(dataset, at)
+    is_dated = times.dated_condition(dataset)
+    return bool(fetch(connection, statement.format(time, identifier(heap.name), pages, bound, is_dated)))
+
+
 def _read_page_times(connection: Connection, heap: Heap, dataset: Dataset, pages: sql.Composable) -> list[datetime]:
     statement = sql.SQL("SELECT {0} FROM (SELECT {0} FROM {1} WHERE {2} OFFSET 0) page WHERE {3}").format(
         sql.Identifier(dataset.time_column), identifier(heap.name), pages, times.dated_condition(dataset)
