@@ -25,7 +25,7 @@ from tiering.model import Transition
 
 TRIPLE, PACKED = "bench_triple", "bench_packed"
 RSS_MB_MAX, MOVE_MB_MAX = 400, 420
-COPY_MIN, MOVE_MIN, SEGMENTS_MIN, RIVET_MIN = 1.1, 0.6, 1.0, 3.0
+COPY_MIN, MOVE_MIN, SEGMENTS_MIN, RIVET_MIN = 1.1, 0.7, 1.0, 3.0
 WITHOUT_AVX512 = {
     "NUMBA_CPU_NAME": "haswell",
     "NUMBA_CPU_FEATURES": "",
@@ -75,30 +75,38 @@ def _rivet(ground: BenchmarkContext, table: str) -> Found:
         return ground.child("rivet", program=find_rivet(), environment=environment, table=table, directory=out)
 
 
+def move_beside_copy(ground: BenchmarkContext) -> Iterator[Row]:
+    """Plan to commit, beside DuckDB's copy."""
+    table = ground.big()
+    ground.say("whole verified move against DuckDB's copy")
+    pairs = alternate(
+        lambda: move_once(ground, BIG), lambda: _duckdb(ground, BIG, table), ground.pairs, warm_up=ground.is_full
+    )
+    _demand_rows(ground, pairs)
+    moves = [ours for ours, _ in pairs]
+    note = f"beside a copy into a local file that nobody checks; CPU seconds: {_medians(moves, 'processor')}"
+    yield higher("verified_move_rows_per_s_duckdb", "rows/s", _rates(pairs), "DuckDB COPY", MOVE_MIN, note)
+    ours, peer = (median(pair[side]["rss_mb"] for pair in pairs) for side in (0, 1))
+    libraries = median(found["libraries_mb"] for found in moves)
+    note = f"peak of a process that does the whole verified move; {libraries:.0f} MB are there before the first row"
+    yield at_most("move_peak_rss_mb", "MB", ours, MOVE_MB_MAX, note, peer, "DuckDB COPY")
+
+
 def whole_move(ground: BenchmarkContext) -> Iterator[Row]:
     """Plan to commit, beside tools that export and no more."""
     table = ground.big()
-    ground.say("whole verified move against DuckDB's copy and rivet --validate")
-    unproven = alternate(
-        lambda: move_once(ground, BIG), lambda: _duckdb(ground, BIG, table), ground.pairs, warm_up=ground.is_full
-    )
+    ground.say("whole verified move against rivet --validate")
+    moves = [move_once(ground, BIG) for _ in range(ground.pairs)]
     whole = alternate(lambda: _move_by_command(ground), lambda: _rivet(ground, table), ground.pairs, warm_up=False)
-    _demand_rows(ground, unproven + whole)
-    moves = [ours for ours, _ in unproven]
     pairs = [(ours, rivet) for ours, (_, rivet) in zip(moves, whole, strict=True)]
+    _demand_rows(ground, pairs + whole)
     note = f"plan to commit, without our start-up; seconds: {_medians(moves, 'stages')}"
     yield higher("verified_move_rows_per_s", "rows/s", _rates(pairs), "rivet run --validate", None, note)
-    note = f"beside a copy into a local file that nobody checks; CPU seconds: {_medians(moves, 'processor')}"
-    yield higher("verified_move_rows_per_s_duckdb", "rows/s", _rates(unproven), "DuckDB COPY", MOVE_MIN, note)
     rates, note = _rates(whole), "`tiering run warm-to-cold` and rivet, each from its start to its exit"
     yield higher("verified_move_rows_per_s_whole_process", "rows/s", rates, "rivet run --validate", RIVET_MIN, note)
     shares = [(found["stages"]["check"], found["stages"]["copy"]) for found in moves]
     note = "the checkpoint at SEALED beside the copy it guards, in the whole move"
     yield lower("checkpoint_share", "s", shares, "our copy stage", 0.5, note)
-    ours, peer = (median(pair[side]["rss_mb"] for pair in unproven) for side in (0, 1))
-    libraries = median(found["libraries_mb"] for found in moves)
-    note = f"peak of a process that does the whole verified move; {libraries:.0f} MB are there before the first row"
-    yield at_most("move_peak_rss_mb", "MB", ours, MOVE_MB_MAX, note, peer, "DuckDB COPY")
     yield _from_segments(ground, table)
     yield _against_pandas(ground, table, moves)
     yield _against_parts(ground, table, moves)
@@ -219,12 +227,11 @@ def _demand_rows(ground: BenchmarkContext, pairs: list[tuple[Found, Found]]) -> 
 
 
 COPY = ("export_rows_per_s", "parquet_bytes", "export_peak_rss_mb", "export_rows_per_s_avx2")
+BESIDE_COPY = ("verified_move_rows_per_s_duckdb", "move_peak_rss_mb")
 WHOLE_MOVE = (
     "verified_move_rows_per_s",
-    "verified_move_rows_per_s_duckdb",
     "verified_move_rows_per_s_whole_process",
     "checkpoint_share",
-    "move_peak_rss_mb",
     "verified_move_rows_per_s_compressed",
     "verified_move_rows_per_s_pandas",
     "verified_move_seconds_of_parts",
@@ -232,6 +239,7 @@ WHOLE_MOVE = (
 MEMORY = ("export_peak_rss_mb_3x", "move_peak_rss_mb_3x")
 GROUPS = (
     Group(COPY, copy_stage, full_only=COPY),
+    Group(BESIDE_COPY, move_beside_copy, full_only=BESIDE_COPY),
     Group(WHOLE_MOVE, whole_move, full_only=WHOLE_MOVE),
     Group(MEMORY, triple_memory, full_only=MEMORY),
 )

@@ -1,4 +1,4 @@
-"""A day of bars, a unit of documents and a small query, beside the last release on the same servers."""
+"""A day of bars, a unit of documents and a small query, beside earlier releases on the same servers."""
 
 from __future__ import annotations
 
@@ -20,9 +20,16 @@ from benchmarks.moves import bars
 from benchmarks.moves.documents import BARS_FOR_EACH
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, higher, lower
 from benchmarks.world import PROJECT
-from tests.upgrade.releases import check_out
+from tests.upgrade.releases import RELEASES, check_out
 
 RELEASE = "647879d"
+LATEST = RELEASES[-1]
+LATEST_MOVES = tuple(
+    f"latest.{move}_cpu_s" for move in ("hot_to_warm", "compress", "segments_to_cold", "plain_to_cold")
+)
+LATEST_DOCUMENTS = "latest.documents_per_s"
+NOISE = 1.05
+"""What still counts as no slower."""
 DAY, DOCUMENTS, QUERY = "released.day_cpu_s", "released.documents_per_s", "released.small_query_cpu_s"
 TENFOLD = ("growth.tenfold_day_cpu_per_row", "growth.tenfold_day_rss_mb")
 STATEMENT = "SELECT count(*), max(close) FROM market_bars WHERE symbol = '600007.SH'"
@@ -30,10 +37,11 @@ _numbers = itertools.count(1)
 
 
 def _pairs(
-    ground: BenchmarkContext, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool
+    ground: BenchmarkContext, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool, release: str = RELEASE
 ) -> list[tuple[Any, Any]]:
-    released = check_out(RELEASE, with_benchmarks=True)
-    compiling = [sys.executable, "-m", "tiering.stores.kernels"]  # or its first run would be timed with that
+    released = check_out(release, with_benchmarks=True)
+    kernels = "tiering.kernels" if (released / "tiering" / "kernels.py").exists() else "tiering.stores.kernels"
+    compiling = [sys.executable, "-m", kernels]  # or its first run would be timed with that
     subprocess.run(compiling, cwd=released, env=_environment(released), check=True)
     return alternate(side(PROJECT), side(released), ground.pairs, warm_up=warm_up)
 
@@ -65,9 +73,10 @@ def _filled(ground: BenchmarkContext, project: Path, symbols: int) -> str:
     return name
 
 
-def _move_day(ground: BenchmarkContext, project: Path, database: str) -> dict[str, Any]:
+def _move_day(ground: BenchmarkContext, project: Path, database: str, **options: bool) -> dict[str, Any]:
     ground.settle()
-    return dict(_job(ground, project, "move_day", database, postgres=ground.stack.state.processes()["postgres"].pid))
+    postgres = ground.stack.state.processes()["postgres"].pid
+    return dict(_job(ground, project, "move_day", database, postgres=postgres, **options))
 
 
 def day(ground: BenchmarkContext) -> Iterator[Row]:
@@ -88,6 +97,28 @@ def day(ground: BenchmarkContext) -> Iterator[Row]:
     yield lower(DAY, "s", totals, RELEASE, 0.45, f"{symbols:,} symbols, hot to compressed to the lake: {steps}")
 
 
+def latest_moves(ground: BenchmarkContext) -> Iterator[Row]:
+    """Compare each move of a day with the latest release's."""
+    symbols = ground.rows // bars.SESSION_MINUTES
+
+    def once(project: Path, template: str) -> list[float]:
+        runs = []
+        for compresses in (True, False):
+            name = _create(ground, template)
+            runs.append(list(_move_day(ground, project, name, compresses=compresses)["seconds"].values()))
+            ground.drop(name)
+        compressed, plain = runs
+        return [*compressed, plain[-1]]
+
+    def side(project: Path) -> Callable[[], list[float]]:
+        return partial(once, project, _filled(ground, project, symbols))
+
+    pairs = _pairs(ground, side, warm_up=False, release=LATEST)
+    for index, name in enumerate(LATEST_MOVES):
+        seconds = [(ours[index], theirs[index]) for ours, theirs in pairs]
+        yield lower(name, "s", seconds, LATEST, NOISE, f"{symbols:,} symbols, PostgreSQL included")
+
+
 def tenfold_day(ground: BenchmarkContext) -> Iterator[Row]:
     """Move a day with ten times the symbols, beside the usual one."""
     found = []
@@ -100,7 +131,7 @@ def tenfold_day(ground: BenchmarkContext) -> Iterator[Row]:
         yield lower(name, unit, [(tenfold, usual)], "a tenth of it", FLAT, f"{symbols:,} symbols, hot to the lake")
 
 
-def documents(ground: BenchmarkContext) -> Iterator[Row]:
+def _document_rates(ground: BenchmarkContext, release: str) -> tuple[list[tuple[float, float]], str]:
     count = max(2000, ground.rows // BARS_FOR_EACH)
 
     def rate(project: Path) -> float:
@@ -109,8 +140,18 @@ def documents(ground: BenchmarkContext) -> Iterator[Row]:
         ground.say(f"{project.name}: {seconds:.1f} s")
         return float(count / seconds)
 
-    pairs = _pairs(ground, lambda project: partial(rate, project), warm_up=False)
-    note = f"{count:,} documents to the lake and out of MongoDB; only ours are kept in a trash collection"
+    pairs = _pairs(ground, lambda project: partial(rate, project), warm_up=False, release=release)
+    return pairs, f"{count:,} documents to the lake and out of MongoDB"
+
+
+def latest_documents(ground: BenchmarkContext) -> Iterator[Row]:
+    pairs, note = _document_rates(ground, LATEST)
+    yield higher(LATEST_DOCUMENTS, "documents/s", pairs, LATEST, 1 / NOISE, note)
+
+
+def documents(ground: BenchmarkContext) -> Iterator[Row]:
+    pairs, note = _document_rates(ground, RELEASE)
+    note += "; only ours are kept in a trash collection"
     yield higher(DOCUMENTS, "documents/s", pairs, RELEASE, 3.0, note)
 
 
@@ -130,4 +171,6 @@ GROUPS = (
     Group(TENFOLD, tenfold_day, full_only=TENFOLD),
     Group((DOCUMENTS,), documents, full_only=(DOCUMENTS,), services=WITH_MONGO),
     Group((QUERY,), small_query),
+    Group(LATEST_MOVES, latest_moves, full_only=LATEST_MOVES),
+    Group((LATEST_DOCUMENTS,), latest_documents, full_only=(LATEST_DOCUMENTS,), services=WITH_MONGO),
 )

@@ -34,7 +34,7 @@ def fill_day(settings, symbols, seed):
         return ground.fill(stores, dataset, unit, (walk.chunk(FIRST, bars.SESSION_MINUTES) for walk in walks))
 
 
-def move_day(settings, postgres):
+def move_day(settings, postgres, compresses=True):
     """Return the CPU seconds of each transition, in this process and PostgreSQL, and the peak memory."""
 
     def used():
@@ -46,6 +46,8 @@ def move_day(settings, postgres):
     seconds = {}
     with opened(settings, DAY) as (stores, dataset):
         for step, now in ((Transition.HOT_TO_WARM, NOW), (Transition.COMPRESS, NOW), (Transition.WARM_TO_COLD, LATER)):
+            if step is Transition.COMPRESS and not compresses:
+                continue
             if now == LATER:
                 ground.reach(stores, dataset, now)
             before = used()

@@ -36,7 +36,7 @@ def offered_by(project: Path) -> dict[str, Any]:
 def check_out(commit: str, *, with_benchmarks: bool = False) -> Path:
     """Extract a release into a fixed directory, so that its compiled kernels are reused by later runs."""
     place = PROJECT / "build" / ("bench" if with_benchmarks else "upgrade") / commit
-    paths = (*CODE, "tests") if with_benchmarks else CODE
+    paths = () if with_benchmarks else CODE  # the benchmarks have moved between releases
     if not place.exists():
         done = subprocess.run(["git", "archive", commit, *paths], cwd=PROJECT, capture_output=True, check=False)
         if done.returncode != 0:
