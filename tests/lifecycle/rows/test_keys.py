@@ -189,3 +189,37 @@ def test_a_natural_key_may_allow_null(open_shop):
     shop.both("INSERT INTO events VALUES (5000, 1, '2025-01-01 00:10Z') ON CONFLICT (n, at) DO UPDATE SET id = 5000")
     shop.ok("untier", "events")
     shop.assert_all_in_place("events")
+
+
+@pytest.mark.slow
+def test_forced_late_rows_with_null_keys_reach_a_cold_unit(open_shop):
+    shop = open_shop(EVENTS, "CREATE UNIQUE INDEX ON events (n, at)", (APPEND_ONLY[0], "time_column: at, key: [n, at]"))
+    shop.move("events", "hot-to-warm", "warm-to-cold")
+    shop.both("INSERT INTO events SELECT id, NULL, '2025-01-05Z' FROM generate_series(5000, 5001) id")
+    assert "NULL" in quarantine_problem(shop, "merge")
+    shop.ok("release", "events", "--force", "--reason", "they are real")
+    shop.move("events", "merge")
+    assert shop.sql("SELECT row_count FROM tiering.unit") == [(2002,)]
+    shop.ok("untier", "events")
+    shop.assert_all_in_place("events")
+
+
+@pytest.mark.slow
+def test_forced_late_rows_with_one_key_do_not_reach_a_cold_unit(open_shop):
+    shop = open_shop(EVENTS)
+    shop.move("events", "hot-to-warm", "warm-to-cold")
+    shop.own("""ALTER TABLE events DROP CONSTRAINT events_pkey;
+                INSERT INTO events SELECT 5000, n, '2025-01-05Z' FROM generate_series(1, 2) n""")
+    assert "share a key" in quarantine_problem(shop, "merge")
+    shop.ok("release", "events", "--force", "--reason", "they are real")
+    assert "cannot override" in quarantine_problem(shop, "merge")
+
+
+@pytest.mark.slow
+def test_a_merge_without_a_key_does_not_hide_that_the_warm_copy_lacks_a_row(open_shop):
+    shop = open_shop(EVENTS, DUPLICATES, APPEND_ONLY)
+    shop.move("events", "hot-to-warm")
+    shop.sql("UPDATE tiering.unit SET row_count = row_count + 1")
+    shop.own(LATE_DUPLICATES)
+    assert "rows 2052 != 2051" in shop.run("events", "merge").err
+    assert shop.sql("SELECT generation FROM tiering.unit") == [(1,)]

@@ -94,7 +94,7 @@ class TableMerge(CheckedTransitionEffects):
         late_table = context.record.details.late_table
         old_rows = lake_file.warm_relation(context, all_columns) if old_copy.tier is Tier.WARM else None
         if context.dataset.append_only:
-            _verify_appended_rows(context, old_rows)
+            _verify_appended_rows(context, old_copy, old_rows)
             return context.mark_verified()
         source = fingerprint_relation(
             context.stores.hot, identifier(context.record.source), context.dataset, columns, subject
@@ -204,12 +204,13 @@ def _count_conflicts(context: MoveContext, stage: str, late_table: str, index: U
     return sum(split.map("check", lambda connection, piece: count_shared_values(connection, index, piece, late_table)))
 
 
-def _verify_appended_rows(context: MoveContext, old_rows: sql.Composable | None) -> None:
+def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: sql.Composable | None) -> None:
     """Verify a merge without a key. Whole rows are hashed, because rows of the same time could swap values."""
     columns = context.stored_columns()
     expected = _hash_whole_rows(context, identifier(context.record.source), context.columns())
     if old_rows is not None:
-        expected += _hash_whole_rows(context, old_rows, columns)
+        # With the ledger's count, because the commit would otherwise hide that the old copy has lost rows.
+        expected += replace(_hash_whole_rows(context, old_rows, columns), row_count=old_copy.row_count)
     actual = _hash_whole_rows(context, identifier(context.record.details.stage_table), columns)
     require_equal_fingerprints(str(context.unit), expected, actual)
 

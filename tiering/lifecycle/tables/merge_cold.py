@@ -13,6 +13,7 @@ from tiering.lifecycle.tables.cold_matches import count_conflicts, find_position
 from tiering.lifecycle.tables.unique_values import require_unique_values
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier, map_errors
 from tiering.stores.postgres.copy import read_parallel
 from tiering.stores.postgres.unique_indexes import has_repeated_key
@@ -75,6 +76,10 @@ def _require_unique_key(context: MoveContext) -> None:
     """Refuse forced late rows that share a key, as the warm table's primary key would. The driver adds the remedy."""
     if not context.record.forced_because:
         return
+    dataset = context.dataset
+    with context.stores.warm.transaction("check", str(context.unit), read_only=True) as connection:
+        if not partitions.unique_key_covers(connection, partitions.warm_parent(dataset.name), dataset.key):
+            return  # a key that allows NULL is no primary key
     with context.stores.hot.transaction("check", str(context.unit), read_only=True) as connection:
-        if has_repeated_key(connection, context.dataset, context.record.source):
+        if has_repeated_key(connection, dataset, context.record.source):
             raise errors.PermanentError("merge", str(context.unit), "late rows share a key")
