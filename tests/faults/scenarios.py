@@ -60,7 +60,10 @@ TESTS = (
     Scenario("a lake object that is nowhere", f"{_LAKE}one_unrecoverable_object_refuses_the_whole_restore"),
     Scenario("a half-uploaded backup", f"{_CATALOGUE}partly_uploaded_backup_does_not_exist"),
     Scenario("one record lost", f"{_CATALOGUE}missing_key_is_reported_and_one_lost_record_hides_no_other"),
-    Scenario("the holder of a lease killed", f"{_CATALOGUE}lease_of_a_killed_process_expires_soon"),
+    Scenario(
+        "the holder of a lease killed",
+        f"{_CATALOGUE}lease_of_a_process_that_was_killed_on_this_machine_is_free_at_once",
+    ),
     Scenario("a holder thought dead", f"{_CATALOGUE}holder_of_an_expired_lease_cannot_publish"),
     Scenario("a clock that ran ahead, at retention", f"{_SWEEP}machine_whose_clock_is_ahead_deletes_nothing"),
     Scenario("retention killed at every call", f"{_SWEEP}run_killed_at_any_call_resumes_to_the_same_result"),
