@@ -9,7 +9,7 @@ import threading
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -26,8 +26,10 @@ from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
 from tiering.backup.lake.backups import LakeBackups
+from tiering.backup.lake.upload import upload_inventory
 from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.backup.vault.transfer import Transfer
 from tiering.erasure.api import reapply_erasures
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
@@ -245,6 +247,46 @@ def test_object_moved_to_an_archive_class_keeps_its_copy(catalogue: Catalogue) -
     (version,) = [one for one in backup_lake.read_inventory(catalogue.vault, second)[1] if one.is_latest]
     assert version.sha256 == hashlib.sha256(data).hexdigest()
     assert sum(piece.length for piece in version.pieces) == len(data)
+
+
+@dataclass(frozen=True)
+class Interrupted(S3Objects):
+    """A bucket whose connection breaks at the end of the first download and the first upload of each data file."""
+
+    broken: set[tuple[str, str]] = field(default_factory=set, compare=False)
+
+    def fetch(self, key, file, version_id=""):
+        super().fetch(key, file, version_id)
+        self._break_once("fetch", key)
+
+    def put_restored(self, key, *arguments, **options):
+        super().put_restored(key, *arguments, **options)
+        self._break_once("put", key)
+
+    def _break_once(self, operation, key):
+        if key.startswith("lake/") and (operation, key) not in self.broken:
+            self.broken.add((operation, key))
+            raise errors.StoreUnavailable(operation, key, "the store is away")
+
+
+@pytest.mark.slow
+def test_backup_and_restores_outlast_an_outage_of_the_lake(catalogue, own_world, fresh_settings):
+    settings = fresh_settings
+    lake = Interrupted(settings.s3_url, settings.lake_bucket, settings.s3_access_key, settings.s3_secret_key)
+    catalogue.vault.transfer = Transfer(outage_seconds=600)
+    [key] = data_keys(own_world)
+    sha256 = lake.digest(key)
+    backup = backup_lake.take_inventory(catalogue, {"lake": lake}, dict, datetime.now(UTC))
+    assert lake.broken == {("fetch", key)}
+    for restore_file in (
+        partial(upload_inventory, catalogue.vault, backup, {"lake": lake}),
+        partial(restore_lake.restore_in_place, catalogue, own_world.stores.warm, lake),
+    ):
+        lake.delete([key])
+        lake.broken.clear()
+        restore_file()
+        assert ("put", key) in lake.broken
+        assert lake.digest(key) == sha256
 
 
 class Deleting(S3Objects):

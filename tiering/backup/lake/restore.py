@@ -19,7 +19,16 @@ from tiering.backup.chunks import ChunkReader
 from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
 from tiering.backup.stores.lake import ObjectReference, ledger_references, read_table_pointers, table_references
 from tiering.backup.vault.encrypted import Vault
-from tiering.errors import AccessDenied, CorruptCopy, HeldError, InDeepArchive, NotFound, VerificationError
+from tiering.backup.vault.transfer import Transfer
+from tiering.errors import (
+    AccessDenied,
+    AlreadyExists,
+    CorruptCopy,
+    HeldError,
+    InDeepArchive,
+    NotFound,
+    VerificationError,
+)
 from tiering.model.backup import Backup, StoredObject, StoreName
 from tiering.model.text import plural
 from tiering.stores.objects.s3 import S3Objects, has_lock
@@ -73,7 +82,7 @@ def restore_in_place(
         HeldError: an object is damaged, and overwriting was not approved; nothing was written.
         KeyMissing: the vault's key is not configured.
     """
-    search = _CopySearch(catalogue, target, source)
+    search = _CopySearch(catalogue, target, source, catalogue.vault.transfer.for_other_store())
     table_pointers = read_table_pointers(database)
     references: dict[str, ObjectReference] = {}
     missing: list[str] = []
@@ -138,6 +147,7 @@ class _CopySearch:
     catalogue: Catalogue
     target: S3Objects
     source: str
+    transfer: Transfer
     _opened: list[tuple[Backup, list[StoredObject], dict[str, list[InventoryVersion]]]] | None = field(
         default=None, init=False
     )
@@ -157,7 +167,7 @@ class _CopySearch:
             must_overwrite = True
         except InDeepArchive:
             return _CopyLocation(reference, "present")  # checking it would need a retrieval, which takes days
-        for version in self.target.versions_of(key):
+        for version in self.transfer.run(lambda: list(self.target.versions_of(key))):
             if not version.is_delete_marker and self._is_version_intact(
                 key, version.version_id, reference.size, sha256
             ):
@@ -194,18 +204,21 @@ class _CopySearch:
         assert copy.data is not None
         key, data = self.target.key(copy.reference.location), copy.data()
         attributes = copy.attributes()
-        may_lock = has_lock(attributes) and self.target.is_lockable()
+        may_lock = has_lock(attributes) and self.transfer.run(self.target.is_lockable)
         if has_lock(attributes) and not may_lock:
             log.warning("%s is restored without its lock: the bucket has no Object Lock", copy.reference.location)
-        self.target.put_restored(
-            key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest(), attributes, may_lock=may_lock,
-            over=copy.is_over,
-        )  # fmt: skip
+        sha256 = hashlib.sha256(data).hexdigest()
+        put_object = partial(self.target.put_restored, may_lock=may_lock, over=copy.is_over)
+        try:
+            self.transfer.run(lambda: put_object(key, io.BytesIO(data), len(data), sha256, attributes))
+        except AlreadyExists:
+            if self._fetch(key) != data:  # otherwise it is from an attempt whose response was lost
+                raise
         return len(data)
 
     def _attributes_of(self, key: str, version_id: str) -> Mapping[str, str] | None:
         try:
-            return self.target.read_attributes(key, version_id)
+            return self.transfer.run(partial(self.target.read_attributes, key, version_id))
         except AccessDenied as exc:
             log.warning("a lock may not be restored: %s", exc)
             return None
@@ -243,9 +256,12 @@ class _CopySearch:
         return self._opened
 
     def _fetch(self, key: str, version_id: str = "") -> bytes:
-        body = io.BytesIO()
-        self.target.fetch(key, body, version_id)
-        return body.getvalue()
+        def download() -> bytes:
+            body = io.BytesIO()
+            self.target.fetch(key, body, version_id)
+            return body.getvalue()
+
+        return self.transfer.run(download)
 
     def _is_version_intact(self, key: str, version_id: str, size: int, sha256: str) -> bool:
         try:

@@ -19,6 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import astuple, dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import IO, Any, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
@@ -32,6 +33,7 @@ from tiering.backup.chunks import (
     unique_objects,
 )
 from tiering.backup.vault.encrypted import Vault
+from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
 from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
 from tiering.stores.objects.s3 import S3Objects
@@ -115,15 +117,17 @@ def take_inventory(
         earlier_table, earlier = read_inventory(catalogue.vault, backups[-1]) if backups else ([], [])
         copies = _intact_copies(earlier_table, earlier, corrupt_names)
         table_pointers = dict(pointers())
-        listing = [version for role in sorted(buckets) for version in _list_versions(role, buckets[role])]
+        transfer = catalogue.vault.transfer.for_other_store()
+        listing = [version for role in sorted(buckets) for version in _list_versions(role, buckets[role], transfer)]
         new_versions = [version for version in listing if not version.is_deletion and version.identity not in copies]
         writer = ChunkWriter(catalogue.vault, chunk_prefix(StoreName.LAKE, source), corrupt_names)
-        stream = _VersionStream(buckets, new_versions, progress)
+        stream = _VersionStream(buckets, new_versions, progress, transfer)
         writer.put(stream.blocks())
         listing = [version for version in listing if version.identity not in stream.gone]
         new_versions = [version for version in new_versions if version.identity not in stream.gone]
-        copies |= _match_archived_versions(buckets, new_versions, stream.done, copies)
-        table, versions = _assemble_inventory(_with_attributes(buckets, listing, earlier), copies, stream.done, writer)
+        copies |= transfer.run(partial(_match_archived_versions, buckets, new_versions, stream.done, copies))
+        listing = _with_attributes(buckets, listing, earlier, transfer)
+        table, versions = _assemble_inventory(listing, copies, stream.done, writer)
         parts = put_listing(catalogue.vault, f"{prefix}{LIST}", table, (astuple(version) for version in versions))
         problems = [version for version in versions if version.problem]
         facts: dict[str, object] = {
@@ -182,7 +186,10 @@ def _intact_copies(
 
 
 def _with_attributes(
-    buckets: Mapping[str, ObjectStore], listing: list[InventoryVersion], earlier: list[InventoryVersion]
+    buckets: Mapping[str, ObjectStore],
+    listing: list[InventoryVersion],
+    earlier: list[InventoryVersion],
+    transfer: Transfer,
 ) -> list[InventoryVersion]:
     """Add the attributes of the current versions. Each takes a request, so those of the last inventory are reused."""
     recorded = {(version.identity, version.version_id, version.modified_at): version.attributes for version in earlier}
@@ -196,7 +203,8 @@ def _with_attributes(
         bucket = buckets[version.bucket]
         try:
             if isinstance(bucket, S3Objects) and not denials:
-                return replace(version, attributes=bucket.read_attributes(version.key, version.version_id))
+                attributes = transfer.run(partial(bucket.read_attributes, version.key, version.version_id))
+                return replace(version, attributes=attributes)
         except AccessDenied as exc:
             denials.append(exc)
         except NotFound:  # deleted since it was copied
@@ -236,8 +244,8 @@ def _match_archived_versions(
     return matches
 
 
-def _list_versions(role: str, bucket: ObjectStore) -> Iterator[InventoryVersion]:
-    for version in bucket.versions():
+def _list_versions(role: str, bucket: ObjectStore, transfer: Transfer) -> Iterator[InventoryVersion]:
+    for version in transfer.run(lambda: list(bucket.versions())):
         at = version.modified_at.isoformat()
         yield InventoryVersion(
             role, version.key, version.version_id, version.etag, version.size, at, version.is_latest,
@@ -254,8 +262,13 @@ class _VersionStream:
     """
 
     def __init__(
-        self, buckets: Mapping[str, ObjectStore], new_versions: list[InventoryVersion], progress: Progress
+        self,
+        buckets: Mapping[str, ObjectStore],
+        new_versions: list[InventoryVersion],
+        progress: Progress,
+        transfer: Transfer,
     ) -> None:
+        self._transfer = transfer
         self._buckets, self._progress = buckets, progress
         self._alike: dict[tuple[object, ...], list[InventoryVersion]] = {}
         for version in new_versions:
@@ -272,14 +285,14 @@ class _VersionStream:
             while queue or downloads:
                 while queue and len(downloads) < PARALLEL_REQUESTS:
                     upcoming = queue.popleft()
-                    downloads.append((upcoming, pool.submit(self._fetch, upcoming)))
+                    downloads.append((upcoming, pool.submit(self._transfer.run, partial(self._fetch, upcoming))))
                 version, future = downloads.popleft()
                 try:
                     file = future.result()
                 except NotFound as exc:
                     if duplicates := self._alike[version.identity]:
                         queue.append(duplicates.pop())
-                    elif self._is_listed(version):
+                    elif self._transfer.run(partial(self._is_listed, version)):
                         self.done[version.identity] = (self._at, "", exc.cause)
                     else:
                         self.gone.add(version.identity)

@@ -15,6 +15,7 @@ from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
 from tiering.backup.lake.take import LAKE, PARALLEL_REQUESTS, SPOOL_BYTES, InventoryVersion, read_inventory
 from tiering.backup.vault.encrypted import Vault
+from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AlreadyExists
 from tiering.model.backup import Backup
 from tiering.model.text import plural
@@ -79,13 +80,14 @@ def upload_inventory(
     missing.sort(
         key=lambda version: [(piece.chunk, piece.begin) for piece in version.pieces[:1]]
     )  # reads each chunk once
+    transfer = vault.transfer.for_other_store()
+    transfer.record_answer()
     with ChunkReader(vault, table) as reader, ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:
         uploads = deque[Future[None]]()
         for version in missing:
             file = _spool_version(reader, version)
-            uploads.append(
-                pool.submit(_put_version, buckets[version.bucket], version, file, version.bucket in lockable_roles)
-            )
+            may_lock = version.bucket in lockable_roles
+            uploads.append(pool.submit(_put_version, buckets[version.bucket], version, file, may_lock, transfer))
             progress(version.size, version.key)
             if len(uploads) > PARALLEL_REQUESTS:
                 uploads.popleft().result()
@@ -117,8 +119,12 @@ def _spool_version(reader: ChunkReader, version: InventoryVersion) -> IO[bytes]:
     return file
 
 
-def _put_version(bucket: S3Objects, version: InventoryVersion, file: IO[bytes], may_lock: bool) -> None:
+def _put_version(
+    bucket: S3Objects, version: InventoryVersion, file: IO[bytes], may_lock: bool, transfer: Transfer
+) -> None:
     with file, suppress(AlreadyExists):  # written since the listing, or by an attempt whose response was lost
         file.seek(0)
         sha256 = version.sha256 or hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
-        bucket.put_restored(version.key, file, version.size, sha256, version.attributes, may_lock=may_lock)
+        transfer.run(
+            lambda: bucket.put_restored(version.key, file, version.size, sha256, version.attributes, may_lock=may_lock)
+        )

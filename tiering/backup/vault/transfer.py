@@ -92,6 +92,10 @@ class Transfer:
                 self._has_answered = True
                 return result
 
+    def for_other_store(self) -> Transfer:
+        """Return the same wait for another store, such as the lake's, which has to answer once itself."""
+        return Transfer(self.outage_seconds)
+
     def stop_waiting(self) -> None:
         """Let the waiting requests fail at their next attempt. An exiting process waits for their threads."""
         self.outage_seconds = 0
