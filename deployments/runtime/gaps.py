@@ -34,7 +34,7 @@ class GapWatch(Service):
                 if not api.read_strategy(load_settings()).archived:
                     self._known = frozenset()
                     continue
-                gaps = api.check_archives(*api.open_configured_catalogue(), datetime.now(UTC), ARCHIVE_LAG_MAX)
+                gaps = api.check_configured_archives(datetime.now(UTC), ARCHIVE_LAG_MAX)
                 gap_sources = frozenset((str(gap.store), gap.source) for gap in gaps)
                 if gap_sources != self._known:
                     start_run(DEPLOYMENT)
