@@ -5,11 +5,13 @@ from __future__ import annotations
 import shutil
 import subprocess
 import tempfile
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+import psycopg2
 import pytest
 
 from tests.support.directory_objects import DirectoryObjects
@@ -20,6 +22,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.backups import PostgresBackups
 from tiering.backup.postgres.take import take_backup
+from tiering.backup.stores.postgres.inspect import inspect_server
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind, BackupState
 
@@ -113,6 +116,24 @@ def test_backup_is_taken_although_no_slot_is_free(world, caplog):
     )
     world.backups.verify(world.backup(), datetime.now(UTC))
     assert "the backup has no replication slot" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", ["pg_cancel_backend", "pg_terminate_backend"])
+def test_interrupted_inspection_finds_no_damage(world, function):
+    interrupt = f"SELECT {function}(pid) FROM pg_locks WHERE relation = 'entries'::regclass AND NOT granted"
+    with ThreadPoolExecutor(1) as pool, closing(psycopg2.connect(world.url.get_secret_value())) as blocker:
+        blocker.cursor().execute("LOCK entries")
+        inspection = pool.submit(inspect_server, world.url)
+        wait_until(lambda: inspection.done() or world.execute(interrupt), "the inspection to reach the locked table")
+        wait_until(lambda: inspection.done() or world.execute(interrupt), "the signal to arrive")
+    with pytest.raises(errors.StoreUnavailable):
+        inspection.result()
+
+
+def test_server_that_was_not_shut_down_has_no_damaged_pages(world):
+    with pytest.raises(errors.StoreUnavailable, match="must be shut down"):
+        world.tools.check_pages(world.data)
 
 
 @contextmanager

@@ -28,6 +28,7 @@ _HOST_ERROR_SOURCES = ("dfmgr.c", "pg_locale")
 """The server's source files that load libraries and locales. A missing library has the SQLSTATE of a lost data file."""
 
 _DAMAGE_SQLSTATES = ("XX", "58")
+_INTERRUPTION_SQLSTATES = ("53", "57")
 _NO_BINARY_OUTPUT = ("0A000", "42883")
 
 # A connection limit of -2 marks a database whose DROP was interrupted.
@@ -92,6 +93,8 @@ class InspectionFindings:
         try:
             yield
         except psycopg2.Error as exc:
+            if _is_interruption(exc):
+                raise
             is_of_machine = (exc.diag.source_file or "").startswith(_HOST_ERROR_SOURCES)
             (self.unchecked if is_of_machine else self.problems).append(f"{subject}: {' '.join(str(exc).split())}")
 
@@ -108,6 +111,7 @@ def inspect_server(url: SecretStr) -> InspectionFindings:
 
     Raises:
         SettingsError: this machine lacks the locale of a database.
+        StoreUnavailable, StoreFull: a check was interrupted, which says nothing about the backup.
     """
     findings = InspectionFindings()
     with map_errors("prove", "restored server"):
@@ -127,6 +131,11 @@ def read_replay_position(url: SecretStr) -> tuple[int, str]:
     with map_errors("prove", "restored server"), _connect(url) as connection:
         [(replayed, system_id)] = fetch(connection, query)
     return lsn_number(replayed or "0/0"), str(system_id)
+
+
+def _is_interruption(error: psycopg2.Error) -> bool:
+    """Return whether the backend was cancelled or killed, or ran out of memory or disk space."""
+    return not error.pgcode or error.pgcode.startswith(_INTERRUPTION_SQLSTATES)
 
 
 def _connect(url: SecretStr, **options: Any) -> closing[Any]:
@@ -191,7 +200,7 @@ def _check_with_amcheck(connection: Any, database: str, findings: InspectionFind
             try:
                 execute(connection, call + sql.SQL(", true)"))
             except psycopg2.Error as exc:
-                if not exc.pgcode or exc.pgcode.startswith(_DAMAGE_SQLSTATES):
+                if _is_interruption(exc) or str(exc.pgcode).startswith(_DAMAGE_SQLSTATES):
                     raise
                 # The comparison with the table evaluates the index's expressions, which may depend on the session.
                 execute(connection, call + sql.SQL(")"))
@@ -220,6 +229,8 @@ def _check_indexes(connection: Any, database: str, findings: InspectionFindings)
                 cursor.execute(statement)
                 scanned, misordered = cursor.fetchall()[0]
         except psycopg2.Error as exc:
+            if _is_interruption(exc):
+                raise
             if exc.pgcode != "42883":  # the key's type has no < operator
                 findings.problems.append(f"{database}: index {schema}.{index}: {' '.join(str(exc).split())}")
             continue

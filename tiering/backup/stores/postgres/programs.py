@@ -213,6 +213,8 @@ class PgTools:
         except TieringError as exc:
             if "checksum verification failed" in exc.cause or "Bad checksums" in exc.cause:
                 raise CorruptCopy("check", str(directory), exc.cause, "Take a new full backup and verify it.") from exc
+            if "must be shut down" in exc.cause:  # its server was killed, perhaps because it was slow to stop
+                raise StoreUnavailable("check", str(directory), exc.cause, "Run the test restore again.") from exc
             raise
 
 
