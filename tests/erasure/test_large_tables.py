@@ -118,6 +118,22 @@ def test_each_of_many_people_gets_a_certificate_of_their_own(shop, is_large):
     shop.ok("fsck", "--deep", "--at", NOW)
 
 
+@pytest.mark.slow
+def test_the_people_of_one_run_are_erased_again_with_one_rewrite(shop):
+    assert erase(shop, 1, 2, 9999).code == 0
+    for at in (COLD, HOT):  # as an import of an old dump would
+        add_visits(shop, at, 40)
+    shop.move("visits", "hot-to-warm", "warm-to-cold")
+
+    shop.ok("reconcile")
+
+    people_by_swap = "SELECT count(*) FROM tiering.audit WHERE action = 'erase-rewrite' GROUP BY xmin::text"
+    assert shop.sql(people_by_swap) == [(2,)]
+    assert shop.sql("SELECT count(*) FROM tiering.erasure") == [(5,)]
+    shop.twin(f"DELETE FROM visits WHERE person - {FIRST_ID} IN (1, 2)")
+    shop.assert_same_answer("visits")
+
+
 @contextmanager
 def paused_search(shop, *numbers):
     """Start an erasure, and keep its search for traces waiting after the eleventh piece of the table."""

@@ -6,7 +6,7 @@ contain a keyed hash, by which `reapply_erasures` recognizes the person's rows w
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict, replace
 from datetime import datetime
@@ -32,7 +32,7 @@ from tiering.ingest.platform.stores.ledger import lock_migration
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.compliance import ErasedSubject, ErasureRegistry, ErasureRequest, keyed_hash
+from tiering.lifecycle.plan.compliance import ErasureRegistry, ErasureRequest, keyed_hash
 from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.stores.ledger.compliance import server_time
@@ -177,11 +177,8 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
             messages += lake.purge_manifests(
                 stores, dataset, erased_keys, actor, went_back=was_restored, dry_run=dry_run
             )
-        people = [(subject, name) for name in search_result.names if (subject := registry.find(name))]
-        for subject, name in sorted(people, key=lambda pair: pair[0].first.erasure_id):
-            messages += _reapply_erasure(
-                stores, subject, name, search_result.skipped, missing_places, now, actor, dry_run
-            )
+        for requests in _group_by_run(registry, search_result.names):
+            messages += _reapply_together(stores, requests, search_result.skipped, missing_places, now, actor, dry_run)
         messages += samples.erase_restored_samples(stores, registry, dry_run=dry_run)
         messages += [f"Erasures cannot be applied to {place.place}: {place.text}." for place in missing_places]
         has_redis = not any(place.store == "redis" for place in missing_places)
@@ -215,42 +212,54 @@ def _wait_for_migration(stores: Stores, wait_seconds: float) -> None:
         pass
 
 
-def _reapply_erasure(
+def _group_by_run(registry: ErasureRegistry, names: Iterable[str]) -> list[dict[DataSubject, ErasureRequest]]:
+    """Group the people whose erasures cover the same times, as those of one run do. Each has their first request."""
+    subjects = [(subject, name) for name in names if (subject := registry.find(name))]
+    groups: dict[object, dict[DataSubject, ErasureRequest]] = {}
+    for subject, name in sorted(subjects, key=lambda pair: pair[0].first.erasure_id):
+        group = groups.setdefault((subject.until, subject.later), {})
+        group[DataSubject(name, subject.until, subject.later)] = replace(subject.first, until=subject.until, later=())
+    return list(groups.values())
+
+
+def _reapply_together(
     stores: Stores,
-    subject: ErasedSubject,
-    name: str,
+    requests: Mapping[DataSubject, ErasureRequest],
     skipped_keys: Collection[str],
     missing_places: Sequence[OutstandingPlace],
     now: datetime,
     actor: str,
     dry_run: bool,
 ) -> Iterator[str]:
-    person, request = DataSubject(name, subject.until, subject.later), subject.first
-    locator = RowLocator([person], scan_rate=0)  # a recovery waits for this
-    plan = plan_erasures(stores, locator, skipped_keys)[person]
-    kept_places = erasure_ledger.kept_places(stores.warm, request.subject_hash)
-    obstacles = [obstacle for obstacle in plan.obstacles if obstacle.place not in kept_places]
-    if not plan.erasable and not obstacles:
-        return
-    rows = sum(item.row_count for item in plan.erasable)
-    text = f"Erasure {request.erasure_id} is applied again to {plural(rows, 'row')}"
-    if not dry_run:
-        erasure = certificate.open_erasure(stores, replace(request, until=subject.until, later=(), asked_by=actor))
-        plans = rounds.run_rounds(
-            stores, {person: plan}, locator, {person: erasure}, now, actor, WAIT_SECONDS, skipped_keys
-        )
-        plan = plans[person]
-        purge_result = _purge_regions(stores, erased.read_registry(stores, is_synchronized=True), [erasure])
-        proof, outstanding = (
-            asdict(ErasureProof.from_search(plan.found)),
-            [*missing_places, *purge_result.outstanding(request.subject_hash)],
-        )
-        document = certificate.issue_certificate(
-            stores, erasure, proof, outstanding, now, actor, stays_open=bool(plan.erasable)
-        )
-        text += f"; the certificate is {document['object']}"
-    yield f"{text}."
-    yield from (f"Erasure {request.erasure_id} is outstanding in {obstacle}." for obstacle in obstacles)
+    locator = RowLocator(list(requests), scan_rate=0)  # a recovery waits for this
+    plans = {}
+    new_obstacles = {}
+    for person, plan in plan_erasures(stores, locator, skipped_keys).items():
+        kept_places = erasure_ledger.kept_places(stores.warm, requests[person].subject_hash)
+        new_obstacles[person] = [obstacle for obstacle in plan.obstacles if obstacle.place not in kept_places]
+        if plan.erasable or new_obstacles[person]:
+            plans[person] = plan
+    endings = dict.fromkeys(plans, "")
+    if plans and not dry_run:
+        if len(plans) < len(requests):  # the others get no new certificate
+            locator = RowLocator(list(plans), scan_rate=0)
+        erasures = {
+            person: certificate.open_erasure(stores, replace(requests[person], asked_by=actor)) for person in plans
+        }
+        remaining = rounds.run_rounds(stores, plans, locator, erasures, now, actor, WAIT_SECONDS, skipped_keys)
+        purge_result = _purge_regions(stores, erased.read_registry(stores, is_synchronized=True), erasures.values())
+        for person, erasure in erasures.items():
+            proof = asdict(ErasureProof.from_search(remaining[person].found))
+            outstanding = [*missing_places, *purge_result.outstanding(erasure.request.subject_hash)]
+            document = certificate.issue_certificate(
+                stores, erasure, proof, outstanding, now, actor, stays_open=bool(remaining[person].erasable)
+            )
+            endings[person] = f"; the certificate is {document['object']}"
+    for person, plan in plans.items():
+        title = f"Erasure {requests[person].erasure_id}"
+        row_count = sum(item.row_count for item in plan.erasable)
+        yield f"{title} is applied again to {plural(row_count, 'row')}{endings[person]}."
+        yield from (f"{title} is outstanding in {obstacle}." for obstacle in new_obstacles[person])
 
 
 def _datasets_with_manifest_hits(stores: Stores, proofs: Sequence[ErasureProof]) -> list[Dataset]:

@@ -1,6 +1,6 @@
 """Verify an erasure by scanning every object version, text column, document and Redis key for the people's names.
 
-The name matches as a whole value in subject columns and as a word elsewhere; see `DataSubject.is_mentioned_in`.
+The name matches as a word in text, and as a whole value in a lake file's subject; see `DataSubject.is_mentioned_in`.
 Short names occur by chance in raw bytes, so they are searched for only in decoded data.
 
 The stores are read in the order in which rows move. During an erasure, the ledger records each piece without a trace
