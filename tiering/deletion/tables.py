@@ -23,11 +23,12 @@ from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.cold_matches import find_positions, select_positions
-from tiering.lifecycle.tables.stage import Stage
+from tiering.lifecycle.tables.stage import WRITE_BYTES, Stage
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import map_trashed_columns, open_hot_transaction
 from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.migration import ChangeKind
+from tiering.stores.arrow.sizes import row_sizes
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
@@ -103,7 +104,7 @@ class TableDeletion(DeletionEffects):
         rewrite = _rewrite_cold_unit if old_copy.tier is Tier.COLD else _rewrite_warm_unit
         record = rewrite(context, target, old_copy, deleted_rows)
         if record is None:
-            with deleted_rows.transaction() as connection:
+            with deleted_rows.transaction(is_paced=False) as connection:
                 _unit_rows(context, connection).drop_stage(deleted_rows.table)
             return None
         return record, _copy_to_trash(context, deleted_rows.table)
@@ -182,9 +183,13 @@ def _rewrite_cold_unit(
     context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
 ) -> MoveRecord | None:
     columns = context.stored_columns()
+    written_bytes = 0
 
     def keep_deleted_rows(batch: pa.RecordBatch) -> None:
-        with deleted_rows.transaction() as connection:
+        nonlocal written_bytes
+        written_bytes += int(row_sizes(batch).sum())
+        # A few rows are no bulk write, so a stale replication slot does not hold them up.
+        with deleted_rows.transaction(is_paced=written_bytes > WRITE_BYTES) as connection:
             write_rows(connection, identifier(deleted_rows.table), columns, [batch])
 
     with open_rewrite(context, old_copy, columns) as rewrite:

@@ -123,6 +123,16 @@ def test_a_wait_fails_when_the_lag_does_not_shrink(fresh_settings, tmp_path):
 
 
 @slow
+def test_a_few_cold_rows_are_deleted_without_waiting_for_a_slot(fresh_settings, tmp_path):
+    site = Views.create(fresh_settings, tmp_path, 500)
+    site.move("views", *TO_COLD)
+    with site.slot_behind():
+        assert site.ok("delete", "views", "--where", "id IN (7, 8)", "--yes", "--json").json["row_count"] == 2
+    site.twin("DELETE FROM views WHERE id IN (7, 8)")
+    site.assert_same_answer("views")
+
+
+@slow
 @pytest.mark.parametrize("change", ["erasure", "migration"])
 def test_an_untier_waits_for_a_slot_without_locks_and_notices_a_change(fresh_settings, tmp_path, change):
     site = Views.create(fresh_settings, tmp_path, 500)

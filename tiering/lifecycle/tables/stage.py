@@ -108,9 +108,10 @@ class Stage:
                 stage_tables.drop_stage_table(connection, self.table)
 
     @contextmanager
-    def transaction(self) -> Iterator[Connection]:
+    def transaction(self, *, is_paced: bool = True) -> Iterator[Connection]:
         """Wait for the pacer, and open a fenced transaction for one piece."""
-        self.pacer.wait()
+        if is_paced:
+            self.pacer.wait()
         with self._fenced_transaction() as connection:
             self.require_intact(connection)
             yield connection
