@@ -29,6 +29,8 @@ _DAMAGE_CODES = (26, 29, 55, 95)  # checksum, format, missing file, decryption
 _OUTAGE_CODES = (39, 49, 50, 56, 63, 82, 101)  # protocol, host, lock, database, signal, archive timeout, service
 _CODECS = {"": None, ".gz": "gzip", ".bz2": "bz2", ".lz4": "lz4", ".zst": "zstd"}
 _LOG_LINES_MAX = 40
+_READ_SECONDS_MAX = 600
+"""For one listing or one WAL file."""
 
 # The owner's configuration may send a restore to the primary's paths, or leave databases out of it.
 _CONFINED_RESTORE = (
@@ -123,7 +125,14 @@ class PgBackRest:
     def _read(self, command: str, *arguments: str) -> bytes:
         quiet = ("--log-level-console=off", "--log-level-stderr=error", "--log-level-file=off")
         words = self._build_command(command, *quiet, *arguments)
-        result = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        try:
+            result = subprocess.run(
+                words, stdin=subprocess.DEVNULL, capture_output=True, check=False, timeout=_READ_SECONDS_MAX
+            )
+        except subprocess.TimeoutExpired:
+            cause = f"it did not answer within {_READ_SECONDS_MAX} s"
+            hint = "Check that the repository is reachable: `pgbackrest info`."
+            raise errors.TimedOut(f"run pgbackrest {command} on", str(self), cause, hint) from None
         if result.returncode:
             output = result.stderr or (result.stdout if command == "info" else b"")
             raise self._build_error(command, result.returncode, output)
