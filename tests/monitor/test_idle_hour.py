@@ -130,6 +130,17 @@ def test_an_idle_hour_reads_under_a_hundredth(fresh_settings, tmp_path, tables):
     assert reads[1] < 2 * reads[0]
 
 
+@SLOW
+def test_a_new_partition_without_statistics_is_not_read_at_each_poll(fresh_settings, tmp_path):
+    winter = f"CREATE TABLE winter PARTITION OF events FOR VALUES FROM ('2026-03-01Z') TO ('2026-04-01Z') {SPARSE};"
+    site = Events.create(fresh_settings, tmp_path, PARTITIONED + SPRING + winter)
+    site.add(ROWS, 10, NOW - timedelta(days=80))
+    site.vacuum()
+    site.add(2000, 1)
+    site.ok("install")
+    assert site.rows_read_by(site.idle_for_an_hour) < 2000
+
+
 @pytest.mark.parametrize("index", [pytest.param(BRIN, id="BRIN", marks=SLOW), pytest.param("", id="no index")])
 def test_a_row_that_no_estimate_shows_is_found(fresh_settings, tmp_path, index):
     site = Events.create(fresh_settings, tmp_path, ORDINARY + index)

@@ -125,8 +125,8 @@ def find_large_table(
 def estimate_newest(connection: Connection, name: str, dataset: Dataset) -> tuple[datetime, LargeTable] | None:
     """Estimate the time of a table's newest row; None if the table should be queried instead.
 
-    The newest partition of a large table is often small, and reading it at every poll adds up. So that of a small table
-    is estimated too, where the result is as good as exact.
+    The newest partition of a large table is often small, and reading it at every poll adds up. So it is estimated too.
+    That of a small table is estimated only where the result is as good as exact.
     """
     table = find_large_table(connection, name, dataset, TINY_PAGES_MAX)
     if table is None or not table.is_unordered:
@@ -138,9 +138,12 @@ def estimate_newest(connection: Connection, name: str, dataset: Dataset) -> tupl
     if last_times and abs(now - max(last_times)) <= LIVE_AGE_MAX:
         return max(last_times), table
     is_known = all(heap.is_analyzed and not heap.is_modified for heap in table.heaps)
+    describe = _describe_heap
     if table.page_count <= SMALL_PAGES_MAX and not is_known:
-        return None
-    heap_times = [_describe_heap(connection, heap, dataset, last_times) for heap in table.heaps]
+        if not last_times or catalog.count_pages(connection, dataset.hot_table) <= SMALL_PAGES_MAX:
+            return None
+        describe = _read_statistics  # even outdated or missing ones: a sample would be most of the partition
+    heap_times = [describe(connection, heap, dataset, last_times) for heap in table.heaps]
     return (newest, table) if (newest := newest_time(heap_times)) else None
 
 
