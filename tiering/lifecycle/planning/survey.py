@@ -49,7 +49,7 @@ from tiering.stores.ledger.survey import (
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.time_survey import estimate_newest, find_large_table
+from tiering.stores.postgres.time_survey import SMALL_BYTES_MAX, estimate_newest, find_large_table, read_row_counters
 from tiering.stores.postgres.times import undated_condition
 
 T = TypeVar("T")
@@ -353,6 +353,10 @@ def _list_hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Par
     unanalyzed_names = [
         name for name in names if name in filled_names and not rows[name]
     ]  # autovacuum has not analysed them yet
+    if unanalyzed_names and sum(part.size_bytes for part in parts) > SMALL_BYTES_MAX:
+        with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+            rows |= read_row_counters(connection, unanalyzed_names)
+        unanalyzed_names = [name for name in unanalyzed_names if not rows[name]]
     for start in range(0, len(unanalyzed_names), PARTITIONS_AT_ONCE):
         rows |= (
             _query_existing_tables(stores, unanalyzed_names[start : start + PARTITIONS_AT_ONCE], estimate_row_counts)

@@ -16,7 +16,8 @@ from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog
 
-SMALL_PAGES_MAX = 1024
+SMALL_BYTES_MAX = 8 << 20
+SMALL_PAGES_MAX = SMALL_BYTES_MAX // 8192
 """A table of up to 8 MB is simply read."""
 
 TINY_PAGES_MAX = 2
@@ -145,6 +146,14 @@ def estimate_newest(connection: Connection, name: str, dataset: Dataset) -> tupl
         describe = _read_statistics  # even outdated or missing ones: a sample would be most of the partition
     heap_times = [describe(connection, heap, dataset, last_times) for heap in table.heaps]
     return (newest, table) if (newest := newest_time(heap_times)) else None
+
+
+def read_row_counters(connection: Connection, names: Sequence[str]) -> dict[str, int]:
+    """Return the server's counters of live rows. One that is below the page count, as after a crash, is left out."""
+    statement = """SELECT name, row_count FROM unnest(%s::text[], %s::text[]) listed (name, quoted),
+                          to_regclass(quoted) id, pg_stat_get_live_tuples(id) row_count
+                   WHERE row_count >= pg_relation_size(id) / current_setting('block_size')::integer"""
+    return dict(fetch(connection, statement, (list(names), list(map(partitions.regclass, names)))))
 
 
 def read_times(connection: Connection, table: LargeTable, dataset: Dataset) -> list[HeapTimes]:
