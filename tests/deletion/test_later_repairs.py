@@ -59,21 +59,21 @@ def test_an_undo_does_not_bring_back_the_warm_documents_of_a_killed_delete(site)
     site.check(DOCUMENTS)
 
 
-@pytest.mark.parametrize("has_newer_copy", [True, False])
-def test_reconcile_says_when_it_returns_to_a_copy_from_before_a_delete(site, has_newer_copy):
+@pytest.mark.parametrize("has_deleted_keys", [True, False])
+def test_reconcile_says_when_it_returns_to_a_copy_from_before_a_delete(site, has_deleted_keys):
     site.fill(TABLE, (HOT, COLD))
     number = site.delete(TABLE, "person = 'anna'")["number"]
     [rewritten] = [key for key in site.lake_keys(f"lake/{TABLE}/") if "-g2-" in key]
     site.destroy_object(rewritten)
-    if not has_newer_copy:
-        [(stage,)] = site.sql("SELECT location FROM tiering.trash WHERE location LIKE '%stage'")
-        site.sql(f"DROP TABLE {stage}")
+    if not has_deleted_keys:
+        for (table,) in site.sql("SELECT location FROM tiering.trash WHERE location LIKE '%deleted'"):
+            site.sql(f"DROP TABLE {table}")
 
     done = site.tiering("reconcile", "--json")
 
     is_reported = f"has the rows of delete {number} again" in done.out
-    assert (done.code, done.json["lost_rows"]) == ((0, 0) if has_newer_copy else (3, 1))
-    assert (is_reported, site.count(TABLE, "person = 'anna'")) == ((False, 0) if has_newer_copy else (True, 1))
+    assert (done.code, done.json["lost_rows"]) == ((0, 0) if has_deleted_keys else (3, 1))
+    assert (is_reported, site.count(TABLE, "person = 'anna'")) == ((False, 0) if has_deleted_keys else (True, 1))
 
 
 @pytest.mark.parametrize("databases", [1, 2])

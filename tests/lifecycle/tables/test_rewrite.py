@@ -172,3 +172,20 @@ def test_a_merge_that_was_interrupted_after_its_copy_survives(site, fresh_settin
     site.move("t", "merge")
     assert site.sql("SELECT generation FROM tiering.unit") == [(2,)]
     site.assert_returns()
+
+
+@slow
+@pytest.mark.parametrize("lost_prefixes", [("-g2-", "-g3-", "-g4-"), ("-g",)], ids=["rewritten files", "all files"])
+def test_a_lake_that_loses_files_keeps_a_delete_between_two_merges(site, lost_prefixes):
+    site.fill(40)
+    site.write_late(3, -1)
+    site.move("t", "merge")
+    site.ok(*DELETE)
+    site.twin("DELETE FROM t WHERE id BETWEEN 10 AND 19")
+    site.write_late(99, -2)
+    site.move("t", "merge")
+    for key in site.lake_keys():
+        if any(prefix in key for prefix in lost_prefixes):
+            site.destroy_object(key)
+    assert site.ok("reconcile", "--json", "--at", NOW).json["losses"] == []
+    site.assert_returns()

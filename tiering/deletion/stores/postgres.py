@@ -87,6 +87,13 @@ class UnitRows:
             )
         self._run("ANALYZE {keys}")
 
+    def read_keys(self, table: str) -> set[bytes]:
+        """Return a table's keys as the lines that `load_keys` takes."""
+        lines = BytesIO()
+        with self.connection.cursor() as cursor:
+            cursor.copy_expert(self._format("COPY (SELECT {key} FROM {table}) TO STDOUT", table=table), lines)
+        return set(lines.getvalue().splitlines())
+
     def create_rows_table(self) -> None:
         """Create the temporary table ROWS, with the hot table's columns."""
         self._run("CREATE TEMP TABLE {rows} ON COMMIT DROP AS SELECT {columns} FROM {hot} WITH NO DATA")

@@ -208,6 +208,8 @@ class _UnitUndo:
         plan = replace(plan, tier=record.tier if record else Tier.HOT)
         details = {"reason": reason, "moves": undone_ids, "from": plan.present.tier, "to": plan.tier, "rows": rows}
         details |= {"late_rows": late_count, "generation": unit.generation}
+        if revived_deletes := plan.revived_deletes(context.dataset.form):
+            details["revived_deletes"] = revived_deletes
         append_audit(connection, context.owner, "undo", unit.dataset, unit.begin, details)
         return UndoResult(plan, rows, late_count)
 

@@ -19,7 +19,7 @@ from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Dataset, Form
 from tiering.model.originals import ORIGINALS
 from tiering.model.reconcile import Loss, Reconciled, Repair
-from tiering.recovery.reconcile import iceberg, lake
+from tiering.recovery.reconcile import deletes, iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
 from tiering.recovery.reconcile.tables import TableReconcileRun
 from tiering.recovery.stores import ledger
@@ -161,6 +161,7 @@ def _repair_datasets(
         run.repair(objects)
         objects.finish()
         iceberg.repair_table(run, objects)
+        deletes.repeat_revived_deletes(run)
         progress(dataset.name, number, len(datasets))
     return repairs, losses
 

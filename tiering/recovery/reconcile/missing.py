@@ -8,7 +8,9 @@ from collections.abc import Callable
 from tiering import errors
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.undo.undo_unit import return_to_superseded
+from tiering.model import Form
 from tiering.model.text import plural
+from tiering.recovery.reconcile.deletes import OLDER_COPY, describe_revived_delete
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.records import UnitRecord
@@ -33,17 +35,16 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
     row_count = result.recovered_count
     run.reload_unit(unit)
     run.report_repair(unit, f"returned to its superseded copy ({plural(row_count, 'row')})")
-    for number in result.plan.revived_deletes(run.dataset.form):
-        run.report_repair(
-            unit, f"has the rows of delete {number} again, because that copy is older; run the delete again"
-        )
+    # Those of a table are repeated or reported later, in deletes.py.
+    revived_deletes = [] if run.dataset.form is Form.TABLE else result.plan.revived_deletes(run.dataset.form)
+    for number in revived_deletes:
+        run.report_repair(unit, describe_revived_delete(number))
     if row_count < record.row_count:
         text = "its copy is missing, and the superseded one has fewer rows"
         run.report_loss(unit, record.row_count - row_count, text, is_final=True)
-    elif result.plan.lacks_late or result.plan.revived_deletes(run.dataset.form):
+    elif result.plan.lacks_late or revived_deletes:
         differing = max(1, result.row_count - record.row_count)
-        text = "its copy is missing, and the superseded one is older: at least this many rows differ"
-        run.report_loss(unit, differing, text, is_final=True, is_substitution=True)
+        run.report_loss(unit, differing, OLDER_COPY, is_final=True, is_substitution=True)
     return True
 
 

@@ -1,0 +1,43 @@
+"""Apply a delete again to a table's unit that has returned to an older copy. The trash has the keys."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import cache, partial
+
+from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.stores.postgres import UnitRows
+from tiering.deletion.tables import TableDeletion
+from tiering.deletion.unit import delete_from_unit
+from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.schema.columns import record_layout
+from tiering.model import Dataset
+from tiering.stores.ledger import takeover
+from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+
+
+def repeat_delete(
+    stores: Stores, dataset: Dataset, move: MoveRecord, now: datetime, actor: str, *, has_older_hot_rows: bool
+) -> bool:
+    """Remove a delete's keys from the unit's warm or cold copy, and return whether its rows are gone. Idempotent.
+
+    Hot rows stay, because they may have been written since. So if rows from before the delete have returned to the hot
+    table too (`has_older_hot_rows`), one with a deleted key makes the result False.
+    """
+    effects = TableDeletion()
+    _, trash_table = effects.locate_trash(MoveContext(stores, dataset, move, now, actor))
+    with stores.hot.transaction("read", trash_table, read_only=True) as connection:
+        if not partitions.relation_exists(connection, trash_table):
+            return False
+        keys = UnitRows(connection, dataset, move.unit, dataset.key).read_keys(trash_table)
+    read_layout = cache(partial(record_layout, stores, actor=actor))
+    effects.prepare(stores, dataset, read_layout)
+    with stores.warm.transaction("number", "a delete") as connection:
+        number = takeover.new_move_id(connection)
+    reason = f"repeats delete {move.details.delete_number}"
+    request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout)
+    if record := stores.ledger.unit(dataset.name, move.unit.begin):
+        delete_from_unit(request, DeleteSelection(move.unit, keys, record, versions=frozenset()))
+    return not (has_older_hot_rows and effects.hash_row_versions(request, move.unit, keys))

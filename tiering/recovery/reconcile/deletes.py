@@ -1,0 +1,58 @@
+"""Keep deleted rows from coming back with the superseded copy of a table's unit.
+
+The work is read from the audit trail, which the unit's return wrote atomically, so an interrupted run loses none.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from tiering import errors
+from tiering.deletion.repeat import repeat_delete
+from tiering.model import Form, Transition
+from tiering.recovery.reconcile.run import ReconcileRun
+from tiering.recovery.stores import ledger
+from tiering.stores.ledger.records import MoveRecord
+
+log = logging.getLogger(__name__)
+
+OLDER_COPY = "its copy is missing, and the superseded one is older: at least this many rows differ"
+
+
+def repeat_revived_deletes(run: ReconcileRun) -> None:
+    """Repeat the deletes that this reconciliation has undone, or report them. The Iceberg table must be repaired."""
+    if run.dry_run or run.dataset.form is not Form.TABLE:
+        return
+    with run.stores.warm.transaction("list undos of", run.dataset.name, read_only=True) as connection:
+        undos = ledger.unreported_audit_rows(connection, run.dataset.name, "undo")
+    for undo in undos:
+        if not undo.get("revived_deletes"):
+            continue
+        has_older_hot_rows = False
+        for move in run.stores.ledger.read_moves(sorted(undo["moves"])):
+            if move.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
+                has_older_hot_rows = True
+            elif move.details.delete_number in undo["revived_deletes"]:
+                _repeat_or_report(run, move, has_older_hot_rows)
+
+
+def describe_revived_delete(number: int) -> str:
+    """Say that a delete could not be repeated."""
+    return f"has the rows of delete {number} again, because that copy is older; run the delete again"
+
+
+def _repeat_or_report(run: ReconcileRun, move: MoveRecord, has_older_hot_rows: bool) -> None:
+    number = move.details.delete_number
+    try:
+        is_done = repeat_delete(
+            run.stores, run.dataset, move, run.now, run.actor, has_older_hot_rows=has_older_hot_rows
+        )
+    except (errors.PermanentError, errors.VerificationError) as exc:  # such as a legal hold
+        log.warning("delete %d not repeated unit=%s cause=%s", number, move.unit.name, exc.cause)
+        is_done = False
+    if is_done:
+        run.report_repair(move.unit, f"delete {number} is applied to that copy again")
+        return
+    run.report_repair(move.unit, describe_revived_delete(number))
+    deleted_count = move.details.superseded.row_count - move.row_count if move.details.superseded else 0
+    run.report_loss(move.unit, max(1, deleted_count), OLDER_COPY, is_final=True, is_substitution=True)
