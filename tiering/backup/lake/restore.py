@@ -208,9 +208,9 @@ class _CopySearch:
         if has_lock(attributes) and not may_lock:
             log.warning("%s is restored without its lock: the bucket has no Object Lock", copy.reference.location)
         sha256 = hashlib.sha256(data).hexdigest()
-        put_object = partial(self.target.put_restored, may_lock=may_lock, over=copy.is_over)
+        put_restored = partial(self.target.put_restored, may_lock=may_lock, over=copy.is_over)
         try:
-            self.transfer.run(lambda: put_object(key, io.BytesIO(data), len(data), sha256, attributes))
+            self.transfer.run(lambda: put_restored(key, io.BytesIO(data), len(data), sha256, attributes))
         except AlreadyExists:
             if self._fetch(key) != data:  # otherwise it is from an attempt whose response was lost
                 raise
