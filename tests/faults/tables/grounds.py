@@ -64,7 +64,7 @@ WORKS_OF_ACTIVITY = {
     FINISH: 1,
 }
 WORKS_OF_AUDIT = {work: weight for work, weight in WORKS_OF_ACTIVITY.items() if work != Transition.ARCHIVE}
-OF_THE_LAKE = ("s3.", "warm.catalog", "warm.COPY")
+OF_THE_LAKE = ("s3.", "warm.catalog", "hot.connect merge", "warm.connect merge", "hot.COPY")
 """Calls that a merge or a sweep makes only of cold units."""
 UNPREPARED_FROM = 400
 
@@ -128,7 +128,8 @@ class TableFaultTarget:
         yield self.job(FINISH)
 
     def provoke(self, work: str, call: str, dice: random.Random, send: Send) -> Job:
-        tier = Tier.COLD if call.startswith(OF_THE_LAKE) else Tier.WARM
+        is_hot_copy = self.stores.is_one_database and call.startswith("warm.COPY")
+        tier = Tier.COLD if call.startswith(OF_THE_LAKE) or is_hot_copy else Tier.WARM
         if work == SWEEP and call:
             send(self._merge_of(tier, dice))
         if work == FINISH and call.endswith(" settle"):  # only a mover that died behind its commit leaves that to do
