@@ -15,7 +15,6 @@ from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, actor, parse_time_option
 from tiering.context import backup_retention_days, open_current_stores
-from tiering.erasure.id_list import parse_id_list
 from tiering.erasure.plan import PEOPLE_MAX, SCAN_MEGABYTES_PER_SECOND, DataSubject, ErasureObstacle, ErasureRefused
 from tiering.model.text import plural
 
@@ -95,6 +94,8 @@ def erase(
 
 
 def _read_people(users: Sequence[str], users_file: Path | None) -> list[DataSubject]:
+    from tiering.erasure.id_list import parse_id_list
+
     if "-" in users and users_file == Path("-"):
         raise typer.BadParameter("only one of --user and --users-from can read stdin")
     names = [sys.stdin.readline().strip() if user == "-" else user for user in users]
