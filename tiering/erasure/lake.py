@@ -111,6 +111,9 @@ def find_person_rows(
                 counts = matcher.count_rows(file)
             if not counts and location in trash_locations and _is_damaged(stores.objects, key):
                 return Counter(locator.people)
+            # Its rewrite would fail, but only after the superseded copy, which can replace it, has been changed.
+            if counts and location not in trash_locations and _is_damaged(stores.objects, key):
+                raise errors.CorruptCopy("search", location, "it differs from what was written")
             locator.lake_counts[key] = counts
             return counts
         except errors.NotFound:  # swept meanwhile
@@ -134,8 +137,10 @@ def find_person_rows(
 
 
 def _is_damaged(objects: S3Objects, key: str) -> bool:
-    sha256 = objects.stat(key).sha256
-    return bool(sha256) and objects.digest(key) != sha256
+    with suppress(errors.NotFound):  # a delete marker hides it
+        sha256 = objects.stat(key).sha256
+        return bool(sha256) and objects.digest(key) != sha256
+    return False
 
 
 def times_after(
