@@ -33,7 +33,7 @@ N ?=
 BUDGET ?= 10
 # Minutes for which `make soak` writes, before its final checks.
 MINUTES ?= 20
-# For `make scale`: the size of its database, a directory with three times that space, and its operations (empty: all).
+# For `make scale`: the size of its database, a directory with three times that space, and its operations (empty: the lifecycle).
 GB ?= 20
 DIR ?= /var/tmp
 ONLY ?=
