@@ -6,6 +6,7 @@ Arguments: JSON on stdin. Prints one JSON line.
 import json
 import sys
 import time
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -39,7 +40,9 @@ def move_day(settings, postgres, compresses=True):
 
     def used():
         server = psutil.Process(postgres)
-        return time.process_time() + sum(sum(one.cpu_times()[:4]) for one in (server, *server.children()))
+        while True:
+            with suppress(psutil.NoSuchProcess):  # a backend has ended, and its time is now the server's
+                return time.process_time() + sum(sum(one.cpu_times()[:4]) for one in (server, *server.children()))
 
     child._warm_up()
     child._import_as_a_flow_run()
