@@ -16,8 +16,10 @@ old: {warm_to_cold: 6mo, retention: 1000y}
 datasets:
   t: {class: old, table: public.t, time_column: at, key: [id], unit: 1mo, cold_rows: read}
 """
-FILES = """(SELECT coalesce(string_agg(concat_ws(' ', extract(epoch FROM begin_at)::bigint,
+TOKEN_LINE = """(SELECT token || E'\\n' FROM tiering_cold."t token")"""
+FILE_LINES = """(SELECT coalesce(string_agg(concat_ws(' ', extract(epoch FROM begin_at)::bigint,
     extract(epoch FROM end_at)::bigint, location), E'\\n'), '') FROM tiering.unit WHERE tier = 'cold')"""
+FILES = f"(SELECT {TOKEN_LINE} || {FILE_LINES})"
 BEGIN, END = datetime(2025, 1, 1, tzinfo=UTC), datetime(2025, 3, 1, tzinfo=UTC)
 VALUES = {
     "text": ["", "it's \\ 业\n", "$1", "a", "a "],

@@ -6,7 +6,7 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-from tests.lake_service.slices import BEGIN, FILES, POLICY, SlicedTable
+from tests.lake_service.slices import BEGIN, FILE_LINES, FILES, POLICY, TOKEN_LINE, SlicedTable
 from tests.support import damage
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.installation import NOW
@@ -14,7 +14,7 @@ from tiering.context import open_current_stores
 from tiering.lifecycle.plan.marks import NEW_LEDGER
 from tiering.lifecycle.stores import mark_ledger
 
-LISTED = "SELECT count(f1) FROM slice.t WHERE files <> (SELECT %s)"
+LISTED = f"SELECT count(f1) FROM slice.t WHERE files <> (SELECT {TOKEN_LINE} || %s)"
 
 
 def test_every_value_arrives_unchanged_and_analyze_passes(table):
@@ -101,7 +101,7 @@ def test_it_follows_migrations_and_refuses_unconverted_values(fresh_settings, tm
     site.ok("install", "--at", NOW)
     with site.served():
         site.assert_same()
-        [old_files] = site.sql(f"SELECT {FILES}")
+        [old_files] = site.sql(f"SELECT {FILE_LINES}")
         site.sql(f"INSERT INTO t VALUES (0, '{BEGIN}'); INSERT INTO twin VALUES (0, '{BEGIN}')")
         site.move("t", "merge")
         site.assert_same()

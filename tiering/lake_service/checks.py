@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
+
+from pydantic import SecretStr
 
 from tiering import errors
 from tiering.lake_service.plan.statements import SliceScan
@@ -18,15 +21,24 @@ from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.ledger.trash import find_superseded_file
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.stores.postgres.lake_server import read_token
 
 
 @dataclass(frozen=True, slots=True)
 class ServedTable:
-    """A dataset's columns, and the changes that its moved rows have not followed."""
+    """A dataset's columns and token, and the changes that its moved rows have not followed."""
 
     dataset: Dataset
     layout: ColumnLayout
     migration: MigrationState
+    token: SecretStr | None
+
+    def require_token(self, scan: SliceScan) -> None:
+        """Raise Refusal unless one of the dataset's views sent a request, so that grants and policies apply to it."""
+        if not self.token or not secrets.compare_digest(scan.token, self.token.get_secret_value()):
+            cause = f"the request does not come from a current view of {scan.dataset}"
+            hint = "Run `tiering install`, and retry. A copy of the database needs its own service."
+            raise Refusal(SqlState.INVALID_AUTHORIZATION, cause, hint)
 
     def require_columns(self, field_ids: Collection[int]) -> dict[int, Column]:
         """Return these columns and the time column by field id, if the lake has their present values.
@@ -59,7 +71,8 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
     if migration.facts.columns and value_changes.is_altered(stores, dataset, migration):
         # The reader may hold or block this lock while it waits for us, a deadlock that PostgreSQL cannot see.
         migration = value_changes.inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state
-    return ServedTable(dataset, layout, migration)
+    with stores.warm.transaction("read", name, read_only=True) as connection:
+        return ServedTable(dataset, layout, migration, read_token(connection, name))
 
 
 def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:

@@ -64,6 +64,7 @@ class SliceReader:
         marks.require_readable(stores, table.dataset, request.begin)
         if not request.files:
             return
+        table.require_token(request)
         columns = table.require_columns({*filter(None, request.field_ids), *dict(request.hints)})
         records = find_units(stores, request)
         readable.require_all_readable(stores, records, datetime.now(UTC))

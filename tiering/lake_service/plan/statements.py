@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 
 from tiering.lake_service.plan.wire import Refusal, SqlState
@@ -37,6 +37,7 @@ class SliceScan:
         field_ids: of the result's columns; None for a column of NULLs.
         files: those of the listed files that overlap the range.
         hints: field ids, each with the text of the only value that the reader keeps.
+        token: the first line of `files`, which shows that a view sent the request; empty if there is none.
     """
 
     dataset: str
@@ -45,6 +46,7 @@ class SliceScan:
     field_ids: tuple[int | None, ...]
     files: tuple[ListedFile, ...]
     hints: tuple[tuple[int, str | None], ...]
+    token: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +117,7 @@ _CONSTANT = re.compile(
 )
 _HINT_COLUMN = re.compile(rf"hf({_NUMBER})(?:::text)?")
 _NOT_A_VALUE = re.compile(r"\b(h?f[0-9]+|files|ANY|ALL|SELECT)\b")
+_TOKEN_LINE = re.compile(r"[0-9a-f-]{36}\n")
 _FILE_LINE = re.compile(rf"({_SECONDS}) ({_SECONDS}) ([^\n]+)(?:\n|\Z)")
 
 
@@ -151,12 +154,15 @@ def _parse_declare(match: re.Match[str], parameters: Sequence[str | None]) -> De
     if not match["where"] and match["space"] == " ":  # the cursor of a query has a line break here
         return Declare(match["cursor"], len(names), None)
     file_list, hints = _parse_conditions(match["where"] or "", parameters)
+    token = ""
+    if _TOKEN_LINE.match(file_list):
+        token, _, file_list = file_list.partition("\n")
     begin, end = int(match["begin"]), int(match["end"])
     field_ids = tuple(None if name in ("NULL", "files") else int(name.lstrip("hf")) for name in names)
     files = tuple(_parse_files(file_list, begin, end))
     if len({file.begin for file in files}) < len(files):
         raise _unsupported("the list of files names a unit twice")
-    scan = SliceScan(match["dataset"].strip('"'), _instant(begin), _instant(end), field_ids, files, tuple(hints))
+    scan = SliceScan(match["dataset"].strip('"'), _instant(begin), _instant(end), field_ids, files, tuple(hints), token)
     return Declare(match["cursor"], len(names), scan)
 
 

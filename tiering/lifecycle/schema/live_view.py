@@ -39,7 +39,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier
 from tiering.stores.postgres.enum_columns import END_HINT
-from tiering.stores.postgres.lake_server import ensure_server
+from tiering.stores.postgres.lake_server import create_token_table, ensure_server, ensure_token
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
 from tiering.stores.postgres.rows.children import columns_equal
 from tiering.stores.postgres.times import bound_literal
@@ -91,6 +91,7 @@ def create_view(
     if dataset.cold_rows is not ColdRows.OMIT and stores.is_one_database:
         execute(connection, "SELECT tiering.mark_cold_ranges(%s)", (dataset.name,))
     if dataset.cold_rows is ColdRows.READ:
+        ensure_token(connection, dataset.name)
         slices.update_slices(connection, dataset.name)
         history_views.copy_grants(connection, dataset)
 
@@ -110,6 +111,7 @@ def _replace_views(
     if dataset.cold_rows is ColdRows.READ:
         release_tables(connection, dataset)
         slices.create_cold_table(connection, dataset, columns)
+        create_token_table(connection, dataset.name, is_secured=view.is_barrier)
     if has_marker:
         create_marker(connection, dataset, _time_type(dataset, columns), by_range=stores.is_one_database)
     # Checking a body applies row-level security, which our sessions turn into an error.

@@ -1,12 +1,13 @@
 """The foreign server through which PostgreSQL reaches the lake service, and its login.
 
 The user mapping has the only copy of the password. The service reads it there, so it follows restores and failovers.
+`pg_read_all_data` can read it too, and call every function that a view calls. So each request also needs the dataset's
+token, from a table that row-level security hides from that role, and that a view reads with its owner's privileges.
 """
 
 from __future__ import annotations
 
 import ipaddress
-import secrets
 from dataclasses import dataclass
 
 from psycopg2 import sql
@@ -15,11 +16,34 @@ from pydantic import SecretStr
 
 from tiering.service import parse_address
 from tiering.settings import Settings
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, take_advisory_lock
+from tiering.stores.postgres.connection import (
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    identifier,
+    take_advisory_lock,
+)
+from tiering.stores.postgres.partitions import relation_exists
 
 SERVER = "tiering_lake"
 FETCH_ROWS = 1000
 """The backend keeps this many rows of each slice until the query ends."""
+
+_PASSWORD = f"""SELECT option_value FROM pg_user_mappings, pg_options_to_table(umoptions)
+    WHERE srvname = '{SERVER}' AND option_name = 'password' ORDER BY usename <> current_user, umid LIMIT 1"""
+# The server chooses the password, because logs and statistics views show the statements that a client sends.
+_CREATE_MAPPING = f"""DO $$ BEGIN
+    BEGIN
+        SET LOCAL pg_stat_statements.track_utility = off;  -- with `track = all` it records nested statements too
+    EXCEPTION WHEN insufficient_privilege THEN
+        NULL;
+    END;
+    EXECUTE format('CREATE USER MAPPING FOR CURRENT_USER SERVER {SERVER} OPTIONS (user %L, password %L)',
+                   'tiering', coalesce(({_PASSWORD}), gen_random_uuid()::text));
+EXCEPTION WHEN OTHERS OR query_canceled THEN
+    RAISE USING ERRCODE = SQLSTATE, MESSAGE = SQLERRM;  -- without its context, which quotes the statement
+END $$"""
 
 
 def is_loopback(host: str) -> bool:
@@ -61,16 +85,14 @@ def read_server_options(connection: Connection) -> dict[str, str] | None:
 
 def read_password(connection: Connection) -> SecretStr | None:
     """Return the password of this role's user mapping. A superuser without one gets that of another role."""
-    statement = """SELECT option_value FROM pg_user_mappings, pg_options_to_table(umoptions)
-                   WHERE srvname = %s AND option_name = 'password' ORDER BY usename <> current_user, umid"""
-    password = fetch_value(connection, statement, (SERVER,))
+    password = fetch_value(connection, _PASSWORD)
     return SecretStr(password) if password else None
 
 
-def ensure_server(connection: Connection, endpoint: LakeEndpoint, password: SecretStr | None = None) -> None:
+def ensure_server(connection: Connection, endpoint: LakeEndpoint) -> None:
     """Create the foreign server and this role's user mapping, or update the address. Other options are kept.
 
-    A new mapping gets `password`, or else a random one. The extension postgres_fdw must exist.
+    The extension postgres_fdw must exist.
     """
     take_advisory_lock(connection, f"tiering.{SERVER}")
     options = read_server_options(connection)
@@ -86,6 +108,37 @@ def ensure_server(connection: Connection, endpoint: LakeEndpoint, password: Secr
             action = sql.SQL("SET" if name in options else "ADD")
             execute_format(connection, "ALTER SERVER {} OPTIONS ({} {} {})", SERVER, action, name, sql.Literal(value))
     if not fetch(connection, "SELECT FROM pg_user_mappings WHERE srvname = %s AND usename = current_user", (SERVER,)):
-        password = password or read_password(connection) or SecretStr(secrets.token_urlsafe(32))
-        statement = f"CREATE USER MAPPING FOR CURRENT_USER SERVER {SERVER} OPTIONS (user 'tiering', password %s)"
-        execute(connection, statement, (password.get_secret_value(),))
+        execute(connection, _CREATE_MAPPING)
+
+
+def token_table(dataset: str) -> str:
+    """Name the table of a dataset's token. It is replaced with the cold table, so new views have a new token."""
+    return f"tiering_cold.{dataset} token"
+
+
+def create_token_table(connection: Connection, dataset: str, *, is_secured: bool) -> None:
+    """Create an empty token table. `is_secured` says whether the dataset has row-level security."""
+    create = "CREATE TABLE {0} (token uuid PRIMARY KEY); ALTER TABLE {0} ALTER token SET STATISTICS 0"
+    execute_format(connection, create, token_table(dataset))
+    # Otherwise `pg_read_all_data` may read all rows anyway, and row-level security would make its pg_dump fail.
+    if is_secured:
+        execute_format(connection, "ALTER TABLE {} ENABLE ROW LEVEL SECURITY", token_table(dataset))
+
+
+def ensure_token(connection: Connection, dataset: str) -> None:
+    """Fill a token table that is new, or was restored without its data."""
+    insert = "INSERT INTO {0} SELECT gen_random_uuid() WHERE NOT EXISTS (TABLE {0})"
+    execute_format(connection, insert, token_table(dataset))
+
+
+def token_query(dataset: str) -> sql.Composed:
+    """Return the SELECT of a dataset's token."""
+    return sql.SQL("SELECT min(token::text) FROM {}").format(identifier(token_table(dataset)))
+
+
+def read_token(connection: Connection, dataset: str) -> SecretStr | None:
+    """Return a dataset's token, or None if its views are suspended or from an earlier release."""
+    if not relation_exists(connection, token_table(dataset)):
+        return None
+    token = fetch_value(connection, token_query(dataset))
+    return SecretStr(token) if token else None

@@ -17,7 +17,7 @@ from tiering import errors
 from tiering.model import Column, Dataset, Kind
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, typed_literal
-from tiering.stores.postgres.lake_server import SERVER
+from tiering.stores.postgres.lake_server import SERVER, token_query, token_table
 
 SCHEMA = "tiering_cold"
 
@@ -89,7 +89,9 @@ def cold_rows_query(
         for column in columns
     }
     tests = [
-        sql.SQL("files <> (SELECT tiering_cold.list_files({}))").format(sql.Literal(dataset.name)),
+        sql.SQL("files <> (SELECT concat_ws(chr(10), ({}), tiering_cold.list_files({})))").format(
+            token_query(dataset.name), sql.Literal(dataset.name)
+        ),
         # By pruning, because postgres_fdw connects even for a slice that it never scans.
         sql.SQL("{} >= CASE current_setting('tiering.cold_rows', true) WHEN 'omit' THEN NULL ELSE {} END").format(
             values[time.name], typed_literal(_extreme_values(time)[0], time_type)
@@ -132,11 +134,12 @@ def probe_service(connection: Connection, dataset: str) -> bool:
 
 
 def drop_cold_table(connection: Connection, dataset: str) -> None:
-    """Drop a dataset's cold table with its slices, domains and function, if it has one."""
+    """Drop a dataset's cold table with its slices, token, domains and function, if it has one."""
     listing = "SELECT typname FROM pg_type WHERE typnamespace = to_regnamespace(%s) AND typtype = 'd' AND typname ^@ %s"
     if domains := fetch(connection, listing, (SCHEMA, f"{dataset} ")):
         table = cold_table(dataset)
         execute_format(connection, "DROP TABLE IF EXISTS {}; DROP FUNCTION IF EXISTS {}", table, f"{table} weight")
+        execute_format(connection, "DROP TABLE IF EXISTS {}", token_table(dataset))
         for (name,) in domains:
             execute_format(connection, "DROP DOMAIN {}", f"{SCHEMA}.{name}")
 
