@@ -36,9 +36,10 @@ class MoveJournal:
         self._move: dict[str, Any] = {"unit": unit.name, "move": move_id}
 
     def create(self) -> None:
-        """Create the collection, which a snapshot transaction cannot do."""
+        """Create the collection, which a snapshot transaction cannot do. It needs no index: moves empty it."""
         with map_errors("prepare", COLLECTION):
-            self._server.writable_collection(COLLECTION).create_index("move")
+            if self._entries.find_one({}, ["_id"]) is None:
+                self._server.writable_collection(COLLECTION).insert_one(self._build_entry("removed", []))
 
     def record_copied(self, ids: Sequence[bytes]) -> None:
         """Record documents before readers can see their copies."""
