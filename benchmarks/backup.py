@@ -165,7 +165,7 @@ class BackupTools:
         """Describe the size of what was measured."""
         assert self.last is not None
         size, stored = self.last.size_bytes >> 20, self.last.stored_bytes >> 20
-        return f"{size} MiB, {stored} MiB stored; SHA-256, zstd and AES-256-GCM included"
+        return f"{size} MiB, {stored} MiB stored; CRC32C, zstd and AES-256-GCM included"
 
     def _backup(self, kind: BackupKind) -> tuple[Backup, dict[str, float]]:
         """Take a backup in its own process, like a flow run; return it and the process's measurements."""

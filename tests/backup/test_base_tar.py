@@ -14,7 +14,7 @@ import pytest
 
 from tiering import errors
 from tiering.backup.stores.postgres.base_tar import HashedTar, unpack_backup
-from tiering.backup.stores.postgres.manifest import MANIFEST_NAME
+from tiering.backup.stores.postgres.manifest import MANIFEST_NAME, verify_directory
 
 SEED = 20261217
 SIZES = (0, 1, 511, 512, 513, (1 << 20) - 1, 1 << 20, (1 << 20) + 1)
@@ -109,12 +109,11 @@ def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[by
     tar, data = HashedTar(told.append, "backup"), memoryview(stream)
     kept = b"".join(tar.consume_block(data[at : at + size]) for at in range(0, len(data), size))
     assert sum(told) == len(kept)
-    listed, end = tar.finish(manifest)
-    return kept + end, listed
+    return kept + tar.finish(manifest), manifest
 
 
 @pytest.mark.parametrize("size", [512, 1 << 18, 1 << 20, 1 << 30])
-def test_crc32c_manifest_is_stored_with_sha256(tmp_path: Path, size: int) -> None:
+def test_backup_is_stored_with_its_manifest(tmp_path: Path, size: int) -> None:
     stored, manifest = backed_up(archive_of(files()), manifest_of(files(), "CRC32C"), size)
     with tarfile.open(fileobj=io.BytesIO(stored)) as archive:
         assert archive.getnames()[-1] == MANIFEST_NAME
@@ -142,3 +141,23 @@ def test_crc32c_manifest_is_stored_with_sha256(tmp_path: Path, size: int) -> Non
 def test_stream_that_differs_from_the_manifest_is_refused(stream: bytes, manifest: bytes, said: str) -> None:
     with pytest.raises(errors.CorruptCopy, match=said):
         backed_up(stream, manifest)
+
+
+@pytest.mark.parametrize("algorithm", ["CRC32C", "SHA256"])
+def test_changed_byte_is_found_in_the_stream_and_on_disk(tmp_path: Path, algorithm: str) -> None:
+    manifest = manifest_of(files(), algorithm)
+    stream = archive_of(files() | {"global/é": b"y", MANIFEST_NAME: manifest})
+    with pytest.raises(errors.CorruptCopy, match="global/é has a wrong checksum"):
+        unpack_backup(io.BytesIO(stream), manifest, tmp_path, "backup")
+    with pytest.raises(errors.CorruptCopy, match="global/é has a wrong checksum"):
+        verify_directory(tmp_path, "backup")
+    (tmp_path / "global/é").write_bytes(b"x")
+    assert verify_directory(tmp_path, "backup").files.keys() == files().keys()
+
+
+def test_large_file_is_checked_and_extracted(tmp_path: Path) -> None:
+    contents = {"large": random.Random(SEED).randbytes(1_000_003) * 40}
+    stored, manifest = backed_up(archive_of(contents), manifest_of(contents, "CRC32C"))
+    for directory in (None, tmp_path):
+        unpack_backup(io.BytesIO(stored), manifest, directory, "backup")
+    assert (tmp_path / "large").read_bytes() == contents["large"]

@@ -95,7 +95,8 @@ def _stream_base_backup(
 
         with open_base_backup(url, backup_id, parent_manifest) as stream:
             parts = catalogue.vault.put_stream(f"{prefix}base.", stream, consume_block)
-            manifest_data, end = tar.finish(stream.manifest())
+            manifest_data = stream.manifest()
+            end = tar.finish(manifest_data)
         facts = facts | {"server_ended_at": server.now().isoformat()}
         # A restore to that time needs every commit before it. An outage may delay it far beyond the backup's end.
         flushed = keeper.read_wal_end()

@@ -15,7 +15,7 @@ Rejected alternatives:
 - LZ4: it is fast, but stores 2.5 times as many bytes.
 - A different zstd level: the time depends on the number of matches, not on the level.
 - Server-side compression: it would use the trading database's CPU.
-- A faster hash than SHA-256: `pg_verifybackup` and auditors rely on it.
+- SHA-256 in the manifest: it limits a backup to one core's hash rate, and the vault already authenticates each byte.
 """
 
 from __future__ import annotations

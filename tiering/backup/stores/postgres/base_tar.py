@@ -6,31 +6,26 @@ import hashlib
 import os
 import re
 import tarfile
-from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO
-
-import google_crc32c
 
 from tiering.backup.stores.postgres.incremental import PREFIX, SentBlocks
 from tiering.backup.stores.postgres.manifest import (
     MANIFEST_NAME,
+    READ_BYTES,
     BackupManifest,
-    HashedFile,
+    FileHasher,
     ManifestFile,
     compare_files,
     parse_manifest,
-    rehash_manifest,
 )
 from tiering.errors import CorruptCopy
 from tiering.model.backup import lsn_number
 from tiering.stores.limits import over_limit_error
 
 _BLOCK = 512
-_READ_BYTES = 1 << 20
-_HASH_QUEUE_MAX = 8
+_WRITEBACK_BYTES = 32 * READ_BYTES
 _UNLISTED_BYTES_MAX = 1 << 30
 """The size limit for files that the manifest does not list, of which WAL segments are the largest."""
 _SIZE = slice(124, 136)
@@ -39,18 +34,14 @@ _FILES, _DIRECTORIES = (b"0", b"\0"), (b"5",)
 
 
 class HashedTar:
-    """Hashes the files of a base backup as it is stored, and builds the manifest that is appended to them.
-
-    Files are checked against the CRC32C in the server's manifest, and the stored manifest lists their SHA-256. The
-    server does not compute SHA-256 itself, because that would use the production database's CPU, and a build without
-    OpenSSL hashes only 200 MB/s, a fifth of the throughput of the rest of the backup. `progress` receives byte counts.
-    """
+    """Checks a base backup's files against the server's manifest as they pass. `progress` receives byte counts."""
 
     def __init__(self, progress: Callable[[int], None], subject: str) -> None:
-        self._progress, self._subject = progress, subject
-        self._files: dict[str, HashedFile] = {}
-        self._name, self._size, self._left = "", 0, 0
-        self._digest, self._crc = hashlib.sha256(), 0
+        self._progress = progress
+        self._subject = subject
+        self._files: dict[str, ManifestFile] = {}
+        self._hasher = FileHasher("")
+        self._left = 0
         self._is_over = False
         self.sent = SentBlocks()
 
@@ -74,19 +65,22 @@ class HashedTar:
         self._progress(offset)
         return block[:offset]
 
-    def finish(self, server_manifest: bytes) -> tuple[bytes, bytes]:
-        """Check every file against the server's manifest. Return the new manifest, and the tar trailer containing it.
+    def finish(self, manifest: bytes) -> bytes:
+        """Check every file against the server's manifest, and return the tar trailer, which contains the manifest.
 
         Raises:
             CorruptCopy: a file differs from what the server read, or the stream is truncated.
         """
         if not self._is_over:
             raise self._truncated_error()
-        manifest = rehash_manifest(server_manifest, self._files, self._subject)
+        for path, entry in parse_manifest(manifest, self._subject).files.items():
+            if self._files.get(path) != entry:
+                cause = f"{path} differs from what the server read"
+                raise CorruptCopy("back up", self._subject, cause, "Repeat the backup.")
         member = tarfile.TarInfo(MANIFEST_NAME)
         member.size = len(manifest)
         padding = bytes(-len(manifest) % _BLOCK + 2 * _BLOCK)
-        return manifest, member.tobuf(tarfile.USTAR_FORMAT) + manifest + padding
+        return member.tobuf(tarfile.USTAR_FORMAT) + manifest + padding
 
     def _truncated_error(self) -> CorruptCopy:
         return CorruptCopy("back up", self._subject, "its tar stream is truncated", "Repeat the backup.")
@@ -94,19 +88,18 @@ class HashedTar:
     def _begin_file(self, header: bytes) -> None:
         name, is_directory, size = _parse_header(header, self._subject)
         if not is_directory:
-            self._name, self._size, self._left = name, size, size
-            self._digest, self._crc = hashlib.sha256(), 0
+            self._hasher = FileHasher(name)
+            self._left = size
             self._hash_bytes(memoryview(b""))  # completes an empty file
 
     def _hash_bytes(self, data: memoryview) -> int:
         """Hash the next bytes of a file, and return their length in the stream, including padding."""
-        self._digest.update(data)
-        self._crc = google_crc32c.extend(self._crc, data)
-        if PREFIX in self._name:
-            self.sent.consume_bytes(self._name, data)
+        self._hasher.update(data)
+        if PREFIX in self._hasher.path:
+            self.sent.consume_bytes(self._hasher.path, data)
         self._left -= len(data)
         if not self._left:
-            self._files[self._name] = HashedFile(self._size, self._digest.hexdigest(), self._crc)
+            self._files[self._hasher.path] = self._hasher.finish()
         return len(data) + -len(data) % _BLOCK
 
 
@@ -131,13 +124,13 @@ def unpack_backup(stream: IO[bytes], manifest_data: bytes, directory: Path | Non
         path = _safe_path(directory, name) if directory is not None else os.devnull
         if not is_directory:
             _check_size(manifest, name, size, len(manifest_data), subject)
-            files[name] = _unpack_file(stream, name, size, path, subject)
+            files[name] = _unpack_file(stream, manifest.hasher_for(name), size, path, subject)
         elif directory is not None:
             os.makedirs(path, mode=0o700, exist_ok=True)
     while stream.read(1 << 20):
         pass  # only padding is left, but reading it authenticates it
     inner_manifest = files.pop(MANIFEST_NAME, None)
-    if inner_manifest is None or inner_manifest.sha256 != hashlib.sha256(manifest_data).hexdigest():
+    if inner_manifest is None or inner_manifest.checksum != hashlib.sha256(manifest_data).hexdigest():
         raise CorruptCopy("unpack", subject, "its manifest differs from the separate copy", "Choose another backup.")
     compare_files(manifest, {path: file for path, file in files.items() if not path.startswith("pg_wal/")}, subject)
 
@@ -174,27 +167,22 @@ def _parse_header(header: bytes, subject: str) -> tuple[str, bool, int]:
         raise CorruptCopy("unpack", name, f"its size cannot be parsed: {exc}", "Choose another backup.") from exc
 
 
-def _unpack_file(stream: IO[bytes], name: str, size: int, path: str, subject: str) -> ManifestFile:
-    """Write and hash one file. The hash takes as long as all other work, so a large file's has its own thread."""
-    digest = hashlib.sha256()
-    updates: deque[Future[None]] = deque()
+def _unpack_file(stream: IO[bytes], hasher: FileHasher, size: int, path: str, subject: str) -> ManifestFile:
+    """Write and hash one file."""
     target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        with ThreadPoolExecutor(1, "hash") as hasher:
-            for begin in range(0, size, _READ_BYTES):
-                block = _read_exactly(stream, min(size + -size % _BLOCK - begin, _READ_BYTES), subject)
-                data = memoryview(block)[: size - begin]
-                if size > _READ_BYTES:
-                    updates.append(hasher.submit(digest.update, data))
-                else:
-                    digest.update(data)
-                while data:
-                    data = data[os.write(target, data) :]
-                if len(updates) > _HASH_QUEUE_MAX:
-                    updates.popleft().result()
+        for begin in range(0, size, READ_BYTES):
+            block = _read_exactly(stream, min(size + -size % _BLOCK - begin, READ_BYTES), subject)
+            data = memoryview(block)[: size - begin]
+            hasher.update(data)
+            while data:
+                data = data[os.write(target, data) :]
+            if begin and begin % _WRITEBACK_BYTES == 0 and hasattr(os, "posix_fadvise"):
+                # The disk starts to write now, and not when the server starts and waits for it.
+                os.posix_fadvise(target, 0, begin, os.POSIX_FADV_DONTNEED)
     finally:
         os.close(target)
-    return ManifestFile(name, size, digest.hexdigest())
+    return hasher.finish()
 
 
 def _read_exactly(stream: IO[bytes], size: int, subject: str) -> bytes:

@@ -2,17 +2,21 @@
 
 pg_verifybackup is not used: older versions reject newer manifests, some packaged builds crash, and it needs the whole
 backup on disk. Here each file is hashed while it is extracted.
+
+The checksum is CRC32C, PostgreSQL's default. It only has to detect accidents, because the vault authenticates every
+byte. Backups of releases before 0.5.0 have SHA-256.
 """
 
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
+
+import google_crc32c
 
 from tiering.backup.plan.wal import WalRange
 from tiering.errors import CorruptCopy, PermanentError
@@ -23,24 +27,44 @@ MANIFEST_NAME = "backup_manifest"
 # Written by pg_combinebackup or when recovery is configured, and never listed in a manifest.
 UNLISTED = (MANIFEST_NAME, "postgresql.auto.conf", "standby.signal", "recovery.signal")
 _CHECKSUM = b'"Manifest-Checksum"'
-_ALGORITHM = "Checksum-Algorithm"
+CRC32C = "CRC32C"
+SHA256 = "SHA256"
+READ_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class ManifestFile:
-    """One file as the manifest lists it; `sha256` in hexadecimal."""
+    """One file as the manifest lists it; `checksum` in hexadecimal."""
 
     path: str
     size_bytes: int
-    sha256: str
+    algorithm: str
+    checksum: str
 
 
-class HashedFile(NamedTuple):
-    """A file as it was received; `sha256` in hexadecimal."""
+class FileHasher:
+    """Computes a file's manifest entry from its bytes."""
 
-    size_bytes: int
-    sha256: str
-    crc32c: int
+    def __init__(self, path: str, algorithm: str = CRC32C) -> None:
+        self.path = path
+        self._size_bytes = 0
+        self._crc = 0
+        self._sha256 = hashlib.sha256() if algorithm == SHA256 else None
+
+    def update(self, data: bytes | memoryview) -> None:
+        """Add the file's next bytes."""
+        self._size_bytes += len(data)
+        if self._sha256:
+            self._sha256.update(data)
+        else:
+            self._crc = google_crc32c.extend(self._crc, data)
+
+    def finish(self) -> ManifestFile:
+        """Return the entry."""
+        if self._sha256:
+            return ManifestFile(self.path, self._size_bytes, SHA256, self._sha256.hexdigest())
+        # PostgreSQL writes the four bytes in its native byte order.
+        return ManifestFile(self.path, self._size_bytes, CRC32C, self._crc.to_bytes(4, "little").hex())
 
 
 @dataclass(frozen=True)
@@ -61,13 +85,18 @@ class BackupManifest:
         """The total size of all files."""
         return sum(file.size_bytes for file in self.files.values())
 
+    def hasher_for(self, path: str) -> FileHasher:
+        """Return a hasher with the algorithm of the file's entry; SHA-256 for a file that has none."""
+        entry = self.files.get(path)
+        return FileHasher(path, entry.algorithm if entry else SHA256)
+
 
 def parse_manifest(data: bytes, subject: str) -> BackupManifest:
     """Parse a manifest, and verify its checksum.
 
     Raises:
         CorruptCopy: it is damaged.
-        PermanentError: its version is unknown, or its file checksums are not SHA-256.
+        PermanentError: its version or a checksum algorithm is unknown.
     """
     manifest = _load_verified_json(data, subject)
     try:
@@ -87,26 +116,6 @@ def parse_manifest(data: bytes, subject: str) -> BackupManifest:
     )
 
 
-def rehash_manifest(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
-    """Rewrite a server's manifest, replacing each CRC32C with the SHA-256 of the received file.
-
-    Raises:
-        CorruptCopy: a listed file was not received, or differs from what the server read.
-    """
-    manifest = _load_verified_json(data, subject)
-    for entry in manifest["Files"]:
-        path = _entry_path(entry)
-        file = files.get(path)
-        # PostgreSQL writes the four bytes in its native byte order.
-        crc = file.crc32c.to_bytes(4, "little").hex() if file else None
-        if file is None or (file.size_bytes, crc, "CRC32C") != (entry["Size"], entry["Checksum"], entry[_ALGORITHM]):
-            raise CorruptCopy("back up", subject, f"{path} differs from what the server read", "Repeat the backup.")
-        entry |= {_ALGORITHM: "SHA256", "Checksum": file.sha256}
-    del manifest["Manifest-Checksum"]
-    head = json.dumps(manifest, ensure_ascii=False).removesuffix("}").encode() + b",\n"
-    return head + f'"Manifest-Checksum": "{hashlib.sha256(head).hexdigest()}"}}\n'.encode()
-
-
 def compare_files(manifest: BackupManifest, files: Mapping[str, ManifestFile], subject: str) -> None:
     """Compare files with the manifest; raise CorruptCopy naming the first few that are missing, changed or unlisted."""
     problems = [f"{path} is missing" for path in manifest.files if path not in files]
@@ -117,7 +126,7 @@ def compare_files(manifest: BackupManifest, files: Mapping[str, ManifestFile], s
                 problems.append(f"{path} is not in the manifest")
         elif entry.size_bytes != file.size_bytes:
             problems.append(f"{path} has {file.size_bytes} bytes, not {entry.size_bytes}")
-        elif entry.sha256 != file.sha256:
+        elif entry.checksum != file.checksum:
             problems.append(f"{path} has a wrong checksum")
     if problems:
         raise _corrupt_error(
@@ -128,19 +137,21 @@ def compare_files(manifest: BackupManifest, files: Mapping[str, ManifestFile], s
 def verify_directory(directory: Path, subject: str) -> BackupManifest:
     """Check every file of an extracted backup against the manifest in its directory. Raises as `compare_files`."""
     manifest = parse_manifest((directory / MANIFEST_NAME).read_bytes(), subject)
-    compare_files(manifest, {file.path: file for file in _hash_files(directory)}, subject)
+    compare_files(manifest, {file.path: file for file in _hash_files(directory, manifest)}, subject)
     return manifest
 
 
-def _hash_files(directory: Path) -> Iterator[ManifestFile]:
+def _hash_files(directory: Path, manifest: BackupManifest) -> Iterator[ManifestFile]:
     prefix_length = len(str(directory)) + 1
     for folder, folders, names in os.walk(directory):
         folders[:] = [name for name in folders if folder != str(directory) or name != "pg_wal"]
         for path in (f"{folder}/{name}" for name in names):
             if path[prefix_length:] != MANIFEST_NAME:
+                hasher = manifest.hasher_for(path[prefix_length:])
                 with open(path, "rb", buffering=0) as file:
-                    digest = hashlib.file_digest(file, "sha256").hexdigest()
-                    yield ManifestFile(path[prefix_length:], file.tell(), digest)
+                    while data := file.read(READ_BYTES):
+                        hasher.update(data)
+                yield hasher.finish()
 
 
 def _load_verified_json(data: bytes, subject: str) -> dict[str, Any]:
@@ -161,12 +172,13 @@ def _load_verified_json(data: bytes, subject: str) -> dict[str, Any]:
 
 def _parse_file_entry(entry: Mapping[str, object], subject: str) -> ManifestFile:
     path = _entry_path(entry)
-    if entry.get(_ALGORITHM) != "SHA256" or not path:
+    algorithm = str(entry.get("Checksum-Algorithm"))
+    if algorithm not in (CRC32C, SHA256) or not path:
         hint = "Back up with `tiering backup`."
-        raise PermanentError("verify", subject, f"{path or 'a file'} has no SHA-256 in the manifest", hint)
+        raise PermanentError("verify", subject, f"{path or 'a file'} has no CRC32C or SHA-256 in the manifest", hint)
     if (size := int(str(entry["Size"]))) < 0:
         raise _corrupt_error(subject, f"the manifest states {size} bytes of {path}")
-    return ManifestFile(path, size, str(entry["Checksum"]))
+    return ManifestFile(path, size, algorithm, str(entry["Checksum"]))
 
 
 def _entry_path(entry: Mapping[str, object]) -> str:

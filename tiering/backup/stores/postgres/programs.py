@@ -153,7 +153,7 @@ class PgTools:
         Raises:
             PermanentError: the backups do not form a chain.
         """
-        options = ["--manifest-checksums=SHA256", "--no-sync", "-o", str(target)]
+        options = ["--manifest-checksums=CRC32C", "--no-sync", "-o", str(target)]
         options += ["--link"] if self.can_link else []
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
