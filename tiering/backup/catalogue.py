@@ -10,6 +10,7 @@ UPLOADED record does, which is written last. Objects without such a record are l
     lease/…                                                             running backups; see `lease.py`
 
 Records are kept apart from the data, so that one request lists a thousand of them however large the backups are.
+The names give the start and the state of each backup, so frequent work reads only the few records that it needs.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import groupby
 from typing import Any
 
 from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
@@ -51,7 +53,7 @@ from tiering.model.backup import (
 )
 from tiering.model.text import plural
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings
-from tiering.stores.ledger.catalogue import mirror_catalogue
+from tiering.stores.ledger.catalogue import mirror_catalogue, read_mirrored_states
 from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, decompressed_limit, over_limit_error, parse_json
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
@@ -68,6 +70,7 @@ _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
 _RANKS = {BackupState.VERIFIED: 0, BackupState.PROVEN: 1, BackupState.FAILED: 2}
 _READERS = 16
+_LARGE_RECORD_BYTES = 256 << 10
 _HINT = "`tiering backups` lists the backups."
 _KEY_MISSING = (
     "passing over %s of %s, encrypted with a key that is not in TIERING_BACKUP_KEY; see docs/runbooks/lost-key.md"
@@ -97,6 +100,20 @@ class ListedBackup:
     is_uploaded: bool
     is_removed: bool
     records: tuple[CheckRecord, ...]
+    record_bytes: int
+
+    @property
+    def state(self) -> BackupState:
+        """The highest state reached. A failure overrides it until a later test restore succeeds."""
+        verdicts = [record.state for record in self.records if record.state is not BackupState.VERIFIED]
+        if verdicts:
+            return verdicts[-1]
+        return BackupState.VERIFIED if self.records else BackupState.UPLOADED
+
+    @property
+    def proven_at(self) -> datetime | None:
+        """When it last passed a test restore."""
+        return max((record.at for record in self.records if record.state is BackupState.PROVEN), default=None)
 
     @property
     def exists(self) -> bool:
@@ -186,13 +203,39 @@ class Catalogue:
 
     def all_entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
         """Return all backups, oldest first. One with an unreadable record is returned as FAILED, with the reason."""
-        uploaded = [listed for listed in self.list_backups(store, source) if listed.exists]
-        with ThreadPoolExecutor(_READERS, "catalogue") as pool:
-            entries = sorted(pool.map(self._entry_or_placeholder, uploaded), key=lambda entry: entry.backup.sort_key)
+        entries = self.read_entries([listed for listed in self.list_backups(store, source) if listed.exists])
         if (keyless_count := sum(entry.is_key_missing for entry in entries)) and not self._has_warned.is_set():
             self._has_warned.set()
             log.warning(_KEY_MISSING, plural(keyless_count, "backup"), store or "all stores")
         return entries
+
+    def newest_first(self, store: StoreName | None = None, source: str | None = None) -> Iterator[CatalogueEntry]:
+        """Like `all_entries` in reverse, but read each record only when it is reached."""
+        listing = [listed for listed in self.list_backups(store, source) if listed.exists]
+        listing.sort(key=lambda listed: listed.backup_id, reverse=True)
+        # An ID has only whole seconds, so the records decide within one.
+        for _, same_second in groupby(listing, key=lambda listed: parse_start_time(listed.backup_id)):
+            yield from reversed(self.read_entries(list(same_second)))
+
+    def outline_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
+        """Return the backups of one source with only their IDs, start times and states, oldest first.
+
+        Names do not show a lost key. The oldest and the newest record are read for that, and all if either lacks it.
+        """
+        existing = [listed for listed in listing if listed.exists]
+        inner = existing[1:-1]
+        entries = self.read_entries([existing[0], existing[-1]] if inner else existing)
+        if any(entry.is_key_missing for entry in entries):
+            return self.all_entries(existing[0].store, existing[0].source)
+        entries += [CatalogueEntry(_placeholder_backup(listed), listed.state, listed.proven_at) for listed in inner]
+        return sorted(entries, key=lambda entry: entry.backup.sort_key)
+
+    def read_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
+        """Like `all_entries`, for these backups."""
+        # Parsing a record takes many times its size in memory.
+        has_large_record = any(listed.record_bytes > _LARGE_RECORD_BYTES for listed in listing)
+        with ThreadPoolExecutor(2 if has_large_record else _READERS, "catalogue") as pool:
+            return sorted(pool.map(self._entry_or_placeholder, listing), key=lambda entry: entry.backup.sort_key)
 
     def entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
         """Like `all_entries`, for a restore; raise KeyMissing if there are backups and none can be decrypted."""
@@ -214,7 +257,7 @@ class Catalogue:
         """
         for listed in self.list_backups():
             if listed.backup_id == backup_id and listed.exists:
-                return self._read_entry(listed)
+                return self.read_entry(listed)
         raise NotFound("find", backup_id, "no such backup in the catalogue", _HINT)
 
     def backups(self, store: StoreName, source: str) -> list[Backup]:
@@ -237,20 +280,25 @@ class Catalogue:
     def list_backups(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
         """List backups by the names of their records, including expired and unreadable ones."""
         prefix = RECORDS_PREFIX + (f"{store}/" + (f"{source}/" if source else "") if store else "")
-        names_by_backup: dict[tuple[str, str, str], list[str]] = {}
+        sizes_by_backup: dict[tuple[str, str, str], dict[str, int]] = {}
         for stat in self.vault.list_objects(prefix):
             _, store_name, source_name, backup_id, name = stat.key.split("/")
             if source in (None, source_name):
-                names_by_backup.setdefault((store_name, source_name, backup_id), []).append(name)
-        return [
-            _parse_listed_backup(StoreName(key[0]), key[1], key[2], names) for key, names in names_by_backup.items()
+                sizes_by_backup.setdefault((store_name, source_name, backup_id), {})[name] = stat.size
+        listing = [
+            _parse_listed_backup(StoreName(key[0]), key[1], key[2], sizes) for key, sizes in sizes_by_backup.items()
         ]
+        # A service keeps its catalogue open for months, and must not accumulate the records of expired backups.
+        for name in set(self._read) - {listed.record_prefix + UPLOADED for listed in listing}:
+            if name.startswith(prefix):
+                self._read.pop(name, None)
+        return listing
 
     def checks(self, backup: Backup) -> list[dict[str, object]]:
         """Return the records of all checks of a backup, oldest first."""
         listing = self.list_backups(backup.store, backup.source)
         records = [record for listed in listing if listed.backup_id == backup.backup_id for record in listed.records]
-        return [self._read_check(record) for record in records]
+        return [self.read_check(record) for record in records]
 
     def put_log(
         self,
@@ -346,36 +394,29 @@ class Catalogue:
         with suppress(AlreadyExists):
             self.vault.put(listed.record_prefix + REMOVED, json.dumps(record, sort_keys=True).encode())
 
-    def _read_entry(self, listed: ListedBackup) -> CatalogueEntry:
+    def read_entry(self, listed: ListedBackup) -> CatalogueEntry:
+        """Read one backup's record; raise CorruptCopy or KeyMissing if it is unreadable."""
         name = listed.record_prefix + UPLOADED
         backup = self._read.get(name)
         if backup is None:
             backup = self._read.setdefault(name, _backup_from_json(self.vault.read(name), name))
-        return self._entry_with_state(backup, listed.records)
+        problem = ""
+        if listed.state is BackupState.FAILED:
+            failures = [record for record in listed.records if record.state is BackupState.FAILED]
+            problem = str(self.read_check(failures[-1])["problem"])
+        return CatalogueEntry(backup, listed.state, listed.proven_at, problem)
 
     def _entry_or_placeholder(self, listed: ListedBackup) -> CatalogueEntry:
         try:
-            return self._read_entry(listed)
+            return self.read_entry(listed)
         except (CorruptCopy, KeyMissing) as exc:
             problem = f"record cannot be read: {exc}"
             return CatalogueEntry(
                 _placeholder_backup(listed), BackupState.FAILED, None, problem, isinstance(exc, KeyMissing)
             )
 
-    def _entry_with_state(self, backup: Backup, records: tuple[CheckRecord, ...]) -> CatalogueEntry:
-        """Return the highest state reached. A failure overrides it until a later test restore succeeds."""
-        state, proven_at, problem = BackupState.UPLOADED, None, ""
-        for record in records:
-            if record.state is BackupState.PROVEN:
-                state, proven_at, problem = record.state, record.at, ""
-            elif record.state is BackupState.FAILED:
-                problem = str(self._read_check(record)["problem"])
-                state = record.state
-            elif state is BackupState.UPLOADED:
-                state = record.state
-        return CatalogueEntry(backup, state, proven_at, problem)
-
-    def _read_check(self, record: CheckRecord) -> dict[str, object]:
+    def read_check(self, record: CheckRecord) -> dict[str, Any]:
+        """Read the record of a check, which has its `details` and its `problem`."""
         check = parse_json(self.vault.read(record.name), "read", record.name)
         if not isinstance(check, dict) or not {"details", "problem"} <= check.keys():
             raise CorruptCopy("read", record.name, "it is not the record of a check", _HINT)
@@ -413,15 +454,22 @@ def new_backup_id(kind: BackupKind, now: datetime) -> str:
 
 
 def mirror_to_postgres(catalogue: Catalogue, database: Postgres) -> int:
-    """Copy the catalogue to PostgreSQL for SQL queries, and return the number of backups."""
-    entries = catalogue.all_entries()
-    mirror_catalogue(database, entries)
-    return len(entries)
+    """Copy the catalogue's changes to PostgreSQL for SQL queries, and return the number of backups."""
+    mirrored = read_mirrored_states(database)
+    by_id = {listed.backup_id: listed for listed in catalogue.list_backups() if listed.exists}
+    changed = []
+    for _, of_source in groupby(by_id.values(), key=lambda listed: (listed.store, listed.source)):
+        for entry in catalogue.outline_entries(list(of_source)):
+            # An outline lacks the problem, so a FAILED backup is always read.
+            if mirrored.get(entry.backup.backup_id) != (entry.state, entry.proven_at, entry.problem):
+                changed.append(by_id[entry.backup.backup_id])
+    mirror_catalogue(database, list(by_id), catalogue.read_entries(changed))
+    return len(by_id)
 
 
 def parse_start_time(backup_id: str) -> datetime:
     """Parse the start time from a backup id."""
-    return datetime.strptime(backup_id.split("-")[0], _ID_TIME).replace(tzinfo=UTC)
+    return datetime.fromisoformat(backup_id.split("-")[0])
 
 
 def _record_prefix(store: StoreName, source: str, backup_id: str) -> str:
@@ -439,20 +487,22 @@ def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRang
     return LogRange(store, source, incarnation, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
 
 
-def _parse_listed_backup(store: StoreName, source: str, backup_id: str, names: list[str]) -> ListedBackup:
+def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: Mapping[str, int]) -> ListedBackup:
     prefix = _record_prefix(store, source, backup_id)
     records = [
-        CheckRecord(BackupState(state), datetime.strptime(at, _RECORD_TIME).replace(tzinfo=UTC), prefix + name)
-        for name in names
+        CheckRecord(BackupState(state), datetime.fromisoformat(at), prefix + name)
+        for name in sizes
         for state, dash, at in [name.partition("-")]
         if dash
     ]
     records.sort(key=lambda record: (record.at, _RANKS[record.state]))
-    return ListedBackup(store, source, backup_id, UPLOADED in names, REMOVED in names, tuple(records))
+    return ListedBackup(
+        store, source, backup_id, UPLOADED in sizes, REMOVED in sizes, tuple(records), sizes.get(UPLOADED, 0)
+    )
 
 
 def _placeholder_backup(listed: ListedBackup) -> Backup:
-    """Build a placeholder from the id of a backup whose record cannot be read."""
+    """Build a placeholder from the id of a backup whose record is not read."""
     start_time = parse_start_time(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])
     return Backup(listed.backup_id, listed.store, listed.source, kind, None, "", start_time, start_time, "", "", ())

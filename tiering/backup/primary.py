@@ -22,6 +22,8 @@ def find_primary(catalogue: Catalogue, store: StoreName, source: str) -> str:
 
 def is_of_another_cluster(catalogue: Catalogue, backup: Backup) -> bool:
     """Return whether a backup is of another cluster than the primary's."""
+    if backup.store not in (StoreName.POSTGRESQL, StoreName.MONGODB):
+        return False
     clusters = clusters_by_incarnation(
         [entry.backup for entry in catalogue.readable_entries(backup.store, backup.source)]
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, ListedBackup, parse_start_time
+from tiering.backup.catalogue import Catalogue, parse_start_time
 from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
@@ -26,7 +26,7 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
             times = [
                 parse_start_time(item.backup_id)
                 for item in catalogue.list_backups(strategy.store, source)
-                if _is_backup_usable(item)
+                if item.exists and item.state is not BackupState.FAILED
             ]
             newest = max((at for at in times if at <= now + CLOCK_SKEW_MAX), default=None)
             series = Series("backup_overdue", f"{strategy.store}/{source}")
@@ -50,9 +50,3 @@ def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
     values = {series: float(len(texts)) for series, texts in problems.items()}
     details = {series: f"Found: {'; '.join(texts)}" for series, texts in problems.items() if texts}
     return Sample(values, details=details)
-
-
-def _is_backup_usable(listed: ListedBackup) -> bool:
-    """As in the catalogue, a failed check counts until a later test restore succeeds."""
-    verdicts = [record.state for record in listed.records if record.state is not BackupState.VERIFIED]
-    return listed.exists and verdicts[-1:] != [BackupState.FAILED]

@@ -58,7 +58,7 @@ class CoverageCollector:
         return RecoveryCoverage(now, stores, drills, bool(shared_disk_warning(settings, stack_dir)))
 
     def _store_coverage(self, strategy: StoreStrategy, source: str, now: datetime) -> StoreCoverage:
-        entries = self._catalogue.all_entries(strategy.store, source)
+        entries = self._catalogue.outline_entries(self._catalogue.list_backups(strategy.store, source))
         coverage = StoreCoverage(strategy, source, [entry for entry in entries if not entry.backup.is_dated_after(now)])
         if not (coverage.newest and strategy.log_window):
             return coverage

@@ -26,11 +26,18 @@ _UPSERT_BACKUP = f"""
 """
 
 
-def mirror_catalogue(database: Postgres, entries: Sequence[CatalogueEntry]) -> None:
-    """Synchronise the table with the catalogue, in one transaction."""
+def read_mirrored_states(database: Postgres) -> dict[str, tuple[object, ...]]:
+    """Return backup ID → the columns that can change: state, time of the last test restore, and problem."""
+    with database.transaction("mirror", "the backup catalogue", read_only=True) as connection:
+        rows = fetch(connection, "SELECT backup_id, state, proven_at, problem FROM tiering.backup")
+    return {row[0]: tuple(row[1:]) for row in rows}
+
+
+def mirror_catalogue(database: Postgres, backup_ids: list[str], changed: Sequence[CatalogueEntry]) -> None:
+    """Keep only the rows of `backup_ids`, and write the changed ones, in one transaction."""
     with database.transaction("mirror", "the backup catalogue") as connection:
-        execute(connection, _DELETE_OTHERS, ([entry.backup.backup_id for entry in entries],))
-        for entry in entries:
+        execute(connection, _DELETE_OTHERS, (backup_ids,))
+        for entry in changed:
             execute(connection, _UPSERT_BACKUP, _entry_to_row(entry))
 
 

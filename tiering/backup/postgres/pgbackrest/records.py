@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
@@ -60,6 +60,10 @@ class RepositoryCatalogue(Catalogue):
     @override
     def all_entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
         return list(self._repository_entries)
+
+    @override
+    def newest_first(self, store: StoreName | None = None, source: str | None = None) -> Iterator[CatalogueEntry]:
+        return reversed(self._repository_entries)
 
     @override
     def incarnations(self, store: StoreName, source: str) -> list[str]:
