@@ -28,7 +28,7 @@ from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import late_guard, owner_partitions, partitions
+from tiering.stores.postgres import late_guard, owner_partitions, partition_record, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_briefly
@@ -60,6 +60,7 @@ def seal_partition(context: MoveContext) -> MoveRecord:
         return seal_rows(context, _update_late_guard)
     if not sealed and partition:
         _prepare_partition(context, partition.name)
+        record_partition(context, partition.name)
     if not sealed:
         _take_partition(context, partition.name if partition else "", table)
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -90,13 +91,16 @@ def require_unaltered(connection: Connection, dataset: Dataset, columns: Columns
         raise errors.CommitConflict("lock", dataset.hot_table, "it was altered meanwhile", "Run it again.")
 
 
+def record_partition(context: MoveContext, partition: str) -> None:
+    """Record the name and the definition of a partition that is about to leave, for its return."""
+    field_ids = {column.name: column.field_id for column in context.columns()}
+    with context.stores.hot.transaction("describe", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        definition = partition_record.read_definition(connection, partition, field_ids)
+    context.advance_and_commit(State.PLANNED, details=MoveDetails(partition=partition, partition_definition=definition))
+
+
 def _prepare_partition(context: MoveContext, partition: str) -> None:
-    """Record the partition's name, and validate its bounds, so that it need not be scanned while writers wait."""
-    with context.stores.hot.transaction("describe", partition) as connection:
-        objects = owner_partitions.list_local_objects(connection, partition)
-    context.advance_and_commit(
-        State.PLANNED, details=MoveDetails(partition=partition, partition_objects=tuple(objects))
-    )
+    """Validate the partition's bounds, so that it need not be scanned while writers wait."""
     with context.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if problem := owner_partitions.stuck_partitions(connection, context.dataset.table).get(partition):
             raise errors.SchemaMismatch("seal", str(context.unit), *problem)
@@ -122,6 +126,7 @@ def _take_partition(context: MoveContext, partition: str, table: str) -> None:
         if partition:
             partitions.detach(connection, dataset.table, partition)
             partitions.drop_foreign_keys(connection, partition)
+            partition_record.drop_statistics(connection, partition)
             owner_partitions.drop_owner_dependencies(connection, partition, dataset.key)
             partitions.rename_table(connection, partition, table)
         else:

@@ -6,7 +6,7 @@ ATTACH PARTITION. As when the partition left, no trigger fires.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -18,10 +18,12 @@ from tiering import errors
 from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.rows.return_rows import ReturnedRows, describe_refusals, return_sealed_rows
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.stores.stage_tables import drop_stage_table
 from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
 from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
 from tiering.model import Dataset, State, Unit
+from tiering.model.partition_definition import PartitionDefinition
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, owner_partitions, partitions
@@ -35,6 +37,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.late_rows import extract_late_rows, without_triggers
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.partition_rebuild import PartitionRebuild, upgrade_definition
 from tiering.stores.postgres.pieces import Piece, SplitRelation, split_relation
 from tiering.stores.postgres.rows.sealed import allow_writes, mark_withheld
 from tiering.stores.postgres.rows.sift import sift_rows
@@ -57,7 +60,9 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     unit = replace(unit, generation=1)  # so that a repeated run finds the stage tables of a killed one
     moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.details.partition]
     details = max(moves, key=lambda move: move.move_id).details if moves else MoveDetails()
-    name = details.partition if dataset.table else partitions.hot_partition(unit)
+    name = details.partition
+    if not name and not dataset.table:
+        name = partitions.hot_partition(unit)
     with stores.hot.transaction("find", str(unit)) as connection:
         partition = partitions.find_partition(connection, dataset, dataset.hot_table, unit)
     if not name and not partition:  # its rows were in the default partition
@@ -70,7 +75,8 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     if partition:
         attempt = partial(_fill_partition, stores, dataset, unit, table, partition.name)
     else:
-        attempt = partial(_attach_copy, stores, dataset, unit, table, name, details.partition_objects)
+        definition = details.partition_definition or upgrade_definition(name, details.partition_objects)
+        attempt = partial(_attach_copy, stores, dataset, unit, table, name, definition)
     for sifts in (False, True):  # checking each row as it is inserted is slower, and rarely needed
         try:
             return _retry_on_conflict(attempt, sifts)
@@ -82,7 +88,7 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
 
 
 def _attach_copy(
-    stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: Sequence[Sequence[str]], sifts: bool
+    stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, definition: PartitionDefinition, sifts: bool
 ) -> ReturnedRows:
     parent = dataset.hot_table
     columns = follow_migration(stores, dataset)
@@ -91,13 +97,16 @@ def _attach_copy(
     split = split_relation(stores.hot, identifier(table), str(unit), WRITE_BYTES)
     fence = Fence(stores.hot, split.require_unchanged)
     pacer = pacer_of(stores, stores.hot, dataset)
-    copy = Stage(partitions.stage_table(unit, "back"), parent, unit, pacer, fence)
+    column_names = {column.field_id: column.name for column in read_layout(stores, dataset).live}
+    rebuild = PartitionRebuild(dataset, unit, partitions.stage_table(unit, "back"), name, definition, column_names)
+    copy = Stage(rebuild.stage, parent, unit, pacer, fence, rebuild.create)
     refused = Stage(_refused_table(unit), partitions.sealed_parent(dataset.name), unit, pacer, fence)
 
     def attach() -> ReturnedRows:
         with stores.hot.transaction("attach", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             late = partitions.late_partition(connection, dataset)
             referenced_tables = owner_partitions.referenced_tables(connection, parent)
+            protection = rebuild.plan_protection(connection)
             lock_briefly(connection, parent, late, refused.like, table, copy.table, *referenced_tables)
             require_unaltered(connection, dataset, columns)
             split.require_unchanged(connection)
@@ -108,23 +117,19 @@ def _attach_copy(
                 execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid ALTER TABLE
                 extract_late_rows(connection, copy.table, unit, dataset)
             partitions.drop(connection, table)
-            partitions.rename_table(connection, copy.table, name)
-            owner_partitions.copy_owner(connection, name, parent)
-            partitions.attach(connection, parent, name, unit, dataset)
-            if dataset.table:
-                owner_partitions.remove_staging_traces(connection, name, copy.table)
+            rebuild.attach(connection, protection)
             late_guard.remove_unit(connection, unit)
             return ReturnedRows(count, _attach_refused_rows(connection, dataset, unit, causes) if sifts else "")
 
     with copy.hold(dataset), refused.hold(dataset) if sifts else nullcontext():
-        count, causes = _fill_copy(copy, dataset, table, split, objects, sifts)
+        count, causes = _fill_copy(copy, dataset, table, split, rebuild, sifts)
         return copy.retry_locks(attach)
 
 
 def _fill_copy(
-    copy: Stage, dataset: Dataset, table: str, split: SplitRelation, objects: Sequence[Sequence[str]], sifts: bool
+    copy: Stage, dataset: Dataset, table: str, split: SplitRelation, rebuild: PartitionRebuild, sifts: bool
 ) -> tuple[int, list[str]]:
-    """Give the future partition its indexes, rows, foreign keys and statistics. Return what `_copy_rows` does."""
+    """Give the future partition its rows, foreign keys and statistics. Return what `_copy_rows` does."""
     causes: list[str] = []
 
     def copy_piece(connection: Connection, piece: Piece) -> int:
@@ -133,18 +138,16 @@ def _fill_copy(
         causes.extend(piece_causes)
         return row_count
 
-    with copy.transaction() as connection:
-        owner_partitions.recreate_objects(connection, copy.table, objects, "index")
-        if sifts:
+    if sifts:
+        with copy.transaction() as connection:
             allow_writes(connection, _refused_table(copy.unit))
     checks_each_row = sifts or len(split.pieces) > VALIDATED_PIECES_MAX
     if checks_each_row:
-        _add_foreign_keys(copy, objects)
+        _add_foreign_keys(copy, rebuild)
     count = copy.write_pieces(split, copy_piece, "return")
     if not checks_each_row:
-        _add_foreign_keys(copy, objects)
+        _add_foreign_keys(copy, rebuild)
     with copy.transaction() as connection:
-        owner_partitions.recreate_objects(connection, copy.table, objects, "grant")
         execute_format(connection, "ANALYZE {}", copy.table)
     return count, list(dict.fromkeys(causes))
 
@@ -181,7 +184,7 @@ def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, c
     return describe_refusals(dataset, table, count, causes, [REFUSAL_HINT])
 
 
-def _add_foreign_keys(stage: Stage, objects: Sequence[Sequence[str]]) -> None:
+def _add_foreign_keys(stage: Stage, rebuild: PartitionRebuild) -> None:
     copy = stage.table
 
     def add_keys() -> list[tuple[str, str, str]]:
@@ -191,7 +194,7 @@ def _add_foreign_keys(stage: Stage, objects: Sequence[Sequence[str]]) -> None:
             for name, _, definition in keys:
                 statement = "ALTER TABLE {} ADD CONSTRAINT {} {} NOT VALID"
                 execute_format(connection, statement, copy, sql.Identifier(name), sql.SQL(definition))
-            owner_partitions.recreate_objects(connection, copy, objects, "reference")
+            rebuild.add_foreign_keys(connection)
             return keys
 
     keys = stage.retry_locks(add_keys)

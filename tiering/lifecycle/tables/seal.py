@@ -15,7 +15,7 @@ from tiering.lifecycle.tables.reattach import reattach_unit
 from tiering.model import Dataset, State, Unit
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import late_guard, partitions
+from tiering.stores.postgres import late_guard, partition_record, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.late_rows import extract_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
@@ -62,7 +62,7 @@ class _OwnerPartitionSealer(TableSealer):
 class _ManagedPartitionSealer(TableSealer):
     def seal_unit(self, context: MoveContext) -> MoveRecord:
         """Move the unit's partition from the hot parent to the sealed one, in one short transaction."""
-        _add_bounds_constraint(context)
+        _prepare_partition(context)
         sealed = _seal_partition(context)
         if sealed is None:
             # Rows that arrived before their partition existed can be planned before it is created.
@@ -90,19 +90,19 @@ class _ManagedPartitionSealer(TableSealer):
         return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
 
-def _add_bounds_constraint(context: MoveContext) -> None:
-    """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
-    hot, subject = context.stores.hot, f"bounds of {context.unit}"
+def _prepare_partition(context: MoveContext) -> None:
+    """Record the partition. Give it a validated CHECK of its bounds, as ours have, so that attaching needs no scan."""
+    hot = context.stores.hot
+    subject = f"bounds of {context.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find_partition(
-            connection, context.dataset, partitions.hot_parent(context.dataset), context.unit
-        )
-        if partition is None or not partitions.add_bounds_check(
-            connection, partition.name, context.unit, context.dataset
-        ):
+        partition = partitions.find_partition(connection, context.dataset, context.dataset.hot_table, context.unit)
+        if partition is None:
             return
-    with hot.transaction("validate", subject) as connection:
-        partitions.validate_bounds(connection, partition.name)
+        is_check_new = partitions.add_bounds_check(connection, partition.name, context.unit, context.dataset)
+    if is_check_new:
+        with hot.transaction("validate", subject) as connection:
+            partitions.validate_bounds(connection, partition.name)
+    detach.record_partition(context, partition.name)
 
 
 def _seal_partition(context: MoveContext) -> partitions.Partition | None:
@@ -113,6 +113,7 @@ def _seal_partition(context: MoveContext) -> partitions.Partition | None:
             lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, context.dataset))
             partitions.detach(connection, hot, partition.name)
             partitions.drop_foreign_keys(connection, partition.name)
+            partition_record.drop_statistics(connection, partition.name)
             partitions.block_writes(connection, partition.name)
             partitions.attach(connection, sealed, partition.name, context.unit, context.dataset)
             late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], partition.name)

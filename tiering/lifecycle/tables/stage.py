@@ -58,13 +58,14 @@ class Fence:
 
 @dataclass(slots=True)
 class Stage:
-    """A stage table in the pacer's database, with the columns and indexes of the table `like`."""
+    """A stage table in the pacer's database, with the columns of `like`. Without `create_table`, it is a clone."""
 
     table: str
     like: str
     unit: Unit
     pacer: WritePacer
     fence: Fence
+    create_table: Callable[[Connection], None] | None = None
     _stamp: object = None
     _piece_count: int = 0
     _is_held: Callable[[], bool] | None = None
@@ -78,7 +79,10 @@ class Stage:
         """Create the table empty, replacing that of an earlier attempt. The caller's open move keeps the sweep away."""
         with self._fenced_transaction(LOCK_TIMEOUT_MS) as connection:
             stage_tables.drop_stage_table(connection, self.table)
-            partitions.create_like(connection, self.table, self.like, self.unit, time)
+            if self.create_table:
+                self.create_table(connection)
+            else:
+                partitions.create_like(connection, self.table, self.like, self.unit, time)
             self._stamp = stage_tables.read_stamp(connection, self.table, self.like)
 
     @contextmanager

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from tiering.model import State, StorageClass, Tier, TimeFormat
+from tiering.model.partition_definition import PartitionDefinition
 
 FingerprintJson = dict[str, Any]
 """A fingerprint as `fingerprint_to_json` writes it. Most readers of a move do not need it parsed."""
@@ -92,8 +93,9 @@ class MoveDetails(BaseModel):
     # Tables
     partition: str = ""
     """The name that the owner gave to the unit's partition."""
+    partition_definition: PartitionDefinition | None = None
     partition_objects: tuple[tuple[str, str, str], ...] = ()
-    """That partition's own indexes, keys and grants, as `owner_partitions.list_local_objects` lists them."""
+    """What releases up to 0.4.0 recorded instead: a kind, and the SQL before and after the partition's name."""
     stage_table: str = ""
     """The table in which a merge builds the next generation of a warm unit."""
     kept_fingerprint: FingerprintJson | None = None

@@ -292,6 +292,15 @@ def fetch_value(connection: Connection, statement: str | sql.Composable, argumen
     return None if row is None else row[0]
 
 
+@contextlib.contextmanager
+def qualified_names(connection: Connection) -> Iterator[None]:
+    """Make the server print names with their schemas in the body. After an error, the rollback restores the path."""
+    search_path = fetch_value(connection, "SHOW search_path")
+    execute(connection, "SET LOCAL search_path = pg_catalog")
+    yield
+    execute(connection, "SELECT set_config('search_path', %s, true)", (search_path,))
+
+
 def take_advisory_lock(connection: Connection, name: str, *, shared: bool = False) -> None:
     """Take the advisory lock with this name until the transaction ends."""
     function = "pg_advisory_xact_lock_shared" if shared else "pg_advisory_xact_lock"

@@ -2,72 +2,20 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Sequence
 
-from psycopg2 import IntegrityError, ProgrammingError, sql
+from psycopg2 import IntegrityError, sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
+from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.partitions import regclass
-
-log = logging.getLogger(__name__)
-
-_OWN_OBJECTS = """
-    SELECT 'index', format('CREATE %%sINDEX %%I ON', CASE WHEN indisunique THEN 'UNIQUE ' END, relname),
-           substring(pg_get_indexdef(indexrelid) FROM ' (USING \\w+ [(].*)')
-    FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = %(table)s::regclass AND NOT relispartition
-      AND indisvalid AND NOT EXISTS (SELECT FROM pg_constraint WHERE (conrelid, conindid) = (indrelid, indexrelid))
-    UNION ALL
-    SELECT CASE contype WHEN 'f' THEN 'reference' ELSE 'index' END, 'ALTER TABLE',
-           format('ADD CONSTRAINT %%I %%s%%s', conname, pg_get_constraintdef(oid),
-                  CASE contype WHEN 'f' THEN ' NOT VALID' END)
-    FROM pg_constraint WHERE conrelid = %(table)s::regclass AND contype IN ('p', 'u', 'x', 'f') AND conparentid = 0
-    UNION ALL
-    SELECT 'grant', format('GRANT %%s ON', privilege_type),
-           concat('TO ', coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'),
-                  CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)
-    FROM pg_class, aclexplode(relacl) WHERE oid = %(table)s::regclass AND grantee <> relowner"""
-
-
-def list_local_objects(connection: Connection, partition: str) -> list[tuple[str, str, str]]:
-    """List the indexes, keys and grants that a partition does not inherit, as pg_partman's template gives them.
-
-    Each has its kind, and the SQL before and after the table's name that creates it.
-    """
-    return fetch(connection, _OWN_OBJECTS, {"table": regclass(partition)})
-
-
-def recreate_objects(connection: Connection, table: str, objects: Sequence[Sequence[str]], *kinds: str) -> None:
-    """Give a table some kinds of `list_local_objects`. One that names a dropped column, table or role is logged."""
-    for _, prefix, suffix in (entry for entry in objects if entry[0] in kinds):
-        execute(connection, "SAVEPOINT recreate")
-        try:
-            execute_format(connection, "{} {} {}", sql.SQL(prefix), table, sql.SQL(suffix))
-        except ProgrammingError as exc:
-            execute(connection, "ROLLBACK TO recreate")
-            log.warning("not restored statement=%s %s %s cause=%s", prefix, table, suffix, exc.diag.message_primary)
 
 
 def is_constraint_violation(error: Exception) -> bool:
     """Return whether a mapped error says that a constraint refused a row."""
     return isinstance(error.__cause__, IntegrityError)
-
-
-def remove_staging_traces(connection: Connection, partition: str, built_as: str) -> None:
-    """Drop the CHECK on an attached partition's bounds, and name its indexes after it instead of its earlier name."""
-    schema, name = partition.split(".", 1)
-    arguments = {"table": regclass(partition), "old": built_as.split(".", 1)[1], "new": name}
-    checks = "SELECT conname FROM pg_constraint WHERE (conrelid, contype, coninhcount) = (%(table)s::regclass, 'c', 0)"
-    for (check,) in fetch(connection, checks, arguments):
-        execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT {}", partition, sql.Identifier(check))
-    indexes = """SELECT relname, replace(relname, %(old)s, %(new)s) FROM pg_index JOIN pg_class ON oid = indexrelid
-                 WHERE indrelid = %(table)s::regclass"""
-    for old_name, new_name in fetch(connection, indexes, arguments):
-        if not partitions.relation_exists(connection, f"{schema}.{new_name}"):
-            execute_format(connection, "ALTER INDEX {} RENAME TO {}", f"{schema}.{old_name}", sql.Identifier(new_name))
 
 
 def foreign_keys(connection: Connection, table: str) -> list[tuple[str, str, str]]:
@@ -111,6 +59,9 @@ def drop_owner_dependencies(connection: Connection, table: str, key: Sequence[st
     triggers = "SELECT tgname FROM pg_trigger WHERE tgrelid = %s::regclass AND NOT tgisinternal"
     for (name,) in fetch(connection, triggers, (regclass(table),)):
         execute_format(connection, "DROP TRIGGER {} ON {}", sql.Identifier(name), table)
+    # Row-level security stays enabled, so the partition's grants show no row.
+    for (name,) in fetch(connection, "SELECT polname FROM pg_policy WHERE polrelid = %s::regclass", (regclass(table),)):
+        execute_format(connection, "DROP POLICY {} ON {}", sql.Identifier(name), table)
 
 
 def copy_owner(connection: Connection, table: str, like: str) -> None:

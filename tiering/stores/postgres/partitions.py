@@ -344,7 +344,7 @@ def drop_foreign_keys(connection: Connection, table: str) -> None:
     """Drop a detached partition's foreign keys, which would prevent the referenced rows from ever being deleted."""
     keys = fetch(
         connection,
-        "SELECT conname FROM pg_constraint WHERE conrelid = to_regclass(%s) AND contype = 'f'",
+        "SELECT conname FROM pg_constraint WHERE conrelid = to_regclass(%s) AND contype = 'f' AND conparentid = 0",
         (regclass(table),),
     )
     for (name,) in keys:

@@ -1,0 +1,239 @@
+"""Build a returning partition from its parent's present definition and its own recorded one (partition_record.py).
+
+Whatever needs a scan or a rewrite is applied to the empty stage table. Triggers, policies and grants come after the
+rows, in the transaction that attaches it. Functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset, Unit
+from tiering.model.partition_definition import PartitionDefinition, RebuildPhase
+from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres.connection import execute, execute_format
+from tiering.stores.postgres.partition_record import COMPRESSION, INDEX_METHOD, POLICY_CLAUSES, STORAGE, fetch_about
+from tiering.stores.postgres.partitions import quote_name, regclass
+
+log = logging.getLogger(__name__)
+
+_OUTDATED = ("42", "3F", "22", "0A", "55000")
+"""The SQLSTATEs of a statement that no longer fits the schema, as when its column, role or enum label is gone."""
+
+_PARENT_COLUMNS = f"""
+    SELECT attname, concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
+               'COMPRESSION ' || nullif({COMPRESSION}, 'DEFAULT'),
+               'COLLATE ' || nullif(attcollation, typcollation)::regcollation,
+               CASE attgenerated WHEN '' THEN 'DEFAULT (' || pg_get_expr(adbin, adrelid) || ')'
+                                 ELSE 'GENERATED ALWAYS AS (' || pg_get_expr(adbin, adrelid) || ') STORED' END),
+           attnotnull,
+           (SELECT conname FROM pg_constraint WHERE (conrelid, contype, conkey[1]) = (attrelid, 'n', attnum))
+    FROM pg_attribute JOIN pg_type t ON t.oid = atttypid LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    WHERE attrelid = {{table}}::regclass AND attnum > 0 ORDER BY attnum"""
+_PARENT_CLAUSES = f"""
+    SELECT format('ALTER %I SET STORAGE %s', attname, {STORAGE}) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+    WHERE attrelid = {{table}}::regclass AND attstorage <> typstorage
+    UNION ALL
+    SELECT format('ADD CONSTRAINT %I %s', conname, pg_get_constraintdef(oid)) FROM pg_constraint
+    WHERE conrelid = {{table}}::regclass AND contype = 'c' AND convalidated"""
+_PARENT_INDEXES = f"""
+    SELECT relname, coalesce(spcname, ''), pg_get_constraintdef(k.oid),
+           CASE WHEN indisunique THEN 'UNIQUE INDEX' ELSE 'INDEX' END, {INDEX_METHOD}
+    FROM pg_index JOIN pg_class i ON i.oid = indexrelid LEFT JOIN pg_tablespace s ON s.oid = reltablespace
+    LEFT JOIN pg_constraint k ON (conrelid, conindid) = (indrelid, indexrelid) AND contype <> 'f'
+    WHERE indrelid = {{table}}::regclass ORDER BY indexrelid"""
+_CHECKS = """SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint
+             WHERE conrelid = {table}::regclass AND contype = 'c'"""
+_ROW_TRIGGERS = (
+    "SELECT tgname FROM pg_trigger WHERE tgrelid = {table}::regclass AND NOT tgisinternal AND tgtype & 1 = 1"
+)
+_GRANTEES = """SELECT DISTINCT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') FROM pg_class, aclexplode(relacl)
+               WHERE oid = {table}::regclass AND grantee <> relowner"""
+
+# The parent stands in if only the default partition is left, which may be ours.
+_SIBLINGS = """
+    WITH parts AS (SELECT c.* FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE inhparent = {table}::regclass),
+         siblings AS (TABLE parts UNION ALL
+                      SELECT * FROM pg_class WHERE oid = {table}::regclass AND (SELECT count(*) FROM parts) <= 1)"""
+_ASSUMED_CLAUSES = f"""{_SIBLINGS}
+    SELECT 'REPLICA IDENTITY FULL' FROM siblings WHERE relreplident IN ('f', 'i')
+    UNION SELECT format('SET TABLESPACE %I', spcname) FROM pg_class c JOIN pg_tablespace s ON s.oid = reltablespace
+    WHERE c.oid = {{table}}::regclass"""
+_PROTECTED_SIBLINGS = f"""{_SIBLINGS}
+    SELECT relforcerowsecurity, (SELECT coalesce(jsonb_object_agg(polname, {POLICY_CLAUSES}), jsonb_build_object())
+                                 FROM pg_policy WHERE polrelid = s.oid)
+    FROM siblings s WHERE relrowsecurity ORDER BY relname"""
+
+
+def upgrade_definition(partition: str, objects: Sequence[Sequence[str]]) -> PartitionDefinition:
+    """Convert the indexes, keys and grants that releases up to 0.4.0 recorded."""
+    phases = {"index": RebuildPhase.EMPTY, "reference": RebuildPhase.FOREIGN_KEYS, "grant": RebuildPhase.FILLED}
+    statements = []
+    for kind, prefix, suffix in objects:
+        table = partition if kind == "grant" else _staged_name(partition)
+        statements.append((phases[kind], f"{prefix} {regclass(table)} {suffix}"))
+    return PartitionDefinition(statements=tuple(statements))
+
+
+def _staged_name(partition: str) -> str:
+    return f"tiering_stage.{partition.split('.', 1)[1]}"
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionRebuild:
+    """Turns the table `stage` into the partition `name`. `column_names` are the hot table's, by field id."""
+
+    dataset: Dataset
+    unit: Unit
+    stage: str
+    name: str
+    definition: PartitionDefinition
+    column_names: Mapping[int, str]
+
+    def create(self, connection: Connection) -> None:
+        """Create the empty stage table, with its storage settings, indexes and valid constraints."""
+        parent = self.dataset.hot_table
+        table = _staged_name(self.name)  # PostgreSQL names new indexes after it
+        execute(connection, "SET LOCAL default_tablespace = ''")
+        create = "CREATE TABLE {} ({}, CONSTRAINT tiering_bounds CHECK ({})) USING heap"
+        bounds = partitions.unit_condition(self.unit, self.dataset)
+        execute_format(connection, create, table, self._define_columns(connection), bounds)
+        for (grantee,) in fetch_about(connection, table, _GRANTEES):  # from ALTER DEFAULT PRIVILEGES
+            execute_format(connection, "REVOKE ALL ON {} FROM {}", table, sql.SQL(grantee))
+        for (clause,) in fetch_about(connection, parent, _PARENT_CLAUSES):
+            execute_format(connection, "ALTER TABLE {} {}", table, sql.SQL(clause))
+        if not self.definition.version:
+            clauses = fetch_about(connection, parent, _ASSUMED_CLAUSES)
+            self._try_each(connection, [f"ALTER TABLE {regclass(table)} {clause}" for (clause,) in clauses])
+        self._create_parent_indexes(connection, table)
+        self._replay(connection, table, RebuildPhase.EMPTY)
+        partitions.rename_table(connection, table, self.stage)
+
+    def add_foreign_keys(self, connection: Connection) -> None:
+        """Add the partition's own valid foreign keys, for the caller to validate."""
+        table = _staged_name(self.name)
+        partitions.rename_table(connection, self.stage, table)
+        self._replay(connection, table, RebuildPhase.FOREIGN_KEYS)
+        partitions.rename_table(connection, table, self.stage)
+
+    def plan_protection(self, connection: Connection) -> list[str]:
+        """Return the statements that protect it like its siblings, unless its own row-level security is recorded."""
+        if self.definition.statements_of(RebuildPhase.ROW_SECURITY):
+            return []
+        siblings = fetch_about(connection, self.dataset.hot_table, _PROTECTED_SIBLINGS)
+        if not siblings:
+            return []
+        table = regclass(self.name)
+        statements = [f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY"]
+        if any(is_forced for is_forced, _ in siblings):
+            statements.append(f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
+        if len({frozenset(policies.values()) for _, policies in siblings}) > 1:
+            log.warning("%s gets row-level security without policies: its siblings' differ. Create its own.", self.name)
+        elif policies := siblings[0][1]:
+            creations = [f"CREATE POLICY {quote_name(name)} ON {table} {clauses}" for name, clauses in policies.items()]
+            statements.append("; ".join(creations))
+        return statements
+
+    def attach(self, connection: Connection, protection: Sequence[str]) -> None:
+        """Give the filled stage table its name, the rest of its definition and `plan_protection`, and attach it."""
+        parent = self.dataset.hot_table
+        partitions.rename_table(connection, self.stage, self.name)
+        owner_partitions.copy_owner(connection, self.name, parent)
+        self._replay(connection, self.name, RebuildPhase.FILLED, RebuildPhase.ROW_SECURITY)
+        self._try_each(connection, protection)
+        own_checks = dict(fetch_about(connection, self.name, _CHECKS))
+        for name, check in fetch_about(connection, parent, _CHECKS):
+            if name not in own_checks:  # it is NOT VALID, so the rows need not meet it
+                statement = "ALTER TABLE {} ADD CONSTRAINT {} {}"
+                execute_format(connection, statement, self.name, sql.Identifier(name), sql.SQL(check))
+        for (name,) in fetch_about(connection, parent, _ROW_TRIGGERS):  # the parent may have taken one over
+            execute_format(connection, "DROP TRIGGER IF EXISTS {} ON {}", sql.Identifier(name), self.name)
+        with self._inheriting_foreign_keys(connection):
+            partitions.attach(connection, parent, self.name, self.unit, self.dataset)
+        execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT tiering_bounds", self.name)
+        self._try_each(connection, self.definition.statements_of(RebuildPhase.ATTACHED))
+
+    def _define_columns(self, connection: Connection) -> sql.SQL:
+        """Define the parent's columns, in the partition's order."""
+        definitions = {}
+        for name, text, is_not_null, constraint in fetch_about(connection, self.dataset.hot_table, _PARENT_COLUMNS):
+            if constraint:
+                text += f" CONSTRAINT {quote_name(self.definition.constraint_names.get(constraint, constraint))}"
+            definitions[name] = f"{text} NOT NULL" if is_not_null else text
+        recorded_names = [self.column_names.get(field_id, name) for name, field_id in self.definition.columns]
+        names = dict.fromkeys([*recorded_names, *definitions])
+        return sql.SQL(", ".join(definitions[name] for name in names if name in definitions))
+
+    def _create_parent_indexes(self, connection: Connection, table: str) -> None:
+        set_tablespace = "SELECT set_config('default_tablespace', %s, true)"
+        for index, tablespace, key, kind, method in fetch_about(connection, self.dataset.hot_table, _PARENT_INDEXES):
+            name = self.definition.index_names.get(index)
+            if name == "":
+                continue
+            quoted_name = ""
+            if name and not partitions.relation_exists(connection, f"tiering_stage.{name}"):
+                quoted_name = quote_name(name)
+            execute(connection, set_tablespace, (tablespace,))
+            if key:
+                constraint = f"CONSTRAINT {quoted_name}" if quoted_name else ""
+                execute(connection, f"ALTER TABLE {regclass(table)} ADD {constraint} {key}")
+            else:
+                execute(connection, f"CREATE {kind} {quoted_name} ON {regclass(table)} {method}")
+        execute(connection, set_tablespace, ("",))
+
+    @contextmanager
+    def _inheriting_foreign_keys(self, connection: Connection) -> Iterator[None]:
+        """Make an attach adopt the copies of the parent's keys: of equal keys, it takes the first by name."""
+        own_names = {name for name, _, _ in owner_partitions.foreign_keys(connection, self.name)}
+        parent_keys = owner_partitions.foreign_keys(connection, self.dataset.hot_table)
+        names = {name: self.definition.constraint_names.get(name, name) for name, _, _ in parent_keys}
+        with _renaming(connection, self.name, "CONSTRAINT", {name: names[name] for name in own_names & names.keys()}):
+            yield
+
+    def _replay(self, connection: Connection, table: str, *phases: RebuildPhase) -> None:
+        """Run recorded statements while the columns have the names that they had then."""
+        old_names = {}
+        for name, field_id in self.definition.columns:
+            if self.column_names.get(field_id, name) != name:
+                old_names[self.column_names[field_id]] = name
+        for field_id, name in self.column_names.items():
+            if name in old_names.values():  # another column has taken an old name
+                old_names.setdefault(name, f"tiering_f{field_id}")
+        _rename_columns(connection, table, old_names)
+        self._try_each(connection, self.definition.statements_of(*phases))
+        _rename_columns(connection, table, {old: new for new, old in old_names.items()})
+
+    def _try_each(self, connection: Connection, statements: Iterable[str]) -> None:
+        """Run statements, and log the outdated ones: a migration must not keep rows from returning."""
+        for statement in statements:
+            execute(connection, "SAVEPOINT rebuild")
+            try:
+                execute(connection, f"{statement}; RELEASE rebuild")
+            except psycopg2.Error as exc:
+                if not (exc.pgcode or "").startswith(_OUTDATED):
+                    raise
+                execute(connection, "ROLLBACK TO rebuild; RELEASE rebuild")
+                log.warning("not restored on %s: %s. It was: %s", self.name, exc.diag.message_primary, statement)
+
+
+def _rename_columns(connection: Connection, table: str, new_names: Mapping[str, str]) -> None:
+    with _renaming(connection, table, "COLUMN", new_names):
+        pass
+
+
+@contextmanager
+def _renaming(connection: Connection, table: str, kind: str, new_names: Mapping[str, str]) -> Iterator[None]:
+    """Rename columns or constraints, which may swap names. In the body, they have temporary names that sort first."""
+    statement = f"ALTER TABLE {{}} RENAME {kind} {{}} TO {{}}"
+    for number, name in enumerate(new_names):
+        execute_format(connection, statement, table, sql.Identifier(name), sql.Identifier(f" tiering {number}"))
+    yield
+    for number, name in enumerate(new_names.values()):
+        execute_format(connection, statement, table, sql.Identifier(f" tiering {number}"), sql.Identifier(name))
