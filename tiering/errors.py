@@ -126,7 +126,11 @@ class DuplicateRows(PermanentError):
     """Rows of a unit share values that must be unique. The unit is quarantined; other units continue."""
 
 
-class ValueTooLarge(PermanentError):
+class UnsupportedValue(PermanentError):
+    """A value would not return from the lake as it is. Its unit is quarantined before it moves."""
+
+
+class ValueTooLarge(UnsupportedValue):
     """A value or row is above the supported size. Its unit is quarantined before it moves; other units continue."""
 
 

@@ -13,6 +13,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.live_view import suspend_view
 from tiering.model import Dataset
+from tiering.model.columns import without_schema
 from tiering.stores.ledger.columns import known_columns, put_columns, tagged_columns
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, partitions
@@ -72,7 +73,8 @@ def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
         take_advisory_lock(ledger, f"tiering.columns.{dataset.name}")
         source, columns = known_columns(ledger, dataset.name)
         for column in columns:
-            if column.pg_type.removesuffix("[]") in enums:
+            enum = column.pg_type.removesuffix("[]")
+            if enum in enums or without_schema(enum) in enums:  # 0.4.0 may have begun the migration
                 pg_type = "text[]" if column.pg_type.endswith("[]") else "text"
                 put_columns(ledger, dataset.name, source, [replace(column, pg_type=pg_type)])
 

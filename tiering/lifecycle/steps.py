@@ -300,7 +300,7 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
         }
         with _explain_forced_duplicates(context):
             new_record = retry_conflicts(by_step[step], context)
-    except (errors.IncompatibleColumns, errors.DuplicateRows, errors.DocumentConflict, errors.ValueTooLarge) as exc:
+    except (errors.IncompatibleColumns, errors.DuplicateRows, errors.DocumentConflict, errors.UnsupportedValue) as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED
         return StepResult(_quarantine_move(context, str(exc), resume_at))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -32,7 +33,7 @@ class Column:
 
     Attributes:
         name: as in PostgreSQL; unique in its table.
-        pg_type: `format_type()` output, e.g. "numeric(18,8)", "character varying(32)".
+        pg_type: `format_type()` output, e.g. "numeric(18,8)", "character varying(32)", "public.citext".
         precision, scale: of a DECIMAL, else 0.
         field_id: the Iceberg field id: stable for the life of the lake table, 1-based.
         nullable: False when NOT NULL is declared.
@@ -79,3 +80,12 @@ EXACT_COLUMN = "_exact"
 """Extra text column of every lake table: JSON object of column → PostgreSQL text, for the values of a
 row that the typed column cannot hold (numeric NaN and ±infinity, infinite dates, year 294276); the
 typed column is then null. NULL in nearly every row."""
+
+
+TYPE_SCHEMA = r'^(("[^"]*")+|\w+)\.'
+"""Matches the schema in a type's name, in Python and in PostgreSQL."""
+
+
+def without_schema(pg_type: str) -> str:
+    """Return a type's name without its schema."""
+    return re.sub(TYPE_SCHEMA, "", pg_type)

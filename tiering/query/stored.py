@@ -18,6 +18,7 @@ from tiering import errors
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
+from tiering.model.columns import without_schema
 from tiering.model.table_time import epoch_number, is_epoch, time_literal
 from tiering.model.trading import (
     SYMBOL_COLUMN,
@@ -89,7 +90,10 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
     """Read a table's rows from all tiers, each once and in order. The last column is `_exact`. Raises like `query`."""
     names = {*selection.columns, *dataset.key, *(equality.column for equality in selection.filters)}
     columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in names}
-    if len(columns) < len(names) or any(columns[name].pg_type != kind for name, kind in selection.columns.items()):
+    types = {name: without_schema(column.pg_type) for name, column in columns.items()}
+    if len(columns) < len(names) or any(
+        types[name] != without_schema(kind) for name, kind in selection.columns.items()
+    ):
         raise errors.StoreUnavailable("read", dataset.name, "its columns have just changed", "Retry.")
     keys = [
         BoundFilter(equality.column, "=", tuple(equality.texts))

@@ -10,7 +10,7 @@ from tests.support.pg_tables import connect, run
 from tests.support.pieces import shorten_pieces
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW, Installation
-from tiering.lifecycle.tables.large_values import VALUE_BYTES_MAX
+from tiering.lifecycle.tables.supported_values import VALUE_BYTES_MAX
 from tiering.stores.postgres.connection import Postgres, identifier
 from tiering.stores.postgres.read_only_engine import read_rows
 from tiering.stores.warm.segments import SEGMENT_BYTES

@@ -14,7 +14,8 @@ from tests.support.setups.table_dataset import open_world
 from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.stores.postgres_login import connection_arguments
-from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.backup.stores.configuration import postgres_settings
+from tiering.stores.postgres.connection import Postgres, execute, fetch, owner_settings
 
 
 def alter_database(url, *settings):
@@ -28,6 +29,26 @@ def test_sessions_override_idle_timeouts(fresh_settings):
     alter_database(fresh_settings.hot_pg_url, *(f"{limit} = '1h'" for limit in limits))
     with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database, database.transaction("ask", "") as session:
         assert [fetch(session, f"SHOW {limit}") for limit in limits] == [[("0",)]] * 2
+
+
+def test_a_configuration_backup_has_the_settings_that_sessions_override(fresh_settings):
+    alter_database(fresh_settings.hot_pg_url, "array_nulls = off")
+    with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database:
+        assert b"array_nulls = off  # database" in postgres_settings(database)
+
+
+def test_sessions_append_only_extension_schemas_that_strangers_cannot_write(fresh_settings):
+    alter_database(fresh_settings.hot_pg_url, "search_path = app", "lc_monetary = 'POSIX'")
+    with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database:
+        with database.transaction("set up", "site") as connection:
+            for name in ("ltree", "citext", "hstore"):
+                execute(connection, f"CREATE SCHEMA {name}; CREATE EXTENSION {name} SCHEMA {name}")
+            execute(connection, "GRANT CREATE ON SCHEMA citext TO PUBLIC; ALTER SCHEMA hstore OWNER TO pg_monitor")
+        show = "SELECT current_setting('search_path'), current_setting('lc_monetary')"
+        with closing(database.connect()) as session:
+            with owner_settings(session):
+                assert fetch(session, show) == [("app", "POSIX")]
+            assert fetch(session, show) == [("app, ltree", "C")]
 
 
 def test_client_uses_the_root_certificate_in_the_url(settings, tmp_path):

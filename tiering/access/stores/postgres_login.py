@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from tiering.errors import SettingsError
 from tiering.lifecycle.cache import CLIENT_NAME
 from tiering.stores.postgres import startup
-from tiering.stores.postgres.connection import SESSION_SETTINGS, map_errors
+from tiering.stores.postgres.connection import EXTEND_SEARCH_PATH, SESSION_SETTINGS, map_errors
 from tiering.stores.postgres.urls import parse_options, parse_url, system_ca_file
 
 CONNECT_SECONDS = 2.0
@@ -110,6 +110,7 @@ async def open_session(url: SecretStr, name: str, dsn: str, server_settings: Map
             missing_settings = parse_options(own_settings.pop("options", "")) | own_settings | missing_settings
         if missing_settings:
             await connection.execute(_SET_ALL, list(missing_settings), list(missing_settings.values()))
+        await connection.execute(EXTEND_SEARCH_PATH)
     except BaseException:
         connection.terminate()
         raise

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import re
 from contextlib import closing
+from functools import partial
 
 from pydantic import SecretStr
 from redis.exceptions import ResponseError
 
 from tiering.stores.postgres.connection import Postgres, fetch
+from tiering.stores.postgres.sessions import track_session
+from tiering.stores.postgres.startup import open_session
+from tiering.stores.postgres.urls import parse_url
 from tiering.stores.redis.errors import connect_node, map_redis_errors
 
 HIDDEN = "(hidden)"
@@ -32,7 +36,12 @@ _ROLE_SETTINGS = """
 def postgres_settings(database: Postgres) -> bytes:
     """List the non-default settings of the server, its databases and its roles."""
     with database.transaction("read settings of", database.name, read_only=True) as connection:
-        settings, roles = fetch(connection, _SETTINGS), fetch(connection, _ROLE_SETTINGS)
+        roles = fetch(connection, _ROLE_SETTINGS)
+        # Our usual sessions hide the server's value of each setting that they override.
+        parameters = {"connect_timeout": 5} | parse_url(database.url, database.name)
+        track = partial(track_session, url=database.url)
+        with closing(open_session(parameters, {"client_encoding": "UTF8"}, track)) as plain_session:
+            settings = fetch(plain_session, _SETTINGS)
     lines = [
         f"{name} = {redact_setting(str(name), f'{value}{unit}')}  # {source}" for name, value, unit, source in settings
     ]

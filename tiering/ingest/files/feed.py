@@ -15,7 +15,7 @@ from pyarrow import csv
 from tiering import errors
 from tiering.ingest.files.plan.values import ParseProblems
 from tiering.ingest.files.reading import TableReader
-from tiering.stores.postgres.connection import column_list, execute, map_errors
+from tiering.stores.postgres.connection import column_list, execute, map_errors, owner_settings
 
 READ_BYTES = 1 << 20
 
@@ -80,7 +80,7 @@ def _try_copy(
 def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Chunks) -> int:
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(table, column_list(columns))
     feed: Any = _CopyFeed(source)
-    with closing(source), connection.cursor() as cursor:
+    with closing(source), owner_settings(connection), connection.cursor() as cursor:
         try:
             cursor.copy_expert(statement, feed, READ_BYTES)
         except Exception as exc:

@@ -22,7 +22,15 @@ from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.connection import (
+    column_list,
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    identifier,
+    owner_settings,
+)
 from tiering.stores.postgres.late_guard import Bounds, bypass_guard, multirange
 from tiering.stores.postgres.times import as_timestamptz
 
@@ -60,8 +68,9 @@ def load_staged(
     if rows is None:
         table = _create_staging_table(connection, "loaded_text", dict.fromkeys(types, "text"))
         rows = copy_in(connection, table, reader, [LINE, *types])
-        _refuse_invalid_values(connection, subject, dataset, types)
-        _cast_staged_rows(connection, types)
+        with owner_settings(connection):
+            _refuse_invalid_values(connection, subject, dataset, types)
+            _cast_staged_rows(connection, types)
     keyed = replace(dataset, key=dataset.table_key or dataset.key)  # the time is then a value like any other
     repeat_note = _deduplicate_rows(connection, subject, keyed, types)
     execute(connection, sql.SQL("CREATE INDEX ON pg_temp.loaded ({})").format(column_list(dataset.key)))

@@ -14,9 +14,9 @@ from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, run_concurrently, verify_copy
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.value_changes import require_converted
-from tiering.lifecycle.tables.large_values import require_supported_sizes
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stage import Fence, Stage
+from tiering.lifecycle.tables.supported_values import require_supported_values
 from tiering.model import State, Tier, Transition
 from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -32,7 +32,7 @@ class TableHotToWarm(CheckedTransitionEffects):
         """Take the unit out of the hot table. Waits for writes in progress; later ones become late rows."""
         context.columns()  # raises on an incompatible type change before anything has moved
         require_converted(context.stores, context.dataset, tuple(ChangeKind))
-        require_supported_sizes(context)
+        require_supported_values(context)
         return sealer_of(context.stores, context.dataset).seal_unit(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:

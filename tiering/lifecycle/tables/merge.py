@@ -26,10 +26,10 @@ from tiering.lifecycle.move_context import (
 )
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables import hot_to_warm, merge_cold
-from tiering.lifecycle.tables.large_values import require_supported_sizes
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stage import Stage
 from tiering.lifecycle.tables.stored_rows import rows_by_keys
+from tiering.lifecycle.tables.supported_values import require_supported_values
 from tiering.lifecycle.tables.unique_values import require_unique_values
 from tiering.model import Column, ColumnPrint, Dataset, Fingerprint, State, Tier
 from tiering.model.migration import ChangeKind
@@ -45,7 +45,6 @@ from tiering.stores.postgres.connection import (
     fetch,
     identifier,
 )
-from tiering.stores.postgres.copy import prepare_session
 from tiering.stores.postgres.fingerprint import fingerprint
 from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.unique_indexes import (
@@ -62,7 +61,7 @@ class TableMerge(CheckedTransitionEffects):
         """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
         context.columns()  # raises on an incompatible type change before anything has moved
         require_converted(context.stores, context.dataset, tuple(ChangeKind))
-        require_supported_sizes(context)
+        require_supported_values(context)
         return sealer_of(context.stores, context.dataset).seal_late_rows(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
@@ -222,7 +221,6 @@ def _hash_whole_rows(context: MoveContext, relation: sql.Composable, columns: tu
     statement = sql.SQL('SELECT count(*), coalesce(sum(hashtextextended(ROW({})::text COLLATE "C", 0)), 0) FROM {}')
 
     def hash_piece(connection: Connection, piece: sql.Composable) -> Fingerprint:
-        prepare_session(connection)  # pooled sessions could otherwise print money differently
         [(row_count, hash_sum)] = fetch(connection, statement.format(sql.SQL(", ").join(values), piece))
         return Fingerprint(row_count, (ColumnPrint("*", row_count, int(hash_sum) % 2**64),))
 

@@ -69,6 +69,8 @@ def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | Non
     yield from summarize_faults(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), "units can move")
     if facts.encoding != "UTF8":
         text = f"the database's encoding is {facts.encoding}, so it rejects characters outside that encoding"
+        if facts.encoding == "SQL_ASCII":
+            text = "the database's encoding is SQL_ASCII, so a unit is quarantined if it has text that is not UTF-8"
         yield DoctorRemark(
             server, "text", DoctorVerdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'."
         )

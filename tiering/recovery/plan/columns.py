@@ -8,6 +8,7 @@ from dataclasses import replace
 from tiering import errors
 from tiering.lifecycle.plan.columns import is_compatible_type
 from tiering.model import LakeColumn
+from tiering.model.columns import without_schema
 from tiering.recovery.plan.reconcile import LakeObject
 
 
@@ -37,9 +38,9 @@ def columns_from_footers(
     dropped = [column for column in by_id.values() if not column.is_live]
     for attnum, name, pg_type in hot_columns:
         if name not in newest_ids:
-            _require_new_column(
-                dataset, name, [column.name for column in dropped if is_compatible_type(column.pg_type, pg_type)]
-            )
+            bare_type = without_schema(pg_type)  # as in the files of releases up to 0.4.0
+            candidates = [old.name for old in dropped if is_compatible_type(without_schema(old.pg_type), bare_type)]
+            _require_new_column(dataset, name, candidates)
             field_id = max(by_id) + 1
             by_id[field_id] = LakeColumn(field_id, name, pg_type, attnum)
     columns = []

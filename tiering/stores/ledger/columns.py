@@ -15,10 +15,23 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import LakeColumn
+from tiering.model.columns import TYPE_SCHEMA
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_one, fetch_value
-from tiering.stores.postgres.partitions import column_defaults, numbered_columns, regclass
+from tiering.stores.postgres.partitions import COLUMN_TYPE, column_defaults, numbered_columns, regclass
 
 _TAG = "tiering field "
+
+# A recorded type with its present schema: it may have been moved, and releases up to 0.4.0 left out a schema that was
+# on the search_path. The warm table's column has the type itself. Without that table, the path decides as it did then.
+_PRESENT_TYPE = f"""coalesce(
+    (SELECT present FROM pg_class w JOIN pg_attribute a ON attrelid = w.oid, {COLUMN_TYPE} present
+     WHERE (relnamespace, relname) = (to_regnamespace('warm'), %(dataset)s) AND atttypid >= 16384  -- not built in
+       AND col_description(w.oid, a.attnum) = '{_TAG}' || field_id
+       AND regexp_replace(present, %(schema)s, '') = regexp_replace(c.pg_type, %(schema)s, '') LIMIT 1),
+    CASE WHEN c.pg_type !~ %(schema)s THEN (
+        SELECT nullif(typnamespace::regnamespace::text, 'pg_catalog') || '.' || c.pg_type FROM pg_type
+        WHERE oid = to_regtype(c.pg_type)) END,
+    c.pg_type)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +84,10 @@ def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeC
     # Through JSON, so that a reader that may not migrate can use a ledger from before version 3.
     rows = fetch(
         connection,
-        """SELECT source, field_id, name, pg_type, attnum, is_live, j ->> 'initial_default',
+        f"""SELECT source, field_id, name, {_PRESENT_TYPE}, attnum, is_live, j ->> 'initial_default',
                   (j ->> 'unknown_until')::timestamptz, (j ->> 'is_examined')::boolean IS TRUE
-           FROM tiering.lake_column c, to_jsonb(c) j WHERE dataset = %s ORDER BY field_id""",
-        (dataset,),
+           FROM tiering.lake_column c, to_jsonb(c) j WHERE dataset = %(dataset)s ORDER BY field_id""",
+        {"dataset": dataset, "schema": TYPE_SCHEMA},
     )
     return (rows[0][0] if rows else ""), [LakeColumn(*row[1:]) for row in rows]
 

@@ -22,7 +22,8 @@ from tiering.stores.postgres.pool import ConnectionPool
 from tiering.stores.postgres.startup import REJECTED_OPTIONS, open_session
 from tiering.stores.postgres.urls import parse_url
 
-# Every session uses the same settings, so that text forms and hashes of values do not depend on the client.
+# Every session uses the same settings, so that text forms and hashes of values do not depend on the client,
+# the role or the database. docs/reference/servers.md says which ones stay the owner's.
 SESSION_SETTINGS = {
     "TimeZone": "UTC",
     "DateStyle": "ISO, YMD",
@@ -30,6 +31,19 @@ SESSION_SETTINGS = {
     "extra_float_digits": "3",
     "bytea_output": "hex",
     "client_encoding": "UTF8",
+    "timezone_abbreviations": "Default",
+    "array_nulls": "on",  # or a NULL in an array would return as the text 'NULL'
+    "xmloption": "content",
+    "xmlbinary": "base64",
+    "standard_conforming_strings": "on",
+    "backslash_quote": "safe_encoding",
+    "transform_null_equals": "off",
+    "quote_all_identifiers": "off",  # it changes the names of types
+    "gin_fuzzy_search_limit": "0",  # or an index scan would skip rows
+    "default_transaction_isolation": "read committed",
+    "default_table_access_method": "heap",  # pieces are ranges of pages
+    "exit_on_error": "off",  # we recover from expected errors with savepoints
+    "client_min_messages": "notice",
     "synchronous_commit": "on",
     # Server-side keepalives: otherwise the lease of a host that disappeared would last for hours, until TCP gives up.
     "tcp_keepalives_idle": "30",
@@ -43,6 +57,27 @@ SESSION_SETTINGS = {
     "jit": "off",  # our scans are too short for JIT compilation to pay off
 }
 
+EXTEND_SEARCH_PATH = """
+    SELECT set_config('search_path', concat_ws(', ', nullif(current_setting('search_path'), ''),
+                                               string_agg(quote_ident(nspname), ', ' ORDER BY nspname)), false)
+    FROM pg_namespace
+    WHERE oid IN (SELECT opcnamespace FROM pg_opclass WHERE opcdefault) AND nspname <> ALL (current_schemas(true))
+      AND NOT EXISTS (
+        SELECT FROM aclexplode(nspacl || acldefault('n', nspowner)), pg_database
+        WHERE datname = current_database() AND privilege_type = 'CREATE' AND grantee <> 'pg_database_owner'::regrole
+          AND NOT pg_has_role(grantee, datdba, 'MEMBER') AND NOT pg_has_role(grantee, current_user, 'MEMBER'))
+    HAVING count(*) > 0"""
+"""Appends the schemas that have the comparison operators of extension types, such as `ltree` and `citext`.
+
+The owner's path stays in front, for its triggers and a user's SQL. A schema in which a less privileged role can create
+objects is left out, because that role could plant a function for us to call (CVE-2018-1058).
+"""
+
+# Not startup options, which would hide the values that `owner_settings` needs.
+_AFTER_LOGIN = f"""SELECT set_config('tiering.owner_path', current_setting('search_path'), false),
+                          set_config('tiering.owner_currency', current_setting('lc_monetary'), false);
+                   SET lc_monetary = 'C'; {EXTEND_SEARCH_PATH}"""
+
 KEEPALIVES = {"keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
 """Client-side keepalives, so that we do not wait forever for an unreachable server."""
 
@@ -52,6 +87,7 @@ LOCK_TIMEOUT_MS = 2000
 READ_ONLY = "25006"
 """The SQLSTATE of a write to a former primary, whose connections survive a failover."""
 
+_ENCODING_HINT = "Correct the value. If its row has moved, see docs/reference/limits.md#values-that-cannot-return."
 _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is the server
     ("28", errors.AccessDenied, "Check the user and password in the TIERING_*_PG_URL."),
     ("3D000", errors.NotFound, "Create the database, or correct its name in the TIERING_*_PG_URL."),
@@ -79,6 +115,8 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
     ("57014", errors.StoreUnavailable, "The statement was cancelled or timed out; it will be retried."),
     ("58", errors.StoreUnavailable, "The server reports a system error; see its log."),
     ("08", errors.StoreUnavailable, "The connection broke; it will be retried."),
+    ("22021", errors.PermanentError, _ENCODING_HINT),
+    ("22P05", errors.PermanentError, _ENCODING_HINT),
     ("XX", errors.PermanentError, "The server reports corruption or an internal error; check its log first."),
 )
 
@@ -161,7 +199,8 @@ class Postgres:
     def _connect_once(self) -> Connection:
         defaults = {"connect_timeout": 5, "application_name": "tiering", **KEEPALIVES}
         version = {"tiering.ledger_version": str(LEDGER_VERSION)}  # see refuse_older_program in ledger_2.sql
-        return open_session(defaults | parse_url(self.url, self.name), SESSION_SETTINGS | version, self._track_session)
+        parameters = defaults | parse_url(self.url, self.name)
+        return open_session(parameters, SESSION_SETTINGS | version, self._track_session, _AFTER_LOGIN)
 
     def _track_session(self, connection: Connection) -> None:
         self._activity = current_activity.get() or self._activity
@@ -299,6 +338,19 @@ def qualified_names(connection: Connection) -> Iterator[None]:
     execute(connection, "SET LOCAL search_path = pg_catalog")
     yield
     execute(connection, "SELECT set_config('search_path', %s, true)", (search_path,))
+
+
+@contextlib.contextmanager
+def owner_settings(connection: Connection) -> Iterator[None]:
+    """Read a user's SQL or file with the owner's search_path and lc_monetary. After an error, roll back."""
+    ours = fetch_one(connection, "SELECT current_setting('search_path'), current_setting('lc_monetary')")
+    execute(
+        connection,
+        """SELECT set_config('search_path', current_setting('tiering.owner_path', true), true),
+                  set_config('lc_monetary', current_setting('tiering.owner_currency', true), true)""",
+    )
+    yield
+    execute(connection, "SELECT set_config('search_path', %s, true), set_config('lc_monetary', %s, true)", ours)
 
 
 def take_advisory_lock(connection: Connection, name: str, *, shared: bool = False) -> None:

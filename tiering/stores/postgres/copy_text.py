@@ -21,6 +21,7 @@ from typing import Any, SupportsIndex
 from uuid import UUID
 
 from tiering import errors
+from tiering.model.columns import without_schema
 
 _SPECIAL = "\\\t\n\r"
 _ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
@@ -57,7 +58,7 @@ class _Family(Enum):
 def _type_family(pg_type: str) -> _Family:
     if pg_type.endswith("[]"):
         return _Family.ARRAY
-    if pg_type.startswith(("text", "character", "citext", "name")):
+    if without_schema(pg_type).startswith(("text", "character", "citext", "name")):
         return _Family.TEXT
     if re.fullmatch(r"timestamp(\(\d\))? with time zone", pg_type):
         return _Family.INSTANT

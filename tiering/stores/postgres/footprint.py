@@ -51,6 +51,7 @@ def keep_ledger_off_search_path(connection: Connection) -> bool:
         Whether the role's search_path was changed, which only new sessions see.
     """
     take_advisory_lock(connection, "tiering.install")
+    execute(connection, "SET LOCAL search_path TO DEFAULT")  # without what our sessions append
     statement = """SELECT setting FROM pg_settings
                    WHERE name = 'search_path' AND source NOT IN ('client', 'database user') AND session_user = 'tiering'
                      AND current_user = session_user

@@ -36,6 +36,13 @@ _ROWS = """greatest(coalesce(c.reltuples / nullif(c.relpages, 0), 0)
     * pg_relation_size(c.oid) / current_setting('block_size')::integer, 0)"""
 """The rows per page at the last ANALYZE times the present pages, as the planner estimates; 0 if never analysed."""
 
+COLUMN_TYPE = """concat(
+    (SELECT typnamespace::regnamespace || '.' FROM pg_type WHERE oid = atttypid
+       AND typnamespace <> 'pg_catalog'::regnamespace
+       AND NOT starts_with(format_type(oid, NULL), typnamespace::regnamespace || '.')),
+    format_type(atttypid, atttypmod))"""
+"""The type of a row of `pg_attribute`, with its schema unless it is built in, whatever the search_path."""
+
 
 @dataclass(frozen=True, slots=True)
 class Partition:
@@ -424,7 +431,7 @@ def numbered_columns(connection: Connection, table: str) -> list[tuple[int, str,
     """Return (attnum, name, type, NOT NULL) of a table's columns in order; empty if the table does not exist."""
     return fetch(
         connection,
-        """SELECT attnum, attname, format_type(atttypid, atttypmod), attnotnull FROM pg_attribute
+        f"""SELECT attnum, attname, {COLUMN_TYPE}, attnotnull FROM pg_attribute
            WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
         (regclass(table),),
     )

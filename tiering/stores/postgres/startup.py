@@ -42,11 +42,14 @@ class SessionConnection(Connection):
 
 
 def open_session(
-    parameters: Mapping[str, Any], settings: Mapping[str, str], track: Callable[[Connection], object] = lambda _: None
+    parameters: Mapping[str, Any],
+    settings: Mapping[str, str],
+    track: Callable[[Connection], object] = lambda _: None,
+    script: str = "",
 ) -> SessionConnection:
     """Connect, with the settings of the parameter `options`, then `settings`, and without a `transaction_timeout`.
 
-    `track` is called before the first statement, and again when the backend is known.
+    `track` is called before the first statement, and again when the backend is known. `script` runs last.
 
     Raises:
         SettingsError: the address is that of a pooler in transaction mode.
@@ -68,6 +71,9 @@ def open_session(
         if missing_settings:
             set_all = "set_config(name, value, false) FROM unnest(%s, %s) AS setting (name, value)"
             _select(connection, set_all, list(missing_settings), list(missing_settings.values()))
+        if script:
+            with connection.cursor() as cursor:
+                cursor.execute(script)
         connection.autocommit = False
     except BaseException:
         connection.close()

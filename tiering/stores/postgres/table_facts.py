@@ -43,7 +43,7 @@ def read_facts(connection: Connection, dataset: Dataset, identity: str, stored: 
     """Describe the hot table, whose columns must be among the `stored` ones, and the types of all of those."""
     table, ids = {"table": partitions.regclass(dataset.hot_table)}, {c.name: c.field_id for c in stored}
     signature = read_signature(connection, dataset)
-    statement = f"""SELECT a.attname, format_type(t.oid, a.atttypmod), concat(a.attnum, '/', a.xmin), a.attnotnull,
+    statement = f"""SELECT a.attname, {partitions.COLUMN_TYPE}, concat(a.attnum, '/', a.xmin), a.attnotnull,
                            a.atthasdef OR a.attidentity <> '' OR t.typdefault IS NOT NULL, a.attgenerated <> ''
                     FROM {_COLUMNS}"""
     columns = {ids[row[0]]: ColumnFacts(*row) for row in fetch(connection, statement, table)}

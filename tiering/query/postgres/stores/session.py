@@ -23,7 +23,15 @@ from psycopg2.extensions import new_type, register_type
 from tiering import errors
 from tiering.model import Dataset
 from tiering.query.plan.syntax import BadQuery
-from tiering.stores.postgres.connection import Postgres, execute, execute_format, fetch, fetch_value, map_errors
+from tiering.stores.postgres.connection import (
+    Postgres,
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    map_errors,
+    owner_settings,
+)
 from tiering.stores.postgres.partitions import regclass
 
 RESULT_VIEW = "pg_temp.tiering_result"
@@ -67,8 +75,8 @@ class QuerySession:
     @contextmanager
     def read_only(self) -> Iterator[None]:
         """Enclose everything that may evaluate a part of the statement, which planning does too."""
-        with self.savepoint(), _map_statement_errors():
-            execute(self.connection, "SET TRANSACTION READ ONLY; RESET lc_monetary")  # COPY has set it
+        with self.savepoint(), _map_statement_errors(), owner_settings(self.connection):
+            execute(self.connection, "SET TRANSACTION READ ONLY")
             yield
 
     def bind(self, statement: str, *, reads_live_views: bool = False) -> list[ResultColumn]:
@@ -94,7 +102,7 @@ class QuerySession:
             for name, column in zip(names, columns, strict=True)
         ]
         rows = f"(\n{_FINAL_SEMICOLON.sub('', statement)}\n) result ({', '.join(names)})"
-        with _map_statement_errors():
+        with _map_statement_errors(), owner_settings(self.connection):
             execute(self.connection, f"CREATE VIEW {RESULT_VIEW} AS SELECT {', '.join(values)} FROM {rows}")
         return columns
 
@@ -200,11 +208,7 @@ def open_session(database: Postgres, datasets: Sequence[Dataset], snapshot_id: s
         if snapshot_id:
             execute_format(connection, "SET TRANSACTION SNAPSHOT {}", sql.Literal(snapshot_id))
         # The locks of a parallel worker would not be this session's.
-        execute(
-            connection,
-            """SET max_parallel_workers_per_gather = 0; SET cursor_tuple_fraction = 1;
-               SET standard_conforming_strings = on""",
-        )
+        execute(connection, "SET max_parallel_workers_per_gather = 0; SET cursor_tuple_fraction = 1")
         if fetch_value(connection, "SELECT current_setting('transaction_read_only')::boolean"):
             hint = "Connect to the primary. The default engine of `tiering query` needs no temporary tables."
             raise errors.StoreUnavailable("query", "SQL", "a read-only session cannot create temporary tables", hint)

@@ -20,6 +20,7 @@ from tiering.stores.arrow.buffers import validity_bitmap
 from tiering.stores.arrow.exact import exact_array, format_exact_value
 from tiering.stores.arrow.sizes import is_free_text
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
+from tiering.stores.postgres.connection import column_list
 from tiering.stores.postgres.copy import decode
 from tiering.stores.postgres.copy.libpq import CopyStream, open_copy_stream
 from tiering.stores.postgres.copy.receive import free_message
@@ -59,10 +60,10 @@ def select_list(columns: Sequence[Column]) -> sql.Composable:
     )
 
 
-def text_expression(column: Column) -> sql.Composable:
+def text_expression(column: Column, alias: str | None = None) -> sql.Composable:
     """Return a column's text. The cast drops trailing spaces, which only a `bpchar` with a length gets back."""
     return sql.SQL("textin(bpcharout({}))" if column.pg_type == "bpchar" else "{}::text").format(
-        sql.Identifier(column.name)
+        column_list([column.name], alias)
     )
 
 

@@ -1,4 +1,4 @@
-"""Name a value that is above the supported size, before its unit leaves the hot table (docs/reference/limits.md)."""
+"""Name a value that is too large or would not return, before its unit leaves (docs/reference/limits.md)."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tiering.model import Column, Dataset, Unit
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.pieces import count_pieces, split_relation
+from tiering.stores.postgres.round_trip import find_lossy_value, list_doubtful_columns
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.children import join_ancestors
 from tiering.stores.postgres.rows.transfer import datasets_in_batch
@@ -27,45 +28,48 @@ _STORED_BYTES_MIN = VALUE_BYTES_MAX // 2048
 """TOAST shrinks a value at most 255 times, and escapes make its text at most six times as long."""
 _PIECE_BYTES = 256 << 20
 """Larger than for a copy, because most values are not read."""
+_PARSED_PIECE_BYTES = 32 << 20
 
 
-def require_supported_sizes(context: MoveContext) -> None:
-    """Raise ValueTooLarge for a hot row of the unit, or a child row that would leave with it, unless it is forced."""
-    if context.record.forced_because:
-        return
+def require_supported_values(context: MoveContext) -> None:
+    """Check the unit's hot rows, and the child rows that would leave with them. Most tables need no scan.
+
+    Raises:
+        ValueTooLarge: unless the move is forced.
+        UnsupportedValue: a value would not return as it is. Force would strand or change it.
+    """
     dataset = context.dataset
     unit = context.unit
     transaction = partial(context.stores.hot.transaction, "measure", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS)
+    checks = []
+    piece_bytes = _PIECE_BYTES
     with transaction() as connection:
         source = _source_table(connection, dataset, unit)
-        members = []
         for member in datasets_in_batch(dataset):
             table = source if member is dataset else member.table
-            if has_toast_data(connection, table):
-                members.append((member, plan_columns(partitions.described_columns(connection, table))))
-    if not members:
+            columns = plan_columns(partitions.described_columns(connection, table))
+            key = _reportable_key(member, columns)
+            # First, because the other check cannot report a key that is not UTF-8.
+            if doubtful_columns := list_doubtful_columns(connection, table, columns):
+                checks.append((member, partial(_require_round_trip, unit, member, key, doubtful_columns)))
+                piece_bytes = _PARSED_PIECE_BYTES
+            if not context.record.forced_because and has_toast_data(connection, table):
+                checks.append((member, partial(_require_sizes, unit, member, key, columns)))
+    if not checks:
         return
-    conditions = _split_unit(context, source)
+    conditions = _split_unit(context, source, piece_bytes)
     progress = Progress("measure", str(unit), len(conditions), "piece")
     for condition in conditions:
         rows = sql.SQL("(SELECT * FROM {} WHERE {} AND {})").format(
             identifier(source), times.unit_condition(unit, dataset), condition
         )
-        for member, columns in members:
+        for member, check in checks:
             with transaction() as connection:
-                cause = _describe_large_row(
-                    connection, member, _member_rows(connection, dataset, member, rows), columns
-                )
-            if cause:
-                hint = (
-                    f"Shorten the value or store it elsewhere, then run `tiering release {unit.name}`. "
-                    "With `--force` it moves as it is, in more memory: see docs/reference/limits.md."
-                )
-                raise errors.ValueTooLarge("seal", str(unit), cause, hint)
+                check(connection, _member_rows(connection, dataset, member, rows))
         progress.advance(1)
 
 
-def _split_unit(context: MoveContext, source: str) -> list[sql.Composable]:
+def _split_unit(context: MoveContext, source: str, piece_bytes: int) -> list[sql.Composable]:
     """Split a unit's hot rows: by time if an index finds them, and by blocks if the whole table is scanned anyway.
 
     The table still takes writes, so a row can escape the check, as can one that is written after it.
@@ -79,9 +83,9 @@ def _split_unit(context: MoveContext, source: str) -> list[sql.Composable]:
         execute(connection, "SET LOCAL max_parallel_workers_per_gather = 0")  # the scan is then the plan's top node
         plan = fetch_value(connection, explain)[0]["Plan"]
         row_bytes = fetch_value(connection, mean_row, (partitions.regclass(source),)) or 0
-        count = count_pieces(connection, plan["Plan Rows"] * row_bytes, _PIECE_BYTES)
+        count = count_pieces(connection, plan["Plan Rows"] * row_bytes, piece_bytes)
     if plan["Node Type"] == "Seq Scan" or not row_bytes:
-        split = split_relation(context.stores.hot, identifier(source), str(unit), _PIECE_BYTES)
+        split = split_relation(context.stores.hot, identifier(source), str(unit), piece_bytes)
         return [piece.condition for piece in split.pieces]
     edges = [unit.begin + (unit.end - unit.begin) // count * number for number in range(count)]
     parts = [Unit(unit.dataset, begin, end) for begin, end in pairwise([*edges, unit.end])]
@@ -105,15 +109,43 @@ def _source_table(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     return partitions.late_partition(connection, dataset)
 
 
-def _describe_large_row(
-    connection: Connection, dataset: Dataset, rows: sql.Composable, columns: Sequence[Column]
-) -> str:
-    """Describe the first row above a limit, if any. The key of personal data is left out: no erasure could follow."""
+def _reportable_key(dataset: Dataset, columns: Sequence[Column]) -> list[str]:
+    """List the key columns for an error. The key of personal data is left out: no erasure could follow."""
+    if any(member.subject for member in dataset.root.family):
+        return []
+    return [column.name for column in columns if column.name in dataset.key]
+
+
+def _describe_row(dataset: Dataset, key: Sequence[str], key_values: Sequence[str]) -> str:
+    key_text = ", ".join(f"{name} = {value}" for name, value in zip(key, key_values, strict=True))
+    return f"the row of {dataset.hot_table} with {key_text}" if key else f"a row of {dataset.hot_table}"
+
+
+def _require_round_trip(
+    unit: Unit,
+    dataset: Dataset,
+    key: list[str],
+    columns: Sequence[Column],
+    connection: Connection,
+    rows: sql.Composable,
+) -> None:
+    if value := find_lossy_value(connection, rows, key, columns):
+        cause = f"{_describe_row(dataset, key, value.key)} has a value in column {value.column} that {value.problem}"
+        hint = f"Correct the value, then run `tiering release {unit.name}`. See docs/reference/limits.md."
+        raise errors.UnsupportedValue("seal", str(unit), cause, hint)
+
+
+def _require_sizes(
+    unit: Unit,
+    dataset: Dataset,
+    key: list[str],
+    columns: Sequence[Column],
+    connection: Connection,
+    rows: sql.Composable,
+) -> None:
     measured = [column for column in columns if column.kind in VARIABLE_KINDS]
     if not measured:
-        return ""
-    is_personal = any(member.subject for member in dataset.root.family)
-    key = [] if is_personal else [column.name for column in columns if column.name in dataset.key]
+        return
     sizes = [value_size(column, _STORED_BYTES_MIN) for column in measured]
     # OFFSET 0 keeps the sizes from being computed again for each use.
     statement = sql.SQL(
@@ -128,11 +160,16 @@ def _describe_large_row(
         *map(sql.Literal, (_STORED_BYTES_MIN, VALUE_BYTES_MAX, ROW_BYTES_MAX)),
     )
     if not (found := fetch_one(connection, statement)):
-        return ""
+        return
     key_values, value_bytes = found
-    key_text = ", ".join(f"{name} = {value}" for name, value in zip(key, key_values, strict=True))
-    row = f"the row of {dataset.hot_table} with {key_text}" if key else f"a row of {dataset.hot_table}"
+    row = _describe_row(dataset, key, key_values)
     largest, name = max(zip(value_bytes, (column.name for column in measured), strict=True))
     if largest > VALUE_BYTES_MAX:
-        return f"{row} has {largest:,} bytes in column {name}, above the limit of {VALUE_BYTES_MAX >> 20} MiB"
-    return f"{row} has {sum(value_bytes):,} bytes, above the limit of {ROW_BYTES_MAX >> 20} MiB"
+        cause = f"{row} has {largest:,} bytes in column {name}, above the limit of {VALUE_BYTES_MAX >> 20} MiB"
+    else:
+        cause = f"{row} has {sum(value_bytes):,} bytes, above the limit of {ROW_BYTES_MAX >> 20} MiB"
+    hint = (
+        f"Shorten the value or store it elsewhere, then run `tiering release {unit.name}`. "
+        "With `--force` it moves as it is, in more memory: see docs/reference/limits.md."
+    )
+    raise errors.ValueTooLarge("seal", str(unit), cause, hint)
