@@ -38,7 +38,7 @@ def test_a_configuration_backup_has_the_settings_that_sessions_override(fresh_se
 
 
 def test_sessions_append_only_extension_schemas_that_strangers_cannot_write(fresh_settings):
-    alter_database(fresh_settings.hot_pg_url, "search_path = app", "lc_monetary = 'POSIX'")
+    alter_database(fresh_settings.hot_pg_url, "search_path = app, public", "lc_monetary = 'POSIX'")
     with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database:
         with database.transaction("set up", "site") as connection:
             for name in ("ltree", "citext", "hstore"):
@@ -47,8 +47,8 @@ def test_sessions_append_only_extension_schemas_that_strangers_cannot_write(fres
         show = "SELECT current_setting('search_path'), current_setting('lc_monetary')"
         with closing(database.connect()) as session:
             with owner_settings(session):
-                assert fetch(session, show) == [("app", "POSIX")]
-            assert fetch(session, show) == [("app, ltree", "C")]
+                assert fetch(session, show) == [("app, public", "POSIX")]
+            assert fetch(session, show) == [("app, public, ltree", "C")]
 
 
 def test_client_uses_the_root_certificate_in_the_url(settings, tmp_path):

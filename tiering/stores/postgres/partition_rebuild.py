@@ -57,19 +57,15 @@ _ROW_TRIGGERS = (
 _GRANTEES = """SELECT DISTINCT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') FROM pg_class, aclexplode(relacl)
                WHERE oid = {table}::regclass AND grantee <> relowner"""
 
-# The parent stands in if only the default partition is left, which may be ours.
-_SIBLINGS = """
-    WITH parts AS (SELECT c.* FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE inhparent = {table}::regclass),
-         siblings AS (TABLE parts UNION ALL
-                      SELECT * FROM pg_class WHERE oid = {table}::regclass AND (SELECT count(*) FROM parts) <= 1)"""
-_ASSUMED_CLAUSES = f"""{_SIBLINGS}
-    SELECT 'REPLICA IDENTITY FULL' FROM siblings WHERE relreplident IN ('f', 'i')
+_SIBLINGS = "SELECT inhrelid FROM pg_inherits WHERE inhparent = {table}::regclass"
+_ASSUMED_CLAUSES = f"""
+    SELECT 'REPLICA IDENTITY FULL' FROM pg_class WHERE oid IN ({_SIBLINGS}) AND relreplident IN ('f', 'i')
     UNION SELECT format('SET TABLESPACE %I', spcname) FROM pg_class c JOIN pg_tablespace s ON s.oid = reltablespace
     WHERE c.oid = {{table}}::regclass"""
-_PROTECTED_SIBLINGS = f"""{_SIBLINGS}
+_PROTECTED_TABLES = f"""
     SELECT relforcerowsecurity, (SELECT coalesce(jsonb_object_agg(polname, {POLICY_CLAUSES}), jsonb_build_object())
-                                 FROM pg_policy WHERE polrelid = s.oid)
-    FROM siblings s WHERE relrowsecurity ORDER BY relname"""
+                                 FROM pg_policy WHERE polrelid = c.oid)
+    FROM pg_class c WHERE relrowsecurity"""
 
 
 def upgrade_definition(partition: str, objects: Sequence[Sequence[str]]) -> PartitionDefinition:
@@ -127,7 +123,11 @@ class PartitionRebuild:
         """Return the statements that protect it like its siblings, unless its own row-level security is recorded."""
         if self.definition.statements_of(RebuildPhase.ROW_SECURITY):
             return []
-        siblings = fetch_about(connection, self.dataset.hot_table, _PROTECTED_SIBLINGS)
+        parent = self.dataset.hot_table
+        siblings = fetch_about(connection, parent, f"{_PROTECTED_TABLES} AND oid IN ({_SIBLINGS}) ORDER BY relname")
+        if not siblings and not self.definition.version and len(partitions.child_tables(connection, parent)) <= 1:
+            # Only the default partition is left, which may be ours.
+            siblings = fetch_about(connection, parent, f"{_PROTECTED_TABLES} AND oid = {{table}}::regclass")
         if not siblings:
             return []
         table = regclass(self.name)

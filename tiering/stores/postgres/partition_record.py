@@ -161,8 +161,8 @@ _TRIGGERS = f"""
 _ROW_SECURITY = f"""
     SELECT s.* FROM t, LATERAL (VALUES
         ('row_security', CASE WHEN relrowsecurity THEN alter_table || 'ENABLE ROW LEVEL SECURITY'
-            WHEN (SELECT bool_or(relrowsecurity) FROM pg_class
-                  WHERE oid = ANY(parent || ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = parent)))
+            WHEN (SELECT bool_or(relrowsecurity) FROM pg_inherits JOIN pg_class ON oid = inhrelid
+                  WHERE inhparent = parent)
             THEN alter_table || 'DISABLE ROW LEVEL SECURITY' END),
         ('filled', CASE WHEN relforcerowsecurity THEN alter_table || 'FORCE ROW LEVEL SECURITY' END),
         ('row_security', (
