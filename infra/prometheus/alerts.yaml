@@ -187,6 +187,15 @@ groups:
       description: '`tiering explain {{ $labels.dataset }}` has the cause, and the command that releases the unit once that
         is corrected.'
       runbook: docs/runbooks/alerts.md#unitquarantined
+  - alert: MovesPaused
+    expr: tiering_dataset_obstacles > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: A table has gained an obstacle, so none of its units moves or expires.
+      description: '`tiering doctor` has the remedy. Queries are not affected.'
+      runbook: docs/runbooks/alerts.md#movespaused
   - alert: LakeObjectRepaired
     expr: tiering_repaired_objects > 0
     for: 0s

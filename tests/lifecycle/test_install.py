@@ -21,6 +21,7 @@ from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.integrity import validation_results
+from tiering.lifecycle.runs.in_place import prepare_dataset
 from tiering.model import Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -86,7 +87,7 @@ def test_table_referenced_by_a_foreign_key_is_rejected_before_any_row_moves(worl
         )
     for attempt in (
         lambda: install.prepare_units(world.stores, world.dataset, world.now),
-        lambda: install.install_dataset(world.stores, world.dataset),
+        lambda: prepare_dataset(world.stores, world.dataset.name, world.now, "test"),
     ):
         with pytest.raises(errors.SchemaMismatch, match="notes: of_a_bar"):
             attempt()

@@ -49,6 +49,7 @@ def untier(
     from tiering.gateway.api import windows_of
     from tiering.lifecycle.planning.survey import require_dataset
     from tiering.onboarding import untier
+    from tiering.onboarding.subscribers import find_subscriber_conflicts
     from tiering.settings import load_settings
 
     if resume and dry_run:
@@ -70,6 +71,8 @@ def untier(
             return
         if dry_run:
             units = untier.list_tiered_units(stores, target, *bounds)
+            conflicts = find_subscriber_conflicts(stores, target, [entry.unit for entry in units if entry.row_count])
+            output.notes(f"It would be refused: {conflict.cause}. {conflict.remedy}" for conflict in conflicts)
         else:
             with output.progress(f"untier {dataset}") as advance:
                 units = untier.untier(

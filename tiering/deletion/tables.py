@@ -20,6 +20,7 @@ from tiering.lifecycle.lake.rewrite import open_rewrite, write_verified_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
+from tiering.lifecycle.schema.table_layout import require_deletable
 from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.cold_matches import find_positions, select_positions
@@ -58,6 +59,7 @@ class TableDeletion(DeletionEffects):
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Give the sealed and warm tables the hot table's present columns, and read them."""
         install_dataset(stores, dataset)
+        require_deletable(stores, dataset)
         # The condition has seen the values from before a migration, so it may have selected other rows.
         require_converted(stores, dataset, (ChangeKind.VALUES, ChangeKind.TEXT), "delete from")
         read_layout(dataset)

@@ -31,7 +31,12 @@ from tiering.lifecycle.schema.columns import (
 from tiering.lifecycle.schema.creation import create_hot_tables
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
 from tiering.lifecycle.schema.live_view import create_view, release_tables
-from tiering.lifecycle.schema.table_layout import read_table_layout, reject_foreign_keys, table_layout_of
+from tiering.lifecycle.schema.table_layout import (
+    read_table_layout,
+    require_admissible,
+    require_deletable,
+    table_layout_of,
+)
 from tiering.lifecycle.schema.value_changes import record_changes
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps_any, unit_bounds
@@ -172,6 +177,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
 
 def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
     require_free_names(stores, dataset)
+    require_admissible(stores, dataset)
     if check.edits:
         apply_table_edits(stores, dataset, check)
     layout = _record_layout(stores, dataset)
@@ -291,7 +297,6 @@ def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]
         return []
     grid = read_grid(stores, dataset)
     with stores.hot.transaction("survey", dataset.name) as connection:
-        reject_foreign_keys(connection, dataset)  # a foreign key may have been added since `install`
         late_counts = count_late_rows(connection, dataset, grid)
     needed_ranges = set()
     begin, end = unit_bounds(now, dataset.unit)
@@ -302,10 +307,13 @@ def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]
     needed_ranges |= {(unit.begin, unit.end) for unit, _ in late_counts if unit.begin < horizon}
     free_ranges = [bounds for bounds in sorted(needed_ranges) if not overlaps_any(*bounds, grid.taken)]
     new_units = [Unit(dataset.name, begin, end) for begin, end in free_ranges]
+    late_begins = {unit.begin for unit, _ in late_counts}
+    filled_units = [unit for unit in new_units if unit.begin in late_begins]
+    if filled_units:
+        require_deletable(stores, dataset)
     for unit in new_units:
         _create_hot_partition(stores, dataset, unit)
-    late_begins = {unit.begin for unit, _ in late_counts}
-    return [unit for unit in new_units if unit.begin in late_begins]
+    return filled_units
 
 
 def create_units(

@@ -34,6 +34,7 @@ from tiering.monitor.data import (
     collect_damage,
     collect_data,
     collect_divergences,
+    collect_obstacles,
     collect_quarantines,
 )
 from tiering.monitor.docs import DataDocs
@@ -103,6 +104,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
         checks: list[Check] = [
             ("the datasets", partial(_collect_data, settings, stores, FreshnessTracker()), DATA_POLLS),
             ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
+            ("the tables' obstacles", partial(collect_obstacles, stores), DATA_POLLS),
             ("the lake's objects", partial(collect_damage, stores), DATA_POLLS),
             ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),
         ]

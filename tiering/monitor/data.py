@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.schema.table_layout import find_family_obstacles
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
 from tiering.model.trading import (
@@ -23,7 +24,7 @@ from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.expiries import count_kept_units
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
+from tiering.stores.postgres import inventory, partitions
 from tiering.stores.postgres.connection import fetch
 
 
@@ -82,6 +83,23 @@ def collect_quarantines(stores: Stores) -> Sample:
         Series("dataset_quarantines", name): f"It has {plural(count, 'such unit')}." for name, count in counts.items()
     }
     return Sample(values | {Series("quarantined_units"): float(sum(counts.values()))}, details=details)
+
+
+def collect_obstacles(stores: Stores) -> Sample:
+    """Count the obstacles of each installed table that has any. The monitor's role may not be the one that moves."""
+    values = {}
+    details = {}
+    for dataset in stores.policies.datasets:
+        if not dataset.is_tiered or dataset.parent:
+            continue
+        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+            is_installed = inventory.is_installed(connection, dataset)
+            obstacles = find_family_obstacles(connection, dataset) if is_installed else []
+        if causes := [obstacle.cause for obstacle in obstacles if obstacle.is_blocking and not obstacle.is_of_role]:
+            series = Series("dataset_obstacles", dataset.name)
+            values[series] = float(len(causes))
+            details[series] = f"Cause: {causes[0]}."
+    return Sample(values, details=details)
 
 
 def collect_damage(stores: Stores) -> Sample:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
 from tiering import errors, suite_files
@@ -266,11 +267,19 @@ def _check_hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[D
                 yield DoctorRemark(table, "table", DoctorVerdict.LIMIT, "there is no such table", remedy)
                 continue
             columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
-            problems = list(find_problems(connection, dataset, columns))
-            verdict = DoctorVerdict.PROBLEM if problems else DoctorVerdict.LIMIT
-            remarks = problems or table_layout_of(connection, dataset).find_limits(connection)
-            yield from summarize_faults(table, "table", verdict, remarks, "its units can move")
+            yield from _check_table(connection, dataset, columns)
             yield from _check_suite(stores, dataset, columns)
+
+
+def _check_table(connection: Connection, dataset: Dataset, columns: tuple[Column, ...]) -> list[DoctorRemark]:
+    remark = partial(DoctorRemark, dataset.hot_table, "table")
+    remarks = [remark(DoctorVerdict.PROBLEM, *problem) for problem in find_problems(connection, dataset, columns)]
+    layout = table_layout_of(connection, dataset)
+    # The bounds of its partitions may be unreadable if the table does not fit the dataset.
+    for obstacle in layout.find_obstacles(connection) if remarks else layout.take_inventory(connection):
+        verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking and not obstacle.partition else DoctorVerdict.LIMIT
+        remarks.append(remark(verdict, obstacle.cause, obstacle.remedy))
+    return remarks or [remark(DoctorVerdict.OK, "its units can move")]
 
 
 def _check_suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[DoctorRemark]:

@@ -40,6 +40,7 @@ from tiering.policy.spans import unit_bounds
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.indexes import Index, find_missing, time_index
 from tiering.stores.mongo.obstacles import find_obstacles, find_type_obstacles
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
 from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows.children import hot_columns
@@ -141,6 +142,7 @@ class _Inspection:
         self._complete_entry(candidate, time)
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
+            _add_inventory(database, member, dataset)
             member.profile = read_table_profile(database.connection, dataset, is_one_database=True)
             # Without a sample, as of compressed chunks, the estimates follow from the size on disk.
             with suppress(errors.PermanentError), map_errors("sample", member.name):
@@ -237,11 +239,7 @@ def _table_findings(
     connection, structure = database.connection, database.read_keys(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
-    table_layout = table_layout_of(connection, dataset)
-    yield from _obstacle_findings(table_layout.find_obstacles(connection))
     yield from _name_findings(dataset, find_foreign_names(connection, dataset.name, is_installed=False))
-    if not dataset.parent:
-        yield from (CandidateFinding(*problem) for problem in table_layout.find_unmovable(connection))
     yield from _view_findings(database.list_views(dataset.table))
     yield from _unique_index_findings([index.name for index in structure.indexes if index.is_unique])
     if dataset.append_only:
@@ -253,6 +251,19 @@ def _table_findings(
     if parents := sorted({reference.parent for reference in structure.references} - family_tables):
         remedy = "If a referenced row is deleted, `tiering untier` applies the ON DELETE action or withholds the row."
         yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
+
+
+def _add_inventory(database: DatabaseReflection, candidate: TieringCandidate, dataset: Dataset) -> None:
+    """Add a table's obstacles. A partition with one keeps the table from being ready, and its rows from the saving."""
+    obstacles = table_layout_of(database.connection, dataset).take_inventory(database.connection)
+    candidate.findings += _obstacle_findings(obstacles)
+    stuck_names = {obstacle.partition for obstacle in obstacles}
+    days = {day for day in candidate.days if day}
+    for part in partitions.list_partitions(database.connection, dataset, dataset.table):
+        if part.name in stuck_names and part.begin and part.end:
+            candidate.stuck_days |= {day for day in days if part.begin <= day < part.end}
+    if days and days == candidate.stuck_days:
+        candidate.findings.append(CandidateFinding("all of its rows are in partitions that cannot move", "", True))
 
 
 def _obstacle_findings(obstacles: Iterable[Obstacle]) -> list[CandidateFinding]:

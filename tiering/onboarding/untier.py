@@ -40,7 +40,9 @@ from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.onboarding import untier_documents, untier_tables
+from tiering.onboarding.subscribers import find_subscriber_conflicts
 from tiering.onboarding.untier_effects import CopyToHot, Handover, UntierEffects, require_same_copy
+from tiering.policy.obstacles import reject_blocking
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
@@ -125,13 +127,16 @@ def untier(
     Raises:
         BadArgument: the range is empty, or the dataset is a child or consists of files.
         NotReconciled: the stores diverge after a restore or failover.
+        SchemaMismatch: the returning rows would stop a subscriber. Nothing was changed.
     """
     _validate_request(dataset, begin, end)
     marks.require_reconciled(stores, "untier", marks.stores_of(stores, dataset))
     for member in dataset.family:  # before the range is marked
         require_definition(stores, member, is_untier=True)
     with lock_untier(stores, dataset):
-        if dataset.form is Form.TABLE and list_tiered_units(stores, dataset, begin, end):
+        if dataset.form is Form.TABLE and (entries := list_tiered_units(stores, dataset, begin, end)):
+            units = [entry.unit for entry in entries if entry.row_count]
+            reject_blocking("untier", dataset.name, find_subscriber_conflicts(stores, dataset, units))
             for member in dataset.family:
                 prepare_return(stores, member, now, actor)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=True)

@@ -14,6 +14,8 @@ from tiering.lifecycle.integrity import marks
 from tiering.model import Dataset, Form, Unit
 from tiering.onboarding import untier, untier_tables
 from tiering.onboarding.stores.waiting_rows import WaitingRows, reject_bad_sql
+from tiering.onboarding.subscribers import find_subscriber_conflicts
+from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.units import lock_hold_reason
 from tiering.stores.opening import Stores
@@ -60,7 +62,10 @@ def change_withheld(
     action = "drop-withheld" if assignments is None else "correct-withheld"
     row_count, trash_tables, units = 0, list[str](), list[untier.TieredUnit]()
     with untier.lock_untier(stores, root):
-        for unit, table in _list_withheld_tables(stores, dataset).items():
+        tables = _list_withheld_tables(stores, dataset)
+        if assignments is not None:
+            reject_blocking(operation, dataset.name, find_subscriber_conflicts(stores, root, list(tables)))
+        for unit, table in tables.items():
             change = untier_tables.change_waiting_rows(stores, root, unit, table, action, now, actor)
             with change as (ledger, waiting), reject_bad_sql(operation, dataset):
                 if not (count := waiting.count(dataset, sql.SQL(where))):

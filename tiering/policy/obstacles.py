@@ -8,17 +8,25 @@ from dataclasses import dataclass
 from tiering import errors
 
 CHANGE_STREAMS, SHARDING = "change_streams", "sharding"
-"""The names of a collection's obstacles. Those of a table are the names of its triggers and publications."""
+"""The names of a collection's obstacles. Those of a table are in inventory.py."""
 
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """A cause and its remedy. If it has a `name`, listing that under `acknowledge` in the policy removes it."""
+    """A cause and its remedy.
+
+    Attributes:
+        name: if it has one, listing that under `acknowledge` in the policy removes it.
+        partition: the partition that it keeps from moving; empty if it concerns the whole dataset.
+        is_of_role: whether it may not apply to another role.
+    """
 
     cause: str
     remedy: str
     is_blocking: bool = True
     name: str = ""
+    partition: str = ""
+    is_of_role: bool = False
 
 
 def unacknowledged(obstacles: Iterable[Obstacle], names: Collection[str]) -> list[Obstacle]:

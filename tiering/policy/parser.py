@@ -19,6 +19,7 @@ from tiering.model import (
     ColdRows,
     Dataset,
     Field,
+    Form,
     Importance,
     Placement,
     Policies,
@@ -221,8 +222,8 @@ def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyK
         raise at.error("must be a list of names, as `tiering doctor` gives them")
     if dataset.hot == "mongodb":
         names = [at.read_choice(name, (CHANGE_STREAMS, SHARDING), "obstacle") for name in names]
-    elif "acknowledge" in fields and not dataset.table:
-        raise at.error("applies only to documents, or to a dataset with `table`", "Remove the key.")
+    elif "acknowledge" in fields and dataset.form is not Form.TABLE:
+        raise at.error("applies only to tables and documents", "Remove the key.")
     return replace(dataset, acknowledge=tuple(names))
 
 

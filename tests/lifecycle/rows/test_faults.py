@@ -11,7 +11,7 @@ from tests.lifecycle.rows.failures import TRIGGER, interrupt, require_positive
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import EVENTS, FAMILY, PARENT_AND_CHILD
 from tests.support.wait import wait_until
-from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
+from tiering.policy.inventory import SKIP_TRIGGER
 
 slow = pytest.mark.slow
 

@@ -17,6 +17,7 @@ from tests.support.builders import BAR_COLUMNS, bars, dataset, unit
 from tests.support.servers.timescale import Timescale, find_missing_program
 from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.lifecycle.stores import table_space
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.schemas import shipped_script
@@ -398,3 +399,18 @@ def test_compressed_chunks_give_a_bounded_sample_and_are_not_rewritten(connectio
         assert sample.table_bytes == pytest.approx(row_bytes, rel=0.3)
         assert table_space.measure_table(connection, table)[1] == 0
     assert table_space.list_leaf_tables(connection, hypertable) == [plain.location]
+
+
+def test_chunks_are_no_obstacle_of_an_owners_hypertable(connection: Connection) -> None:
+    execute(
+        connection,
+        """CREATE TABLE hot.readings (id int, ts timestamptz, PRIMARY KEY (id, ts));
+           SELECT create_hypertable('hot.readings', 'ts');
+           INSERT INTO hot.readings VALUES (1, '2024-01-05Z'), (2, '2024-03-05Z');
+           ALTER TABLE hot.readings SET (timescaledb.compress);
+           SELECT compress_chunk(chunk) FROM show_chunks('hot.readings') chunk LIMIT 1""",
+    )
+    layout = table_layout_of(connection, replace(BARS, table="hot.readings", key=("id", "ts")))
+    assert layout.take_inventory(connection) == []
+    execute(connection, "ALTER TABLE hot.readings ADD source regclass")
+    assert [obstacle.name for obstacle in layout.take_inventory(connection)] == ["source"]

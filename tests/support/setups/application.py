@@ -1,5 +1,7 @@
 """An application with one table `t`, of which 300 rows are due, and its twin."""
 
+import re
+
 from tests.support.setups.shop import OrdersInstallation
 
 POLICY = """
@@ -30,3 +32,8 @@ class OneTableApplication(OrdersInstallation):
     def set_policy(self):
         (self.directory / "deployments").mkdir(exist_ok=True)
         (self.directory / "deployments" / "policies.yaml").write_text(POLICY)
+
+    def acknowledge(self, refusal):
+        """Add the `acknowledge` key that a refusal proposes to the policy."""
+        [key] = set(re.findall(r"`(acknowledge: .*?)`", refusal))
+        (self.directory / "deployments" / "policies.yaml").write_text(POLICY.replace("unit:", f"{key}, unit:"))

@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.planning.row_survey import movable_rows_condition
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
-from tiering.lifecycle.schema.table_layout import require_movable
+from tiering.lifecycle.schema.table_layout import require_batches_movable
 from tiering.model import State, Transition
 from tiering.model.text import plural
 from tiering.stores.ledger.records import MoveRecord
@@ -52,7 +52,7 @@ def seal_rows(
     table = _open_sealed_table(context)
     with open_batches(context.stores, context.dataset, table, context.record.row_count) as batches:
         with batches.transaction() as connection:
-            require_movable(connection, context.dataset)
+            require_batches_movable(connection, context.dataset)
         is_complete, linked_rows = _fill_sealed_table(context, batches)
         with batches.transaction() as connection:
             if not (is_empty := sealed.drop_if_empty(connection, context.dataset, table)):

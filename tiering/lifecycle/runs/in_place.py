@@ -17,6 +17,7 @@ from tiering.lifecycle.planning import table_search
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.retention.expire import find_family_expiries
+from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.lifecycle.space.budget import begin_wave, record_wait
 from tiering.lifecycle.steps import run_group
 from tiering.model import Plan, Receipt, Transition
@@ -37,6 +38,7 @@ def prepare_dataset(
     install.prepare_units(stores, dataset, now)
     unusual_expiry.record_retention(stores, dataset)
     lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
+    require_movable(stores, dataset)
     if dataset.table:
         with stores.hot.transaction("survey", name, read_only=True) as connection:
             estimate = table_search.read_estimate(stores, connection, dataset)

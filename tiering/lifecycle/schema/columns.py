@@ -30,6 +30,7 @@ from tiering import errors
 from tiering.lifecycle.plan.columns import ColumnLineage, plan_columns, trace_columns
 from tiering.lifecycle.schema.defaults import resolve_initial_defaults
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
+from tiering.policy.inventory import COLUMNS_MAX
 from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import (
     WantedColumn,
@@ -118,6 +119,10 @@ def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> C
         take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
         ledger_entry = known_columns(connection, dataset.name)
         lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
+        if any(column.field_id > COLUMNS_MAX for column in lineage.columns):
+            cause = f"it has had more than {COLUMNS_MAX} columns, including dropped ones"
+            hint = "Drop the newest columns. To keep them, run `tiering untier` before you add them again."
+            raise errors.SchemaMismatch("record columns of", dataset.name, cause, hint)
         put_columns(connection, dataset.name, source, lineage.columns)
         field_ids = {
             str(c.field_id): f"{c.name} {c.pg_type}{'' if c.is_live else ' (retired)'}" for c in lineage.columns

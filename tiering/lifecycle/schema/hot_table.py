@@ -32,7 +32,6 @@ def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]
     if dataset.cold_rows is ColdRows.READ:
         _require_history_view_possible(stores, dataset)
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        table_layout_of(connection, dataset).reject_obstacles(connection)
         for cause, remedy in find_problems(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 

@@ -7,18 +7,18 @@ in which a unit leaves each of them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
 from tiering.lifecycle.schema import late_writes
-from tiering.model import Column, Dataset, Reason
+from tiering.model import Column, Dataset, Form, Reason
 from tiering.model.text import plural
+from tiering.policy.inventory import TablePart
 from tiering.policy.obstacles import Obstacle, reject_blocking
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres import inventory, owner_partitions, partitions
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     execute_format,
@@ -29,7 +29,7 @@ from tiering.stores.postgres.connection import (
 from tiering.stores.postgres.footprint import default_partition_problems
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.obstacles import find_obstacles
+from tiering.stores.postgres.rows.obstacles import find_key_obstacles
 from tiering.stores.postgres.rows.sealed import create_companions
 
 TableProblem = tuple[str, str]
@@ -37,6 +37,9 @@ TableProblem = tuple[str, str]
 
 COUNTED_MAX = 20_000
 """A report gives the planner's estimate for a table with more rows, instead of counting them."""
+
+AT_ONCE_BYTES_MAX = 256 << 10
+"""Rows leave a default partition of up to this size in one statement, unseen by triggers and subscribers."""
 
 
 def table_layout_of(connection: Connection, dataset: Dataset) -> TableLayout:
@@ -61,9 +64,8 @@ class TableLayout:
     dataset: Dataset
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
-        """Yield why the table cannot be tiered, including `time_problems`, with the most basic problem first."""
+        """Yield why the table does not fit its dataset, including `time_problems`, the most basic first."""
         parent, late = partitions.hot_parent(self.dataset), partitions.late_partition(connection, self.dataset)
-        yield from _foreign_key_problems(connection, self.dataset)
         if partitions.partition_column(connection, parent) != self.dataset.time_column:
             cause = f"{parent} is not partitioned by range of {self.dataset.time_column}"
             yield cause, "Create it with PARTITION BY RANGE on the dataset's time column."
@@ -72,34 +74,37 @@ class TableLayout:
         if default and default != late:
             remedy = f"Write `table: {parent}` in the policy, or name the partition {late} (RENAME TO, SET SCHEMA)."
             yield f"{parent} has a default partition with another name, {default}", remedy
-        if virtual := partitions.virtual_columns(connection, parent):
-            cause = f"{parent} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
-            yield cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view."
 
-    def find_unmovable(self, connection: Connection) -> Iterator[TableProblem]:
-        """Yield each job that removes rows beside us, and each partition that can never move."""
-        yield from owner_partitions.conflicting_jobs(connection, self.dataset.hot_table)
-        yield from owner_partitions.stuck_partitions(connection, self.dataset.hot_table).values()
-        yield from _unbounded_partitions(connection, self.dataset)
+    def find_obstacles(self, connection: Connection) -> list[Obstacle]:
+        """List what hinders every move. The cost hardly depends on the number of units."""
+        return inventory.find_table_obstacles(connection, self.dataset, TablePart.PARENT)
 
-    def find_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
-        """List what hinders every move. Nothing hinders detaching a partition of a suitable table."""
-        return ()
-
-    def find_batch_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
+    def find_batch_obstacles(self, connection: Connection) -> list[Obstacle]:
         """List what hinders taking rows in batches, as from an owner's default partition."""
-        return find_obstacles(connection, self.dataset)
+        obstacles = inventory.find_table_obstacles(connection, self.dataset, TablePart.ROWS)
+        return [*obstacles, *find_key_obstacles(connection, self.dataset)]
 
-    def reject_obstacles(self, connection: Connection) -> None:
-        """Raise SchemaMismatch if an obstacle blocks every move."""
+    def find_stuck_partitions(self, connection: Connection) -> list[Obstacle]:
+        """List what keeps single partitions from moving."""
+        obstacles = inventory.find_partition_obstacles(connection, self.dataset)
+        return [*obstacles, *_unbounded_partitions(connection, self.dataset)]
 
-    def find_limits(self, connection: Connection) -> Iterable[TableProblem]:
-        """List what `tiering doctor` remarks on a table that can be tiered."""
-        return self.find_unmovable(connection)
+    def take_inventory(self, connection: Connection) -> list[Obstacle]:
+        """List all that a report names: the obstacles of the table and its partitions, and jobs that remove rows."""
+        obstacles = [*self.find_obstacles(connection), *self.find_stuck_partitions(connection)]
+        for cause, remedy in owner_partitions.conflicting_jobs(connection, self.dataset.hot_table):
+            obstacles.append(Obstacle(cause, remedy, is_blocking=False))
+        return obstacles
 
     def explain_unmovable(self, connection: Connection) -> tuple[Reason, ...]:
         """Return a plan's reasons for rows that never move."""
-        return tuple(Reason("unbounded", f"{cause}. {remedy}") for cause, remedy in self.find_unmovable(connection))
+        reasons = []
+        for obstacle in self.take_inventory(connection):
+            if obstacle.partition:
+                reasons.append(Reason("unbounded", f"{obstacle.cause}. {obstacle.remedy}"))
+            elif obstacle.is_blocking:
+                reasons.append(Reason("obstacle", f"no row moves: {obstacle.cause}. {obstacle.remedy}"))
+        return tuple(reasons)
 
     def prepare_table(self, stores: Stores) -> None:
         """Change the table itself, before its companions are created."""
@@ -152,6 +157,17 @@ class OwnerPartitions(TableLayout):
         yield from super().find_problems(connection, time_problems)
         yield from default_partition_problems(connection, self.dataset.table)
 
+    def find_stuck_partitions(self, connection: Connection) -> list[Obstacle]:
+        """Include a default partition whose rows would have to leave in batches, and cannot."""
+        obstacles = super().find_stuck_partitions(connection)
+        default = partitions.late_partition(connection, self.dataset)
+        if partitions.size_bytes(connection, default) > AT_ONCE_BYTES_MAX:
+            for obstacle in self.find_batch_obstacles(connection):
+                if obstacle.is_blocking:
+                    cause = f"the rows of {default} cannot move, because {obstacle.cause}"
+                    obstacles.append(replace(obstacle, cause=cause, partition=default))
+        return obstacles
+
     def prepare_table(self, stores: Stores) -> None:
         """Give the table a default partition if it has none. Writes to ranges that have left need one."""
         dataset = self.dataset
@@ -167,44 +183,21 @@ class OrdinaryRows(TableLayout):
     """An existing table whose units are not partitions. Rows leave in batches, and the table is never altered."""
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
-        """Yield `time_problems` and the blocking obstacles."""
+        """Yield `time_problems`, and a policy that needs triggers."""
         yield from time_problems
-        for obstacle in self.find_obstacles(connection):
-            if obstacle.is_blocking:
-                yield obstacle.cause, obstacle.remedy
+        if self.dataset.late != "replace":
+            cause = f"`late: {self.dataset.late}` needs triggers, and none is created on {self.dataset.table}"
+            yield cause, "Remove the key from the dataset."
 
-    def find_unmovable(self, connection: Connection) -> Iterator[TableProblem]:
-        """Yield each job that removes rows beside us."""
-        yield from owner_partitions.conflicting_jobs(connection, self.dataset.hot_table)
-
-    def find_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
+    def find_obstacles(self, connection: Connection) -> list[Obstacle]:
         """List the obstacles of batches, which every move uses."""
+        if not partitions.relation_exists(connection, self.dataset.table):
+            return []
         return self.find_batch_obstacles(connection)
 
-    def find_batch_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
-        """Also report a missing table, and a policy that needs triggers."""
-        dataset = self.dataset
-        if not partitions.relation_exists(connection, dataset.table):
-            remedy = f"Correct the dataset {dataset.name} in the policy file."
-            yield Obstacle(f"there is no table {dataset.table}", remedy)
-            return
-        if dataset.late != "replace":
-            cause = f"`late: {dataset.late}` needs triggers, and none is created on {dataset.table}"
-            yield Obstacle(cause, "Remove the key from the dataset.")
-        yield from super().find_batch_obstacles(connection)
-
-    def reject_obstacles(self, connection: Connection) -> None:
-        """Reject those of the table's children too."""
-        require_movable(connection, self.dataset)
-
-    def find_limits(self, connection: Connection) -> Iterable[TableProblem]:
-        """List the obstacles."""
-        return [(obstacle.cause, obstacle.remedy) for obstacle in self.find_obstacles(connection)]
-
-    def explain_unmovable(self, connection: Connection) -> tuple[Reason, ...]:
-        """Return a reason for each blocking obstacle."""
-        problems = self.find_problems(connection, time_problems=())
-        return tuple(Reason("obstacle", f"no row moves: {cause}. {remedy}") for cause, remedy in problems)
+    def find_stuck_partitions(self, connection: Connection) -> list[Obstacle]:
+        """Return nothing: any partitions that it has are not units."""
+        return []
 
     def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
         """Do nothing: the table gets no triggers."""
@@ -223,9 +216,36 @@ class OrdinaryRows(TableLayout):
         lock_exclusively(connection, parent)
 
 
-def require_movable(connection: Connection, dataset: Dataset) -> None:
-    """Raise SchemaMismatch, naming everything that keeps rows from leaving a dataset's table and its children."""
-    if dataset.parent:  # a child's own moves do not touch the owner's table
+def find_family_obstacles(connection: Connection, dataset: Dataset) -> list[Obstacle]:
+    """List what hinders every move of a dataset's table and its children. A dropped table has nothing."""
+    if dataset.form is not Form.TABLE or not partitions.relation_exists(connection, dataset.hot_table):
+        return []
+    obstacles = table_layout_of(connection, dataset).find_obstacles(connection)
+    for child in dataset.children:
+        if not partitions.relation_exists(connection, child.table):
+            remedy = f"Correct the dataset {child.name} in the policy file."
+            obstacles.append(Obstacle(f"there is no table {child.table}", remedy))
+        obstacles += find_family_obstacles(connection, child)
+    return obstacles
+
+
+def require_admissible(stores: Stores, dataset: Dataset) -> None:
+    """Raise SchemaMismatch if a new dataset has obstacles. An installed one stays readable and repairable with them."""
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        if not inventory.is_installed(connection, dataset):
+            reject_blocking("install", dataset.name, find_family_obstacles(connection, dataset))
+
+
+def require_movable(stores: Stores, dataset: Dataset) -> None:
+    """Raise SchemaMismatch, naming everything that pauses the moves of a dataset and its children."""
+    if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
+        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+            reject_blocking("move rows of", dataset.name, find_family_obstacles(connection, dataset))
+
+
+def require_batches_movable(connection: Connection, dataset: Dataset) -> None:
+    """Like `require_movable`, for a seal that takes rows in batches, whatever the layout."""
+    if dataset.parent:
         return
     obstacles: list[Obstacle] = []
     for member in dataset.family:
@@ -233,20 +253,22 @@ def require_movable(connection: Connection, dataset: Dataset) -> None:
     reject_blocking("move rows of", dataset.name, obstacles)
 
 
-def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:
-    """Reject foreign keys that reference the hot table: a move would cascade to their rows or be blocked by them."""
-    for cause, remedy in _foreign_key_problems(connection, dataset):
-        raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
+def require_detachable(connection: Connection, dataset: Dataset, partition: str = "") -> None:
+    """Like `require_movable`, for a seal that takes a partition, or else late rows in one statement."""
+    obstacles = inventory.find_table_obstacles(connection, dataset, TablePart.PARENT)
+    if partition:
+        obstacles += inventory.find_partition_obstacles(connection, dataset, partition)
+    reject_blocking("move rows of", dataset.name, obstacles)
 
 
-def _foreign_key_problems(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
-    parent = partitions.hot_parent(dataset)
-    if references := partitions.references_to(connection, parent):
-        cause = f"foreign keys refer to {parent}, whose rows will move to other tiers: {', '.join(references)}"
-        yield cause, "Drop the constraints; their columns can stay."
+def require_deletable(stores: Stores, dataset: Dataset) -> None:
+    """Raise SchemaMismatch for the obstacles that cannot be acknowledged: a DELETE might cascade, or miss rows."""
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        obstacles = find_family_obstacles(connection, dataset)
+    reject_blocking("take rows from", dataset.name, (obstacle for obstacle in obstacles if not obstacle.name))
 
 
-def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
+def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
     parent = partitions.hot_parent(dataset)
     for part in partitions.list_partitions(connection, dataset, parent):
         if part.begin is None or part.is_bounded:
@@ -261,10 +283,12 @@ def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[
                 fetch_value(connection, "SELECT %s::regclass::text", (partitions.regclass(name),))
                 for name in (part.name, parent)
             )
-            yield (
+            yield Obstacle(
                 f"{part.name} has {'about ' * is_large}{plural(rows, 'row')} that can never move, "
                 "because the partition is from MINVALUE or to MAXVALUE",
                 f"Run `BEGIN; ALTER TABLE {whole} DETACH PARTITION {table}; INSERT INTO {whole} ({columns}) "
                 f"OVERRIDING SYSTEM VALUE SELECT {columns} FROM {table}; COMMIT`, and `tiering install` to divide "
                 "the rows into units. See docs/runbooks/stuck-unit.md.",
+                is_blocking=False,
+                partition=part.name,
             )

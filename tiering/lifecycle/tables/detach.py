@@ -22,6 +22,7 @@ from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
+from tiering.lifecycle.schema.table_layout import AT_ONCE_BYTES_MAX, require_detachable
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import Dataset, State, Transition
 from tiering.stores.ledger.columns import are_columns_synced
@@ -33,9 +34,6 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows.sealed import add_primary_key
-
-AT_ONCE_BYTES_MAX = 256 << 10
-"""Rows leave a default partition of up to this size in one statement, unseen by triggers and subscribers."""
 
 Columns = list[tuple[int, str, str, bool]]
 
@@ -56,6 +54,7 @@ def seal_partition(context: MoveContext) -> MoveRecord:
                 partitions.size_bytes(connection, partitions.late_partition(connection, dataset)) <= AT_ONCE_BYTES_MAX
             )
             is_by_rows = not partition and not (is_small and has_late_rows(connection, unit, dataset))
+            require_detachable(connection, dataset, partition.name if partition else "")
     if is_by_rows:
         return seal_rows(context, _update_late_guard)
     if not sealed and partition:
@@ -102,8 +101,6 @@ def record_partition(context: MoveContext, partition: str) -> None:
 def _prepare_partition(context: MoveContext, partition: str) -> None:
     """Validate the partition's bounds, so that it need not be scanned while writers wait."""
     with context.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if problem := owner_partitions.stuck_partitions(connection, context.dataset.table).get(partition):
-            raise errors.SchemaMismatch("seal", str(context.unit), *problem)
         lock_briefly(connection, partition)
         if not partitions.add_bounds_check(connection, partition, context.unit, context.dataset):
             return

@@ -9,7 +9,13 @@ from tiering.lifecycle.install import create_units
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.return_rows import ReturnedRows, return_sealed_rows
 from tiering.lifecycle.rows.seal import seal_rows
-from tiering.lifecycle.schema.table_layout import ManagedPartitions, OrdinaryRows, OwnerPartitions, read_table_layout
+from tiering.lifecycle.schema.table_layout import (
+    ManagedPartitions,
+    OrdinaryRows,
+    OwnerPartitions,
+    read_table_layout,
+    require_detachable,
+)
 from tiering.lifecycle.tables import detach
 from tiering.lifecycle.tables.reattach import reattach_unit
 from tiering.model import Dataset, State, Unit
@@ -81,6 +87,7 @@ class _ManagedPartitionSealer(TableSealer):
         parent, sealed = partitions.hot_parent(context.dataset), partitions.sealed_parent(context.dataset.name)
         with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             if not partitions.relation_exists(connection, table):
+                require_detachable(connection, context.dataset)
                 partitions.create_like(connection, table, parent, context.unit, context.dataset)
                 lock_exclusively(connection, sealed)
                 extract_late_rows(connection, table, context.unit, context.dataset)
@@ -110,6 +117,7 @@ def _seal_partition(context: MoveContext) -> partitions.Partition | None:
     with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = partitions.find_partition(connection, context.dataset, hot, context.unit)
         if partition:
+            require_detachable(connection, context.dataset, partition.name)
             lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, context.dataset))
             partitions.detach(connection, hot, partition.name)
             partitions.drop_foreign_keys(connection, partition.name)

@@ -84,6 +84,7 @@ METRICS = (
     MetricDefinition(
         "run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."
     ),
+    MetricDefinition("dataset_obstacles", "count", "dataset", "Obstacles that pause the moves of a table."),
     MetricDefinition("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
     MetricDefinition(
         "damaged_objects", "count", "dataset", "Lake objects that were missing or damaged at their last check."

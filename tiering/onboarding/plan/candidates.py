@@ -47,6 +47,7 @@ class TieringCandidate:
         size_bytes, data_bytes: its size with and without indexes.
         entry: its dataset in the policy; empty if none can be drafted.
         days: the estimated rows per day; under None, those without a time.
+        stuck_days: the days whose partitions cannot move.
         children: the tables whose rows move with its rows.
         profile, sizes: how its rows would be copied, and their sizes in a sample.
     """
@@ -59,6 +60,7 @@ class TieringCandidate:
     dataset: str = ""
     entry: dict[str, Any] = field(default_factory=dict)
     days: Mapping[datetime | None, float] = field(default_factory=dict)
+    stuck_days: set[datetime] = field(default_factory=set)
     findings: list[CandidateFinding] = field(default_factory=list)
     children: list[TieringCandidate] = field(default_factory=list)
     profile: CopyProfile = CopyProfile()
@@ -139,7 +141,9 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
 
     size, unit = sum(member.size_bytes for member in candidate.family), unit_length(candidate)
     due_before = unit_bounds(subtract_span(reference, after), unit)[0]
-    due_share, unit_count = share_before(due_before), len({unit_bounds(day, unit) for day in days if day < due_before})
+    due_days = [day for day in days if day < due_before and day not in candidate.stuck_days]
+    due_share = sum(days[day] for day in due_days)
+    unit_count = len({unit_bounds(day, unit) for day in due_days})
     cost = SpaceCost()
     for member in candidate.family:
         sizes = replace(member.sizes, file_bytes=member.sizes.file_bytes * unit_count)

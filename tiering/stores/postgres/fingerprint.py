@@ -45,6 +45,8 @@ from tiering.stores.postgres.copy.read import Relation, quote_relation, text_exp
 
 _MODULUS = 1 << 64
 _HASH_ROWS = 16_384
+_SCAN_COLUMNS_MAX = 800
+"""A query has at most 1,664 results, and each column needs two."""
 
 
 def _record_hash_sql(field: str) -> str:
@@ -187,7 +189,14 @@ def fingerprint(
     key: Sequence[str],
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
-    """Compute a relation's fingerprint in PostgreSQL, with one scan in the caller's transaction."""
+    """Compute a relation's fingerprint in PostgreSQL, in the caller's transaction: one scan, or two if very wide."""
+    key_columns = _key_columns(columns, key)
+    value_columns = [column for column in columns if column.name not in key]
+    if len(value_columns) > _SCAN_COLUMNS_MAX:
+        first = fingerprint(connection, relation, key_columns + value_columns[:_SCAN_COLUMNS_MAX], key, version)
+        rest = fingerprint(connection, relation, key_columns + value_columns[_SCAN_COLUMNS_MAX:], key, version)
+        prints = {column.name: column for column in (*first.columns, *rest.columns)}
+        return replace(first, columns=tuple(prints[column.name] for column in columns))
     query = fingerprint_query(relation, columns, key, version, _is_utf8(connection), connection.server_version)
     row = fetch_one(connection, query)
     assert row is not None, "an aggregate returns one row"

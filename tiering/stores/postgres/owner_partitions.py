@@ -71,30 +71,6 @@ def copy_owner(connection: Connection, table: str, like: str) -> None:
     execute_format(connection, "ALTER TABLE {} OWNER TO {}", table, role)
 
 
-def stuck_partitions(connection: Connection, parent: str) -> dict[str, tuple[str, str]]:
-    """Return name → cause and remedy for the partitions that cannot leave their table, whatever their bounds."""
-    rows = fetch(
-        connection,
-        """SELECT nspname || '.' || relname, relkind::text,
-                  pg_has_role(relowner, 'USAGE') OR relowner = (SELECT relowner FROM pg_class WHERE oid = inhparent),
-                  (SELECT string_agg(DISTINCT ev_class::regclass::text, ', ') FROM pg_depend JOIN pg_rewrite r
-                   ON r.oid = objid AND classid = r.tableoid WHERE (refclassid, refobjid) = (c.tableoid, c.oid))
-           FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid JOIN pg_namespace n ON n.oid = relnamespace
-           WHERE inhparent = to_regclass(%s) AND pg_get_expr(relpartbound, 0) <> 'DEFAULT'""",
-        (regclass(parent),),
-    )
-    obstacles = {}
-    for name, kind, is_owned, views in rows:
-        if kind != "r":
-            remedy = "Replace it with an ordinary partition, or name it as the `table` of a dataset of its own."
-            obstacles[name] = "it is a foreign table" if kind == "f" else "it has partitions of its own", remedy
-        elif not is_owned:
-            obstacles[name] = "it belongs to another role", f"Give it the owner of {parent}: ALTER TABLE … OWNER TO."
-        elif views:
-            obstacles[name] = f"views read it directly: {views}", f"Let them read {parent}."
-    return {name: (f"{name} can never move, because {cause}", remedy) for name, (cause, remedy) in obstacles.items()}
-
-
 def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
     """Yield the settings of pg_partman and TimescaleDB that lose data beside tiering, each with its remedy."""
     configuration = fetch_value(
@@ -113,6 +89,11 @@ def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, 
     for (view,) in _query_timescale_view(connection, table, "view_name", "continuous_aggregates"):
         cause = f"the continuous aggregate {view} loses a range that is refreshed after its rows have moved"
         yield cause, "Keep the start_offset of its refresh policy below the age at which rows move."
+
+
+def is_hypertable(connection: Connection, table: str) -> bool:
+    """Return whether the tables that inherit from a table are TimescaleDB's chunks."""
+    return bool(_query_timescale_view(connection, table, "1", "hypertables"))
 
 
 def list_chunks(connection: Connection, table: str) -> list[tuple[str, object, object]]:

@@ -292,11 +292,6 @@ def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
     return dict(rows)
 
 
-def virtual_columns(connection: Connection, table: str) -> list[str]:
-    """List the virtual generated columns, which are computed on read and have no stored value."""
-    return [name for name, kind in generated_kinds(connection, table).items() if kind == "v"]
-
-
 def copy_collations(connection: Connection, table: str, like: str) -> None:
     """Give an empty table's columns the collations of the columns with the same names in another table."""
     rows = fetch(
@@ -403,18 +398,6 @@ def block_writes(connection: Connection, table: str) -> None:
     ):
         statement = "CREATE OR REPLACE TRIGGER {} " + when + " EXECUTE FUNCTION tiering.refuse_sealed_write()"
         execute_format(connection, statement, sql.Identifier(name), table)
-
-
-def references_to(connection: Connection, table: str) -> list[str]:
-    """List the foreign keys that reference a partitioned table or its partitions, as `table: constraint`."""
-    rows = fetch(
-        connection,
-        """SELECT conrelid::regclass::text || ': ' || conname FROM pg_constraint
-           WHERE contype = 'f' AND conparentid = 0
-             AND confrelid IN (SELECT relid FROM pg_partition_tree(to_regclass(%s))) ORDER BY 1""",
-        (regclass(table),),
-    )
-    return [str(name) for (name,) in rows]
 
 
 def drop(connection: Connection, table: str) -> None:

@@ -49,6 +49,9 @@ _GRANTS = """SELECT format('GRANT %%s ON %%s TO %%s', privilege_type, new::regcl
                AND new <> 'tiering.schema_version'::regclass
                AND (new <> 'tiering.validation_sample'::regclass  -- row values: only for the roles that move rows
                     OR grantee IN (SELECT a.grantee FROM aclexplode(relacl) a WHERE a.privilege_type = 'UPDATE'))"""
+# Under a publication FOR ALL TABLES, a table without a replica identity refuses UPDATE and DELETE.
+_IDENTITIES = """SELECT format('ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass) FROM pg_class
+                 WHERE oid = 'tiering.pin'::regclass AND relreplident = 'd'"""
 
 
 def upgrade(database: Postgres, *, repair: bool = False) -> None:
@@ -92,6 +95,8 @@ def _run_revisions(connection: Connection, transaction: sqlalchemy.Connection, r
     new_oids = [oid for (oid,) in set(fetch(connection, _TABLES)) - old_tables]
     for (grant,) in fetch(connection, _GRANTS, (new_oids,)):
         execute(connection, grant)
+    for (change,) in fetch(connection, _IDENTITIES):
+        execute(connection, change)
     execute(connection, "GRANT SELECT ON tiering.schema_version TO PUBLIC")
 
 

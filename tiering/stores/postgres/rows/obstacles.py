@@ -1,4 +1,4 @@
-"""What prevents a table from moving by rows, and what its owner should know first. Read-only."""
+"""Whether the keys and indexes of a table that moves by rows fit its dataset and its children. Read-only."""
 
 from __future__ import annotations
 
@@ -7,77 +7,18 @@ from collections.abc import Iterator, Sequence
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
-from tiering.policy.obstacles import Obstacle, unacknowledged
+from tiering.policy.obstacles import Obstacle
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import fetch, fetch_value
-from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.rows.links import drop_constraints_hint, list_links
 
-SKIP_TRIGGER = "WHEN (current_setting('tiering.moving', true) IS DISTINCT FROM 'on')"
-"""The clause with which an owner's trigger ignores our batches."""
 
-_FACTS = f"""{catalog.TREE}
-    SELECT relkind IN ('r', 'p'), relpersistence = 'u', row_security_active(oid), quote_ident(current_user),
-           ARRAY(SELECT p FROM unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) p
-                 WHERE NOT has_table_privilege(oid, p)),
-           ARRAY(SELECT rulename::text FROM pg_rewrite WHERE ev_class = c.oid AND ev_type IN ('3', '4') ORDER BY 1),
-           ARRAY(SELECT DISTINCT attrelid::regclass::text FROM pg_attribute WHERE attrelid IN (TABLE tree)
-                   AND attrelid <> c.oid AND attnum > 0 AND attinhcount = 0 AND NOT attisdropped)
-    FROM pg_class c WHERE oid = to_regclass(%(table)s)"""
-
-# The bits of tgtype are 4 for INSERT and 8 for DELETE. TimescaleDB's ts_insert_blocker never sees a row.
-_TRIGGERS = f"""{catalog.TREE}
-    SELECT DISTINCT tgname, tgtype & 8 <> 0 FROM pg_trigger t WHERE tgrelid IN (TABLE tree) AND NOT tgisinternal
-      AND tgenabled IN ('O', 'A') AND tgtype & 12 <> 0 AND tgname <> 'ts_insert_blocker'
-      AND NOT starts_with(tgname, '{TRIGGER_PREFIX}')
-      AND strpos(pg_get_triggerdef(t.oid), '''tiering.moving''') = 0 ORDER BY 1"""
-
-_PUBLICATIONS = f"""{catalog.TREE}
-    SELECT DISTINCT pubname FROM pg_publication JOIN pg_publication_tables USING (pubname)
-    WHERE pubdelete AND (schemaname, tablename) IN (
-        SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-        WHERE c.oid IN (TABLE tree UNION SELECT pg_partition_ancestors(to_regclass(%(table)s)))) ORDER BY 1"""
-
-
-def find_obstacles(connection: Connection, dataset: Dataset) -> list[Obstacle]:
-    """List the obstacles of an existing table, the blocking ones first.
-
-    Each child needs a call of its own, but the foreign keys to all of them are obstacles of the topmost table.
-    """
-    obstacles = [
-        *_definition_obstacles(connection, dataset.table),
-        *(() if dataset.parent else _reference_obstacles(connection, dataset)),
-        *_listener_obstacles(connection, dataset.table),
-        *_index_obstacles(connection, dataset),
-    ]
-    return unacknowledged(obstacles, dataset.acknowledge)
-
-
-def _definition_obstacles(connection: Connection, table: str) -> Iterator[Obstacle]:
-    [(is_table, is_unlogged, is_limited, role, rights, rules, wider_tables)] = fetch(
-        connection, _FACTS, {"table": regclass(table)}
-    )
-    if not is_table:
-        yield Obstacle(f"{table} is a view or a foreign table", "Name the table that stores the rows.")
-    if is_unlogged:
-        yield Obstacle(f"{table} is unlogged, so a crash loses the rows that return to it", "Make it LOGGED.", False)
-    if privileges := ", ".join(rights):
-        grant = f"GRANT {privileges} ON {regclass(table)} TO {role}"
-        yield Obstacle(f"the role {role} lacks {privileges} on {table}", f"Run `{grant}`.")
-    if is_limited:
-        cause = f"row-level security on {table} hides rows from the role {role}"
-        yield Obstacle(cause, f"Run `ALTER ROLE {role} BYPASSRLS`.")
-    if rules:
-        cause = f"rules rewrite DELETE or INSERT on {table}: {', '.join(rules)}"
-        yield Obstacle(cause, "Replace them with triggers.")
-    if wider_tables:
-        cause = f"tables that inherit from {table} have columns that it lacks: {', '.join(wider_tables)}"
-        yield Obstacle(cause, "Make each of those tables a dataset instead.")
-    if virtual_names := partitions.virtual_columns(connection, table):
-        cause = f"{table} has virtual generated columns, which cannot be copied: {', '.join(virtual_names)}"
-        yield Obstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
+def find_key_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
+    """Yield the obstacles of one table. The foreign keys to its children are those of the topmost table."""
+    if not dataset.parent:
+        yield from _reference_obstacles(connection, dataset)
+    yield from _index_obstacles(connection, dataset)
 
 
 def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
@@ -92,7 +33,7 @@ def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[O
             if key.table in tables:
                 yield from _inner_key_obstacles(connection, member.table, key)
             else:
-                yield _outer_key_obstacle(connection, member, key)
+                yield _outer_key_obstacle(connection, member, key, dataset.family)
     if keys := [link.key for link in list_links(connection, dataset)]:
         names = ", ".join(key.name for key in keys)
         cause = f"rows of {dataset.table} that are connected by {names} stay unless they are all in one unit"
@@ -108,32 +49,27 @@ def _inner_key_obstacles(connection: Connection, table: str, key: catalog.Foreig
         yield Obstacle(cause, _create_index_hint(key.table, key.columns), False)
 
 
-def _outer_key_obstacle(connection: Connection, dataset: Dataset, key: catalog.ForeignKey) -> Obstacle:
+def _outer_key_obstacle(
+    connection: Connection, dataset: Dataset, key: catalog.ForeignKey, family: Sequence[Dataset]
+) -> Obstacle:
     cause = f"foreign keys refer to {dataset.table}, whose rows will move to other tiers: {key.table}: {key.name}"
     drop = drop_constraints_hint([key])
     if key.outlives:
-        return Obstacle(cause, f"Rows of {key.table} outlive the row that they refer to, so run {drop}.")
-    if not catalog.is_heap(connection, dataset.table) or not catalog.is_heap(connection, key.table):
-        return Obstacle(cause, f"Tables with partitions or chunks cannot move together, so run {drop}.")
-    remedy = (
-        f"If the rows of {key.table} should leave too, and it has no other parent, give it `parent: {dataset.name}`"
-    )
-    return Obstacle(cause, f"{remedy} in the policy. Otherwise run {drop}.")
-
-
-def _listener_obstacles(connection: Connection, table: str) -> Iterator[Obstacle]:
-    arguments = {"table": regclass(table)}
-    for name, is_on_delete in fetch(connection, _TRIGGERS, arguments):
-        rows = "leave it, as if they were deleted" if is_on_delete else "return to it, as if they were new"
-        remedy = f"Give it the clause `{SKIP_TRIGGER}`, or add `acknowledge: [{name}]` to the dataset."
-        yield Obstacle(f"the trigger {name} on {table} fires for rows that {rows}", remedy, is_on_delete, name)
-    for (name,) in fetch(connection, _PUBLICATIONS, arguments):
-        cause = f"subscribers of the publication {name} will delete the rows that leave {table}"
-        remedy = f"Stop publishing its deletes, or add `acknowledge: [{name}]` to the dataset."
-        yield Obstacle(cause, remedy, name=name)
-    if role := fetch_value(connection, "SELECT quote_ident(current_user) FROM pg_stat_replication WHERE state IS NULL"):
-        cause = f"the role {role} cannot see replica lag, so moves from {table} do not wait for replicas"
-        yield Obstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
+        remedy = f"Rows of {key.table} outlive the row that they refer to, so run {drop}."
+    elif not catalog.is_heap(connection, dataset.table) or not catalog.is_heap(connection, key.table):
+        remedy = f"Tables with partitions or chunks cannot move together, so run {drop}."
+    else:
+        remedy = (
+            f"If the rows of {key.table} should leave too, and it has no other parent, give it "
+            f"`parent: {dataset.name}` in the policy. Otherwise run {drop}."
+        )
+    if leaves := [member.table for member in family if not catalog.referencing_keys(connection, member.table)]:
+        largest = max(leaves, key=lambda table: catalog.count_pages(connection, table))
+        remedy += (
+            f" To keep the constraint, run `tiering untier {dataset.root.name}` if rows have moved, and tier only a "
+            f"table that nothing refers to, such as {largest}, by a time of its own."
+        )
+    return Obstacle(cause, remedy)
 
 
 def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:

@@ -15,11 +15,11 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset
+from tiering.policy.inventory import SKIP_TRIGGER
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key, hot_columns, join_ancestors
-from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
 REFUSAL_HINT = "Relax the constraint, or restore a missing referenced row, or change the row that took a unique value."
 

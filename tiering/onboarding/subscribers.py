@@ -1,0 +1,47 @@
+"""Keep the inserts of an untier from stopping a subscriber that still has those rows.
+
+No obstacle of a move refuses an untier. This check is about the untier's own writes, and needs a real subscriber.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tiering.model import Dataset, Form, State, Unit
+from tiering.policy.inventory import InventoryItem, TablePart, evaluate_items
+from tiering.policy.obstacles import Obstacle
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import inventory, partitions
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+
+
+def find_subscriber_conflicts(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Obstacle]:
+    """List the publications that would send the units' rows a second time, unless they are acknowledged. Read-only."""
+    if dataset.form is not Form.TABLE or not units:
+        return []
+    conflicts = []
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        if not inventory.may_have_subscribers(connection):
+            return []
+        is_by_rows = moves_by_rows(connection, dataset)
+        attached_begins = {part.begin for part in partitions.list_partitions(connection, dataset, dataset.hot_table)}
+        for member in dataset.family:
+            table = member.hot_table
+            publications = inventory.list_publications(connection, inventory.list_tree(connection, table))
+            items = [
+                InventoryItem(table, partitions.regclass(table), "published inserts", name)
+                for name, has_inserts, has_deletes in publications
+                if has_inserts and not (has_deletes and is_by_rows)  # a partition leaves without any DELETE
+            ]
+            conflicts += evaluate_items(member, items, TablePart.ROWS, is_installed=True)
+    if is_by_rows or not conflicts:
+        return conflicts
+    # Attaching a partition is not published either. Only rows that return to an existing one are.
+    has_inserts = any(unit.begin in attached_begins or not _was_partition(stores, dataset, unit) for unit in units)
+    return conflicts if has_inserts else []
+
+
+def _was_partition(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+    if not dataset.table:
+        return True
+    return any(move.details.partition for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin))

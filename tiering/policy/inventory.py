@@ -1,0 +1,266 @@
+"""The kinds of things that surround a table, and what each means for a move. A kind that is not listed is an obstacle.
+
+stores/postgres/inventory.py finds the things. It names most kinds after the catalog that has them, so a feature of a
+later PostgreSQL or of an extension is refused until it has a row here.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+from enum import Enum, IntEnum, auto
+
+from tiering.model import Dataset
+from tiering.policy.obstacles import Obstacle, unacknowledged
+
+SKIP_TRIGGER = "WHEN (current_setting('tiering.moving', true) IS DISTINCT FROM 'on')"
+"""The clause with which an owner's trigger ignores our batches."""
+
+COLUMNS_MAX = 999
+"""The lake's field IDs above this one are reserved."""
+
+
+class TablePart(IntEnum):
+    """What a move does to a relation.
+
+    Attributes:
+        ROWS: its rows leave by DELETE, and return by INSERT.
+        PARENT: it stays while its partitions leave. This includes its default partition.
+        PARTITION: it is detached and dropped, and returns as a new table.
+    """
+
+    ROWS = 0
+    PARENT = 1
+    PARTITION = 2
+
+
+class KindVerdict(Enum):
+    """What a kind means for a move.
+
+    Attributes:
+        PRESERVED: it leaves with a partition, and returns with it.
+        HARMLESS: a move neither changes it nor is changed by it.
+        WARNING: its owner should know about it.
+        DOUBT: it loses nothing, but may withhold returning rows. An obstacle until the first install, then a warning.
+    """
+
+    PRESERVED = auto()
+    HARMLESS = auto()
+    WARNING = auto()
+    DOUBT = auto()
+    OBSTACLE = auto()
+
+
+PRESERVED, HARMLESS, WARNING, DOUBT, OBSTACLE = KindVerdict
+
+
+@dataclass(frozen=True, slots=True)
+class InventoryItem:
+    """One thing of a `table`, whose name in SQL is `quoted`."""
+
+    table: str
+    quoted: str
+    kind: str
+    name: str
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ItemKind:
+    """The verdict on a kind for each `TablePart`, and its texts, which are templates over an `InventoryItem`.
+
+    Attributes:
+        safe_if: the condition under which listing `token` in `acknowledge` is safe; empty if it never is.
+        is_of_role: whether it depends on the role that takes the inventory.
+    """
+
+    verdicts: tuple[KindVerdict, KindVerdict, KindVerdict]
+    cause: str = "{name} is tied to {table}, and would not return with it"
+    remedy: str = "Remove it, or tie it to the partitioned table instead."
+    safe_if: str = ""
+    token: str = "{name}"
+    is_of_role: bool = False
+
+
+_ALWAYS = (OBSTACLE, OBSTACLE, OBSTACLE)
+_OF_ROWS = (OBSTACLE, HARMLESS, HARMLESS)
+_OF_PARTITION = (HARMLESS, HARMLESS, OBSTACLE)
+_SKIP_REMEDY = f"Give it the clause `{SKIP_TRIGGER}`."
+
+_PRESERVED_KINDS = (
+    *("own index", "own pg_type", "own pg_attrdef", "own pg_constraint", "own pg_trigger", "own pg_policy"),
+    *("own pg_statistic_ext", "uses pg_namespace", "uses pg_class", "uses pg_type", "uses pg_collation", "uses pg_am"),
+    *("uses pg_proc", "uses pg_operator", "uses pg_opclass", "relkind r", "persistence p", "generated s"),
+    *("option fillfactor", "option toast", "option parallel", "option autovacuum", "option vacuum", "option log"),
+    *("typtype b", "typtype c", "typtype d", "typtype e", "typtype m", "typtype r"),
+)
+_TIED_KINDS = (
+    *("own sequence", "own pg_rewrite", "own pg_publication_rel", "other pg_proc"),
+    *("other pg_trigger", "other pg_constraint", "other pg_attrdef", "other pg_class", "other pg_type"),
+    *("row type", "typed table", "uses pg_extension"),
+)
+
+KINDS = {
+    **dict.fromkeys(_PRESERVED_KINDS, ItemKind((HARMLESS, HARMLESS, PRESERVED))),
+    **dict.fromkeys(_TIED_KINDS, ItemKind(_OF_PARTITION)),
+    # What it is
+    **dict.fromkeys(("relkind v", "relkind m", "relkind f", "uses pg_foreign_server"), ItemKind(
+        _ALWAYS, "{table} is a view or a foreign table", "Tier a table that stores all of its rows itself.")),
+    "relkind p": ItemKind(
+        _OF_PARTITION, "it has partitions of its own",
+        "Replace it with an ordinary partition, or name it as the `table` of a dataset of its own."),
+    "partitioned default": ItemKind(
+        _ALWAYS, "the default partition {table} has partitions of its own", "Replace it with an ordinary partition."),
+    "persistence u": ItemKind(
+        (WARNING, HARMLESS, OBSTACLE), "{table} is unlogged, so a crash can lose rows that were tiered",
+        "Make it LOGGED."),
+    "inheriting table": ItemKind(
+        _OF_ROWS, "rows of tables that inherit from {name}, such as {table}, would return to {name} itself",
+        "Make each of those tables a dataset instead.", "they may", "inheritance"),
+    "wider table": ItemKind(
+        _OF_ROWS, "{table} inherits from {name}, and has columns that it lacks",
+        "Make each inheriting table a dataset instead."),
+    "security label": ItemKind(
+        (WARNING, WARNING, OBSTACLE), "the security labels of {name} on {table} do not follow its rows",
+        "Protect the warm tier and the lake by other means, and label no single partition."),
+    # Its columns
+    "too many columns": ItemKind(
+        _ALWAYS, f"{{table}} has {{name}} columns, and at most {COLUMNS_MAX} can be tiered", "Split the table."),
+    "generated v": ItemKind(
+        _ALWAYS, "{table} has virtual generated columns, which cannot be copied: {name}",
+        "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view."),
+    "own generation": ItemKind(
+        _OF_PARTITION, "it generates its column {name} otherwise than the partitioned table",
+        "Give both the same expression."),
+    "large object": ItemKind(
+        _ALWAYS, "column {name} of {table} can refer to large objects, which vacuumlo deletes once their rows leave",
+        "Store the contents in a bytea column, with lo_get().", "its values are not large objects"),
+    "oid": ItemKind(
+        (WARNING, WARNING, WARNING), "column {name} of {table} has OIDs, so moves pause once there are large objects",
+        "Store contents as bytea.", "its values are not large objects"),
+    "catalog reference": ItemKind(
+        _ALWAYS, "column {name} of {table} has {detail} values, which cannot return once what they name has changed",
+        "Change its type to text.", "those objects are never dropped, renamed or overloaded"),
+    "type without input": ItemKind(
+        _ALWAYS, "column {name} of {table} has {detail} values, which PostgreSQL cannot read back",
+        "Change its type to text."),
+    "unvalidated domain": ItemKind(
+        _ALWAYS, "the domain {detail} in column {name} of {table} has a NOT VALID constraint, which values may fail",
+        "Validate it with ALTER DOMAIN, or drop it.", "all values meet it"),
+    # What acts on rows that leave or return
+    "unvalidated constraint": ItemKind(
+        (DOUBT, DOUBT, PRESERVED), "the constraint {name} of {table} is NOT VALID, and rows that fail it cannot return",
+        "Run `ALTER TABLE {quoted} VALIDATE CONSTRAINT {detail}`.", "`tiering untier` may withhold them"),
+    "write rule": ItemKind(
+        _ALWAYS, "the rule {name} rewrites DELETE or INSERT on {table}", "Replace it with a trigger."),
+    "delete trigger": ItemKind(
+        _OF_ROWS, "the trigger {name} on {table} fires for rows that leave it, as if they were deleted",
+        _SKIP_REMEDY, "it may"),
+    "before insert trigger": ItemKind(
+        (DOUBT, HARMLESS, PRESERVED), "the trigger {name} on {table} fires for rows that return, and may change them",
+        _SKIP_REMEDY, "it leaves an old row as it is"),
+    "insert trigger": ItemKind(
+        (WARNING, HARMLESS, PRESERVED), "the trigger {name} on {table} fires for rows that return, as if they were new",
+        _SKIP_REMEDY, "it may"),
+    # What depends on it. Between ordinary tables, the policy's families decide on a foreign key (rows/obstacles.py).
+    "foreign key": ItemKind(
+        (HARMLESS, OBSTACLE, OBSTACLE), "foreign keys refer to {table}, whose rows will move to other tiers: {name}",
+        "Drop the constraints; their columns can stay."),
+    "other pg_rewrite": ItemKind(
+        _OF_PARTITION, "views read it directly: {name}", "Let them read the partitioned table."),
+    "other pg_policy": ItemKind(
+        (WARNING, WARNING, OBSTACLE), "the {name} reads {table}, and will not find rows that have left",
+        "Make sure that it then grants no further access, and that it names no single partition."),
+    # Replication
+    "subscription": ItemKind(
+        _ALWAYS, "the subscription {name} writes to {table}, and its updates and deletes would miss moved rows",
+        "Tier the publisher's table instead.", "the publisher never changes or deletes rows old enough to move"),
+    "partition subscription": ItemKind(
+        _OF_PARTITION, "the subscription {name} writes to it by name, and would stop without it",
+        "While nothing is written, set publish_via_partition_root, and refresh it with copy_data = false."),
+    "published deletes": ItemKind(
+        _OF_ROWS, "subscribers of the publication {name} will delete the rows that leave {table}",
+        "To let them keep the rows, follow docs/guides/existing-tables.md#subscribers-that-keep-rows.",
+        "they may delete them"),
+    "published inserts": ItemKind(
+        _OF_ROWS, "subscribers of the publication {name} keep rows that leave {table}, and stop when those return",
+        "Give each the trigger of docs/guides/existing-tables.md#subscribers-that-keep-rows.",
+        "they all accept a row twice", "{name}/inserts"),
+    "logical slot": ItemKind(
+        _OF_ROWS, "the replication slot {name} ({detail}) reports the rows that leave {table} as deleted",
+        "Make its consumer ignore those deletes and our schemas, and accept a returning row twice.",
+        "it does, or may delete the rows"),
+    # Roles
+    "hidden slots": ItemKind(
+        _OF_ROWS, "the role {name} cannot see whether a replication slot reads {table}",
+        "Run `GRANT SELECT ON pg_replication_slots TO {name}`.", "none does", "slots", is_of_role=True),
+    "hidden lag": ItemKind(
+        (WARNING, HARMLESS, HARMLESS),
+        "the role {name} cannot see replica lag, so moves from {table} do not wait for replicas",
+        "Run `GRANT pg_read_all_stats TO {name}`.", is_of_role=True),
+    "hidden rows": ItemKind(
+        (OBSTACLE, HARMLESS, OBSTACLE), "row-level security on {table} hides rows from the role {name}",
+        "Run `ALTER ROLE {name} BYPASSRLS`.", is_of_role=True),
+    "missing privileges": ItemKind(
+        _OF_ROWS, "the role {name} lacks {detail} on {table}", "Run `GRANT {detail} ON {quoted} TO {name}`.",
+        is_of_role=True),
+    "other owner": ItemKind(
+        (HARMLESS, OBSTACLE, OBSTACLE), "{table} belongs to another role, and only its owner can detach a partition",
+        "Run `GRANT {detail} TO {name}`, or change the owner.", is_of_role=True),
+    "other statistics": ItemKind(
+        _OF_PARTITION, "its extended statistics {name} belong to another role", "Give them the table's owner.",
+        is_of_role=True),
+    "other grantor": ItemKind(
+        _OF_PARTITION, "{name} has granted privileges on it, which only that role could grant again",
+        "Revoke them, and grant them as the owner."),
+}  # fmt: skip
+
+_UNKNOWN_KIND = ItemKind(
+    _ALWAYS,
+    "{table} has something that is not known to be safe to tier: {name} ({kind})",
+    "Remove it.",
+    "a move and `tiering untier` on a copy of the database leave it intact",
+    "{kind}",
+)
+
+
+def list_silent_kinds(part: TablePart) -> list[str]:
+    """List the kinds that are not worth reporting."""
+    return [name for name, kind in KINDS.items() if kind.verdicts[part] in (PRESERVED, HARMLESS)]
+
+
+def evaluate_items(
+    dataset: Dataset, items: Iterable[InventoryItem], part: TablePart, *, is_installed: bool
+) -> list[Obstacle]:
+    """List the obstacles and warnings that the dataset has not acknowledged, the blocking ones first."""
+    obstacles: dict[tuple[ItemKind, str, str], Obstacle] = {}
+    for item in items:
+        kind = KINDS.get(item.kind, _UNKNOWN_KIND)
+        verdict = kind.verdicts[part]
+        if verdict in (PRESERVED, HARMLESS):
+            continue
+        fields = asdict(item)
+        cause = kind.cause.format_map(fields)
+        remedy = kind.remedy.format_map(fields)
+        token = kind.token.format_map(fields) if kind.safe_if else ""
+        if token:
+            remedy += (
+                f" If {kind.safe_if}, add `acknowledge: [{_quote_for_yaml(token)}]` to the dataset {dataset.name}."
+            )
+        partition = item.table if part is TablePart.PARTITION else ""
+        if partition:
+            cause = f"{partition} can never move, because {cause}"
+        is_blocking = verdict is OBSTACLE or (verdict is DOUBT and not is_installed)
+        # A trigger is reported once, and not for each partition or chunk that inherits it.
+        obstacles.setdefault(
+            (kind, token or item.name, partition),
+            Obstacle(cause, remedy, is_blocking, token, partition, kind.is_of_role),
+        )
+    return unacknowledged(dict.fromkeys(obstacles.values()), dataset.acknowledge)
+
+
+def _quote_for_yaml(name: str) -> str:
+    is_plain = re.fullmatch(r"(?!(yes|no|on|off|true|false|null)$)[a-z][a-z0-9_/]*", name)
+    return name if is_plain else json.dumps(name, ensure_ascii=False)

@@ -1,0 +1,254 @@
+"""Take the inventory of a table from the catalogs, for policy/inventory.py to evaluate. Read-only.
+
+Each branch below gives the kind, name and detail of things that belong to the relation `c`, by index lookups. The
+number of statements does not depend on the number of partitions, and the server leaves out the silent kinds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.policy.inventory import COLUMNS_MAX, InventoryItem, TablePart, evaluate_items, list_silent_kinds
+from tiering.policy.obstacles import Obstacle
+from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres.connection import fetch, fetch_value
+from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.rows.catalog import TREE
+
+# An object is the relation's own if it is dropped with it. The relations that depend on the whole of `c` in that way
+# are its TOAST table, its columns, indexes without a column, and its partitions, which have an inventory of their own.
+_DEPENDENCIES = """
+    SELECT kind, pg_describe_object(classid, objid, 0), '' FROM (
+        SELECT classid, objid, CASE
+            WHEN NOT bool_or(deptype IN ('a', 'i', 'P', 'S')) THEN 'other ' || classid::regclass
+            WHEN classid = 'pg_class'::regclass THEN (
+                SELECT CASE WHEN relkind = 'S' THEN 'own sequence' WHEN relkind IN ('i', 'I') THEN 'own index'
+                            ELSE 'own pg_class' END FROM pg_class WHERE oid = objid)
+            WHEN classid = 'pg_trigger'::regclass AND (SELECT tgrelid FROM pg_trigger WHERE oid = objid) <> c.oid
+                THEN 'other pg_trigger'
+            ELSE 'own ' || classid::regclass END AS kind
+        FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = c.oid
+         AND NOT (classid = 'pg_class'::regclass AND (objid = c.oid OR refobjsubid = 0 AND deptype IN ('a', 'i')))
+        GROUP BY classid, objid) dependent
+    UNION ALL
+    SELECT 'row type', pg_describe_object(classid, objid, objsubid), '' FROM pg_depend
+    WHERE refclassid = 'pg_type'::regclass AND deptype <> 'i'
+      AND refobjid = ANY (ARRAY[c.reltype, (SELECT typarray FROM pg_type WHERE oid = c.reltype)])
+    UNION ALL
+    SELECT 'uses ' || refclassid::regclass, pg_describe_object(refclassid, refobjid, 0), '' FROM pg_depend
+    WHERE classid = 'pg_class'::regclass AND objid = c.oid"""
+
+_SETTINGS = """
+    SELECT 'relkind ' || c.relkind::text, 'its kind', ''
+    UNION ALL SELECT 'persistence ' || c.relpersistence::text, 'its persistence', ''
+    UNION ALL SELECT 'typed table', 'the type ' || c.reloftype::regtype, '' WHERE c.reloftype <> 0
+    UNION ALL SELECT 'option ' || substring(setting FROM '^[^_=]*'), setting, '' FROM unnest(c.reloptions) setting
+    UNION ALL SELECT 'access method', amname::text, '' FROM pg_am
+              WHERE oid = c.relam AND amhandler <> 'pg_catalog.heap_tableam_handler'::regproc
+    UNION ALL SELECT 'security label', provider, '' FROM pg_seclabel
+              WHERE objoid = c.oid AND classoid = 'pg_class'::regclass"""
+
+# A role that only reads, as for `tiering plan`, owns neither the table nor its partitions.
+_OF_PARTITION = """
+    SELECT 'other owner', quote_ident(current_user), c.relowner::regrole::text
+    WHERE c.relowner <> (SELECT relowner FROM pg_class WHERE oid = %(root)s) AND NOT pg_has_role(c.relowner, 'USAGE')
+    UNION ALL SELECT 'hidden rows', quote_ident(current_user), ''
+              WHERE c.relforcerowsecurity AND row_security_active(c.oid)
+    UNION ALL SELECT 'other grantor', grantor::regrole::text, ''
+              FROM (SELECT c.relacl UNION ALL SELECT attacl FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0)
+                   lists (acl), aclexplode(acl) WHERE cardinality(acl) > 0 AND grantor <> c.relowner
+    UNION ALL SELECT 'other statistics', stxname::text, '' FROM pg_statistic_ext
+              WHERE stxrelid = c.oid AND stxowner <> c.relowner AND NOT pg_has_role(stxowner, 'USAGE')
+    UNION ALL SELECT 'own generation', a.attname::text, '' FROM pg_attribute a
+              WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped AND (
+                  SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE (adrelid, adnum) = (c.oid, a.attnum)
+              ) IS DISTINCT FROM (
+                  SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef
+                  JOIN pg_attribute p ON (adrelid, adnum) = (p.attrelid, p.attnum)
+                  WHERE adrelid = %(root)s AND p.attname = a.attname AND p.attgenerated <> '')
+    UNION ALL SELECT 'partition subscription', subname::text, ''
+              FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE srrelid = c.oid"""
+
+# The bits of tgtype are 1 for ROW, 2 for BEFORE, 4 for INSERT and 8 for DELETE. PostgreSQL 14 calls an inherited
+# trigger internal, and TimescaleDB's ts_insert_blocker never sees a row. A child's row leaves only with the parent row
+# that it refers to, so that key need not be validated.
+_WRITES = """
+    SELECT CASE WHEN tgtype & 8 <> 0 THEN 'delete trigger' WHEN tgtype & 7 = 7 THEN 'before insert trigger'
+                ELSE 'insert trigger' END, tgname::text, ''
+    FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('O', 'A') AND tgtype & 12 <> 0 AND %(is_by_rows)s
+     AND (NOT tgisinternal OR tgparentid <> 0 AND tgconstraint = 0)
+     AND CASE WHEN tgname <> 'ts_insert_blocker' AND NOT starts_with(tgname, %(trigger_prefix)s)
+              THEN strpos(pg_get_triggerdef(oid), '''tiering.moving''') = 0 END
+    UNION ALL SELECT 'write rule', rulename::text, '' FROM pg_rewrite
+              WHERE ev_class = c.oid AND c.oid = %(target)s AND ev_type IN ('3', '4') AND ev_enabled IN ('O', 'A')
+    UNION ALL SELECT 'unvalidated constraint', conname::text, quote_ident(conname) FROM pg_constraint k
+              WHERE conrelid = c.oid AND NOT convalidated AND confrelid IS DISTINCT FROM to_regclass(%(parent)s)
+                AND to_jsonb(k) ->> 'conenforced' IS DISTINCT FROM 'false'
+    UNION ALL SELECT 'foreign key', conrelid::regclass || ': ' || conname, '' FROM pg_constraint
+              WHERE oid = ANY (ARRAY(SELECT tgconstraint FROM pg_trigger WHERE tgrelid = c.oid))
+                AND confrelid = c.oid AND (conparentid = 0 OR c.oid = %(root)s)
+    UNION ALL SELECT 'subscription', subname::text, ''
+              FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid
+              WHERE srrelid = ANY (c.oid || ARRAY(SELECT pg_partition_ancestors(c.oid)::oid))
+    UNION ALL SELECT 'partitioned default', '', '' WHERE c.relkind = 'p' AND c.oid = %(target)s AND c.oid <> %(root)s
+    UNION ALL SELECT CASE WHEN EXISTS (
+                         SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+                         EXCEPT SELECT attname FROM pg_attribute WHERE attrelid = %(root)s)
+                     THEN 'wider table' ELSE 'inheriting table' END, %(table)s, ''
+              WHERE c.oid <> %(root)s AND NOT c.relispartition AND NOT %(is_hypertable)s"""
+
+# A type leads to those of its domain, elements, fields and range. Text search configurations are as stable as types.
+_COLUMNS = """
+    SELECT 'generated ' || attgenerated::text, attname::text, '' FROM pg_attribute
+    WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
+    UNION ALL SELECT 'too many columns', (count(*) + %(inherited_count)s)::text, '' FROM pg_attribute
+              WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+              HAVING count(*) + %(inherited_count)s > %(columns_max)s
+    UNION ALL (
+        WITH RECURSIVE used (name, id) AS (
+            SELECT attname::text, atttypid FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+            UNION SELECT name, unnest((
+                SELECT ARRAY[typbasetype, typelem]
+                    || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0)
+                    || ARRAY(SELECT rngsubtype FROM pg_range WHERE id IN (rngtypid, rngmultitypid))
+                FROM pg_type WHERE oid = id)) FROM used)
+        SELECT (SELECT CASE
+            WHEN typname = 'lo' AND typbasetype = 'oid'::regtype THEN 'large object'
+            WHEN id = 'oid'::regtype THEN
+                CASE WHEN EXISTS (SELECT FROM pg_largeobject_metadata) THEN 'large object' ELSE 'oid' END
+            WHEN typtype = 'd' AND (SELECT NOT bool_and(convalidated) FROM pg_constraint WHERE contypid = id)
+                THEN 'unvalidated domain'
+            WHEN typtype <> 'b' OR typnamespace <> 'pg_catalog'::regnamespace THEN 'typtype ' || typtype::text
+            WHEN typname ~ '^(reg(?!config|dictionary)|aclitem)' THEN 'catalog reference'
+            WHEN typname ~ '^(pg_(?!lsn|snapshot)|gtsvector)' THEN 'type without input'
+            ELSE 'typtype b' END FROM pg_type WHERE oid = id), name, format_type(id, NULL) FROM used)"""
+
+_ROLE = """
+    SELECT 'hidden rows', quote_ident(current_user), '' WHERE row_security_active(c.oid)
+    UNION ALL SELECT 'missing privileges', quote_ident(current_user), string_agg(privilege, ', ')
+              FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege
+              WHERE NOT has_table_privilege(c.oid, privilege) HAVING count(*) > 0
+    UNION ALL SELECT 'other owner', quote_ident(current_user), c.relowner::regrole::text
+              WHERE NOT %(is_installed)s AND NOT pg_has_role(c.relowner, 'USAGE')"""
+
+_LAG = "SELECT 'hidden lag', quote_ident(current_user), '' FROM pg_stat_replication WHERE state IS NULL"
+
+# pgoutput sends only what is published. Other plugins need no publication.
+_SLOTS = """SELECT 'logical slot', slot_name::text, plugin::text FROM pg_replication_slots
+            WHERE database = current_database() AND plugin <> 'pgoutput' ORDER BY 2"""
+_HIDDEN_SLOTS = "SELECT 'hidden slots', quote_ident(current_user), '' WHERE current_setting('wal_level') = 'logical'"
+
+_STAYING_BRANCHES = f"""{_DEPENDENCIES} UNION ALL {_SETTINGS} UNION ALL {_WRITES}
+    UNION ALL SELECT * FROM ({_COLUMNS} UNION ALL {_ROLE}) of_root (kind, name, detail) WHERE c.oid = %(root)s"""
+_PARTITION_BRANCHES = f"{_DEPENDENCIES} UNION ALL {_SETTINGS} UNION ALL {_OF_PARTITION}"
+
+
+def is_installed(connection: Connection, dataset: Dataset) -> bool:
+    """Return whether a dataset has its tables in the hot database."""
+    statement = "SELECT FROM pg_tables WHERE (schemaname, tablename) = (%s, %s)"  # needs no privilege on the schema
+    return bool(fetch(connection, statement, partitions.sealed_parent(dataset.name).split(".", 1)))
+
+
+def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePart) -> list[Obstacle]:
+    """List the obstacles of a dataset's table, without those of the partitions that are units."""
+    table = dataset.hot_table
+    root_oid = fetch_value(connection, "SELECT to_regclass(%s)::oid", (regclass(table),))
+    if root_oid is None:
+        return []
+    if partitions.partition_column(connection, table) == dataset.time_column:
+        default_query = "SELECT partdefid FROM pg_partitioned_table WHERE partrelid = %s"
+        target_oid = fetch_value(connection, default_query, (root_oid,))
+        oids = [root_oid, target_oid]
+    else:
+        target_oid = root_oid
+        oids = list_tree(connection, table)
+    is_by_rows = part is TablePart.ROWS
+    has_companions = is_installed(connection, dataset)
+    arguments = {
+        "table": table,
+        "root": root_oid,
+        "target": target_oid,
+        "parent": regclass(dataset.parent.table) if dataset.parent else None,
+        "is_by_rows": is_by_rows,
+        "is_installed": has_companions,
+        "is_hypertable": is_by_rows and len(oids) > 1 and owner_partitions.is_hypertable(connection, table),
+        "inherited_count": len(dataset.inherited),
+        "columns_max": COLUMNS_MAX,
+        "trigger_prefix": TRIGGER_PREFIX,
+    }
+    items = _read_items(connection, _STAYING_BRANCHES, oids, part, arguments)
+    if is_by_rows:
+        items += [InventoryItem(table, regclass(table), *row) for row in _list_readers(connection, dataset, oids)]
+    return evaluate_items(dataset, items, part, is_installed=has_companions)
+
+
+def find_partition_obstacles(connection: Connection, dataset: Dataset, partition: str = "") -> list[Obstacle]:
+    """List the obstacles of one partition that is a unit, or else of all."""
+    statement = """SELECT inhparent, array_agg(inhrelid)
+                   FROM pg_inherits JOIN pg_partitioned_table ON partrelid = inhparent
+                   WHERE inhparent = to_regclass(%(table)s) AND inhrelid <> partdefid
+                     AND (%(partition)s IS NULL OR inhrelid = to_regclass(%(partition)s)) GROUP BY 1"""
+    names = {"table": regclass(dataset.hot_table), "partition": regclass(partition) if partition else None}
+    items = []
+    for root_oid, oids in fetch(connection, statement, names):
+        items += _read_items(connection, _PARTITION_BRANCHES, oids, TablePart.PARTITION, {"root": root_oid})
+    return evaluate_items(dataset, items, TablePart.PARTITION, is_installed=True)
+
+
+def list_tree(connection: Connection, table: str) -> list[int]:
+    """List the OIDs of a table and of its partitions or chunks."""
+    return [oid for (oid,) in fetch(connection, f"{TREE} TABLE tree", {"table": regclass(table)})]
+
+
+def list_publications(connection: Connection, oids: list[int]) -> list[tuple[str, bool, bool]]:
+    """List the publications of any of some relations, and whether each publishes inserts and deletes."""
+    # pg_publication_tables would expand every publication to all of its partitions.
+    listing = "SELECT prpubid FROM pg_publication_rel JOIN published ON prrelid = published.oid"
+    if connection.server_version >= 150000:
+        listing += " UNION SELECT pnpubid FROM pg_publication_namespace JOIN published ON pnnspid = relnamespace"
+    statement = f"""
+        WITH published AS MATERIALIZED (
+            SELECT oid, relnamespace FROM pg_class WHERE relpersistence = 'p'
+               AND oid = ANY (%(oids)s::oid[] || ARRAY(SELECT pg_partition_ancestors(unnest(%(oids)s::oid[]))::oid)))
+        SELECT pubname, pubinsert, pubdelete FROM pg_publication
+        WHERE puballtables AND EXISTS (TABLE published) OR oid IN ({listing}) ORDER BY 1"""
+    return fetch(connection, statement, {"oids": oids})
+
+
+def may_have_subscribers(connection: Connection) -> bool:
+    """Return whether the database has a slot through which publications are read, or may hide one."""
+    statement = "SELECT FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput'"
+    return bool(fetch(connection, statement if _can_read_slots(connection) else _HIDDEN_SLOTS))
+
+
+def _can_read_slots(connection: Connection) -> bool:
+    return bool(fetch_value(connection, "SELECT has_table_privilege('pg_replication_slots', 'SELECT')"))
+
+
+def _list_readers(connection: Connection, dataset: Dataset, oids: list[int]) -> Iterator[tuple[str, str, str]]:
+    """Yield what reads the changes of some relations. What reads the whole database is listed once for a family."""
+    for name, has_inserts, has_deletes in list_publications(connection, oids):
+        if has_deletes:
+            yield "published deletes", name, ""
+        elif has_inserts:
+            yield "published inserts", name, ""
+    if not dataset.parent:
+        yield from fetch(connection, _SLOTS if _can_read_slots(connection) else _HIDDEN_SLOTS)
+        yield from fetch(connection, _LAG)
+
+
+def _read_items(
+    connection: Connection, branches: str, oids: list[int], part: TablePart, arguments: dict[str, object]
+) -> list[InventoryItem]:
+    # OFFSET 0 keeps the branches lookups for each relation. As joins, they might scan the catalogs.
+    statement = f"""
+        SELECT (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) || '.' || c.relname, kind, name, detail
+        FROM pg_class c, LATERAL (
+            SELECT * FROM ({branches}) items (kind, name, detail) WHERE kind <> ALL (%(silent)s) OFFSET 0) reported
+        WHERE c.oid = ANY (%(oids)s::oid[]) ORDER BY c.oid <> %(root)s, 1, 2, 3"""
+    rows = fetch(connection, statement, {**arguments, "oids": oids, "silent": list_silent_kinds(part)})
+    return [InventoryItem(table, regclass(table), *fields) for table, *fields in rows]
