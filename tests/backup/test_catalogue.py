@@ -91,6 +91,7 @@ def test_backups_of_one_second_are_ordered_by_their_start(catalogue: Catalogue) 
     for backup in backups:
         catalogue.publish(backup)
     assert catalogue.backups(PG, "main") == backups
+    assert [entry.backup for entry in catalogue.newest_first(PG, "main")] == backups[::-1]
 
 
 def test_partly_uploaded_backup_does_not_exist(catalogue: Catalogue) -> None:
@@ -158,6 +159,17 @@ def test_missing_key_is_reported_and_one_lost_record_hides_no_other(objects: Obj
     assert well.backup == new
     with pytest.raises(errors.KeyMissing):
         opened(objects, OTHER).entry(old.backup_id)
+
+
+def test_outline_has_the_states_of_the_records_also_after_a_key_is_lost(tmp_path: Path) -> None:
+    for day, key in enumerate((KEY, KEY, OTHER, OTHER, OTHER)):
+        catalogue = opened(DirectoryObjects(tmp_path), key)
+        catalogue.publish(backup := upload(catalogue, NOW + timedelta(days=day)))
+        catalogue.mark_state(backup, BackupState.FAILED if day == 3 else BackupState.PROVEN, NOW, {})
+    for keys, old_state in ((f"{OTHER},{KEY}", "PROVEN"), (OTHER, "FAILED")):
+        catalogue = opened(DirectoryObjects(tmp_path), keys)
+        states = [entry.state for entry in catalogue.outline_entries(catalogue.list_backups())]
+        assert states == [old_state, old_state, "PROVEN", "FAILED", "PROVEN"]
 
 
 def test_corrupt_record_fails_only_its_backup(tmp_path: Path) -> None:

@@ -24,6 +24,7 @@ from tiering.backup.files import take as backup_files
 from tiering.backup.files.backups import ApplicationDataBackups
 from tiering.backup.files.take import SnapshotSources
 from tiering.backup.interface import RestoreRequest
+from tiering.backup.listing import read_chunks
 from tiering.backup.stores.file_tree import FILE, LINK, TreeNode, TreeWriter
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupSchedule, BackupState, BackupStrategy, StoreName
@@ -113,7 +114,7 @@ def test_chunks_are_deduplicated_and_their_names_reveal_nothing(
     names = [stat.key for stat in catalogue.vault.list_objects("")]
     assert not any("chart" in name or "history" in name for name in names)
     other = Catalogue(Vault(DirectoryObjects(tmp_path / "o"), Keyring(SecretStr(b64encode(b"o" * 32).decode()))))
-    chunks = {stored.name for stored in take(other, tree).objects} & set(names)
+    chunks = {stored.name for stored in read_chunks(other.vault, take(other, tree))} & set(names)
     assert not chunks  # names depend on the key, so knowing the contents does not reveal that they are stored
 
 
@@ -211,7 +212,7 @@ def test_nothing_is_written_outside_of_the_directory(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_corrupt_chunk_is_detected_and_stored_again(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
     first = take(catalogue, tree)
-    victim = tmp_path / "bucket" / first.objects[-2].name
+    victim = tmp_path / "bucket" / read_chunks(catalogue.vault, first)[-2].name
     body = bytearray(victim.read_bytes())
     body[len(body) // 2] ^= 1
     victim.write_bytes(body)
@@ -246,7 +247,7 @@ def test_chunks_are_deleted_with_the_last_backup_that_references_them(catalogue:
     with_clock = sweep_backups.expire_backups(catalogue, strategy, later, "test", apply=True)
     assert "clock" in with_clock[0].skipped  # no machine's clock runs months ahead of the bucket's
     doomed = {name for name in dry[0].leftovers if name.startswith("chunks/")}
-    in_use = {stored.name for backup in recent for stored in backup.objects}
+    in_use = {stored.name for backup in recent for stored in read_chunks(catalogue.vault, backup)}
     assert doomed == before - in_use
     assert doomed
 
@@ -280,7 +281,7 @@ def test_recovery_replaces_a_directory_only_when_the_restore_is_complete(catalog
         assert previous is not None
         assert (looks(root), looks(previous)) == (at_backup, before)
     before = looks(root.parent)
-    catalogue.vault.discard([backup.objects[-1].name])
+    catalogue.vault.discard([read_chunks(catalogue.vault, backup)[-1].name])
     with pytest.raises(errors.NotFound, match="Nothing was changed"):
         backups.recover(NOW, str(root), is_approved=True)
     assert looks(root.parent) == before

@@ -26,7 +26,9 @@ from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
 from tiering.backup.lake.backups import LakeBackups
+from tiering.backup.lake.inventory import read_inventory
 from tiering.backup.lake.upload import upload_inventory
+from tiering.backup.listing import read_chunks
 from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.backup.vault.transfer import Transfer
@@ -163,7 +165,7 @@ def test_one_unrecoverable_object_refuses_the_whole_restore(
 @pytest.mark.slow
 def test_corrupt_copy_is_detected_and_copied_again(catalogue: Catalogue, world: InstalledTable, tmp_path: Path) -> None:
     first = take(catalogue, world)
-    for stored in first.objects[1:]:
+    for stored in read_chunks(catalogue.vault, first):
         path = tmp_path / "bucket" / stored.name
         body = bytearray(path.read_bytes())
         body[-1] ^= 1
@@ -244,7 +246,7 @@ def test_object_moved_to_an_archive_class_keeps_its_copy(catalogue: Catalogue) -
         assert files.stat("chart").etag != before
         second = backup_lake.take_inventory(catalogue, {"files": files}, dict, datetime.now(UTC))
     assert (first.facts["uncopied_count"], second.facts["uncopied_count"]) == (0, 0)
-    (version,) = [one for one in backup_lake.read_inventory(catalogue.vault, second)[1] if one.is_latest]
+    (version,) = [one for one in read_inventory(catalogue.vault, second)[1] if one.is_latest]
     assert version.sha256 == hashlib.sha256(data).hexdigest()
     assert sum(piece.length for piece in version.pieces) == len(data)
 
@@ -310,6 +312,19 @@ def test_object_deleted_during_the_backup_is_excluded(catalogue: Catalogue, fres
     files.doomed = ("a", "b", "c")
     taken = backup_lake.take_inventory(catalogue, {"files": files}, dict, datetime.now(UTC))
     assert taken.facts["uncopied_count"] == 0
-    assert not [
-        one for one in backup_lake.read_inventory(catalogue.vault, taken)[1] if one.is_latest and not one.is_deletion
-    ]
+    assert not [one for one in read_inventory(catalogue.vault, taken)[1] if one.is_latest and not one.is_deletion]
+
+
+@pytest.mark.slow
+def test_unchanged_table_is_not_read_again_unless_it_has_lost_a_file(catalogue, own_world):
+    def prove():
+        return LakeBackups(catalogue, reads_all=False).prove(take(catalogue, own_world), datetime.now(UTC))
+
+    assert prove()["objects"] > 0
+    assert prove()["objects"] == 0
+    cool(own_world, OLDER)
+    assert prove()["objects"] > 0
+    own_world.stores.objects.delete(data_keys(own_world))
+    for _ in range(2):
+        with pytest.raises(errors.NotFound, match="it was not in the lake bucket"):
+            prove()

@@ -20,8 +20,9 @@ from pydantic import SecretStr
 
 from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tests.support.directory_objects import DirectoryObjects
-from tiering.backup.catalogue import RECORDS_PREFIX, UPLOADED, Catalogue, _backup_to_json
-from tiering.backup.chunks import read_listing
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.listing import read_listing
+from tiering.backup.records import RECORDS_PREFIX, UPLOADED, backup_to_json
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.postgres.base_tar import unpack_backup
 from tiering.backup.stores.postgres.manifest import parse_manifest
@@ -95,7 +96,8 @@ def read_chunk_list(directory: Path, data: bytes) -> object:
     """Read the list of a backup that holds these bytes."""
     catalogue = in_vault(directory, "list.00000", data)
     stored = StoredObject("list.00000", len(data), 1 << 20, "")
-    return read_listing(catalogue.vault, a_backup((stored,), list_objects=1))
+    table, lines = read_listing(catalogue.vault, a_backup((stored,), list_objects=1))
+    return table, list(lines)
 
 
 # -- PostgreSQL ---------------------------------------------------------------------------------------------------
@@ -236,9 +238,12 @@ def forged_snapshot(real: bytes) -> tuple[Forge, ...]:
 
 def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
     """List what is stored in the vault, or on its way there; some readers need a directory."""
-    backup = _backup_to_json(a_backup((StoredObject("a", 5, 50, ""), StoredObject("b", 7, 50, ""))))
+    backup = backup_to_json(a_backup((StoredObject("a", 5, 50, ""), StoredObject("b", 7, 50, ""))))
     place = f"{RECORDS_PREFIX}lake/main/20261218T000000Z-full-0a1b2c/{UPLOADED}"
-    names, line = b'["list.00000"]', b'\n["lake", "key", "1", "e", 5, "2026-12-18", true, false, "", "", [[0, 0, 5]]]'
+    names, line = (
+        b'[["chunk", 5, 50]]',
+        b'\n["lake", "key", "1", "e", 5, "2026-12-18", true, false, "", "", [[0, 0, 5]]]',
+    )
     lines = names + line
     signer = EvidenceSigner.from_secret(bytes(32))
     receipt = json.dumps(signer.sign({"ok": True})).encode()

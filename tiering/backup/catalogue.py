@@ -23,12 +23,20 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import Any
 
 from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
+from tiering.backup.records import (
+    RECORDS_PREFIX,
+    UPLOADED,
+    backup_to_json,
+    parse_backup,
+    record_prefix,
+    without_chunk_table,
+)
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import open_vault
 from tiering.backup.verdicts import find_shortage, is_inconclusive
@@ -54,7 +62,7 @@ from tiering.model.backup import (
 from tiering.model.text import plural
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings
 from tiering.stores.ledger.catalogue import mirror_catalogue, read_mirrored_states
-from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, decompressed_limit, over_limit_error, parse_json
+from tiering.stores.limits import parse_json
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
 
@@ -63,8 +71,6 @@ log = logging.getLogger(__name__)
 Progress = Callable[[int, str], None]
 """Receives a number of bytes or oplog entries processed, and the name of what they belong to."""
 
-RECORDS_PREFIX = "catalogue/"
-UPLOADED = "UPLOADED"
 REMOVED = "REMOVED"
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
@@ -123,7 +129,7 @@ class ListedBackup:
     @property
     def record_prefix(self) -> str:
         """The key prefix of the backup's records."""
-        return _record_prefix(self.store, self.source, self.backup_id)
+        return record_prefix(self.store, self.source, self.backup_id)
 
     @property
     def prefix(self) -> str:
@@ -161,9 +167,7 @@ class Catalogue:
         self._check_complete(backup)
         if lease := self._held.get((backup.store, backup.source)):
             self.vault.transfer.run(lease.close_epoch)
-        self._put_once(
-            _record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED, _backup_to_json(backup)
-        )
+        self._put_once(record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED, backup_to_json(backup))
 
     @contextmanager
     def record_check(self, backup: Backup, state: BackupState, now: datetime) -> Iterator[dict[str, object]]:
@@ -196,7 +200,7 @@ class Catalogue:
         """
         if state is BackupState.UPLOADED:
             raise ValueError("UPLOADED is written by publish()")
-        prefix = _record_prefix(backup.store, backup.source, backup.backup_id)
+        prefix = record_prefix(backup.store, backup.source, backup.backup_id)
         name = f"{prefix}{state}-{at.astimezone(UTC):{_RECORD_TIME}}"
         record = {"state": state, "at": at.isoformat(), "details": dict(details), "problem": problem}
         self._put_once(name, json.dumps(record, sort_keys=True).encode())
@@ -399,7 +403,7 @@ class Catalogue:
         name = listed.record_prefix + UPLOADED
         backup = self._read.get(name)
         if backup is None:
-            backup = self._read.setdefault(name, _backup_from_json(self.vault.read(name), name))
+            backup = self._read.setdefault(name, without_chunk_table(parse_backup(self.vault.read(name), name)))
         problem = ""
         if listed.state is BackupState.FAILED:
             failures = [record for record in listed.records if record.state is BackupState.FAILED]
@@ -472,10 +476,6 @@ def parse_start_time(backup_id: str) -> datetime:
     return datetime.fromisoformat(backup_id.split("-")[0])
 
 
-def _record_prefix(store: StoreName, source: str, backup_id: str) -> str:
-    return f"{RECORDS_PREFIX}{store}/{source}/{backup_id}/"
-
-
 def _log_prefix(store: StoreName, source: str, incarnation: str | None) -> str:
     return f"log/{store}/{source}/" + (f"{incarnation}/" if incarnation else "")
 
@@ -488,7 +488,7 @@ def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRang
 
 
 def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: Mapping[str, int]) -> ListedBackup:
-    prefix = _record_prefix(store, source, backup_id)
+    prefix = record_prefix(store, source, backup_id)
     records = [
         CheckRecord(BackupState(state), datetime.fromisoformat(at), prefix + name)
         for name in sizes
@@ -506,33 +506,3 @@ def _placeholder_backup(listed: ListedBackup) -> Backup:
     start_time = parse_start_time(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])
     return Backup(listed.backup_id, listed.store, listed.source, kind, None, "", start_time, start_time, "", "", ())
-
-
-def _backup_to_json(backup: Backup) -> bytes:
-    record = asdict(backup) | {"began_at": backup.began_at.isoformat(), "ended_at": backup.ended_at.isoformat()}
-    return json.dumps(record, sort_keys=True).encode()
-
-
-def _parse_stored_object(fields: Mapping[str, Any], name: str) -> StoredObject:
-    """Parse the description of an object, and reject sizes that the vault would not read."""
-    stored = StoredObject(**fields)
-    for size, limit in (
-        (stored.stored_bytes, STORED_BYTES_MAX),
-        (stored.size_bytes, decompressed_limit(stored.stored_bytes, RECORD_RATIO_MAX)),
-    ):
-        if not 0 <= size <= limit:
-            raise over_limit_error("read", name, f"bytes of {stored.name}", size, limit, _HINT)
-    return stored
-
-
-def _backup_from_json(data: bytes, name: str) -> Backup:
-    hint = "It was written by another version of this program. Use that version."
-    record = parse_json(data, "read", name, hint)
-    try:
-        record["store"], record["kind"] = StoreName(record["store"]), BackupKind(record["kind"])
-        for key in ("began_at", "ended_at"):
-            record[key] = datetime.fromisoformat(record[key])
-        record["objects"] = tuple(_parse_stored_object(stored, name) for stored in record["objects"])
-        return Backup(**record)
-    except (ValueError, TypeError, KeyError, AttributeError) as exc:
-        raise CorruptCopy("read", name, f"the record cannot be parsed ({exc})", hint) from exc

@@ -11,27 +11,24 @@ A chunk that was found corrupt is never reused: the next backup stores it again 
 from __future__ import annotations
 
 import hashlib
-import io
-import json
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, cast
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.records import CHUNKS_PREFIX
 from tiering.backup.vault.chunking import gear_table, split_chunks
 from tiering.backup.vault.encrypted import THREADS, Vault
-from tiering.errors import AlreadyExists, CorruptCopy
-from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoredObject, StoreName
-from tiering.stores.limits import parse_json
+from tiering.errors import AlreadyExists, CorruptCopy, KeyMissing, NotFound
+from tiering.model.backup import BackupState, StoredObject, StoreName
 
-CHUNKS = "chunks/"
 _CACHED_CHUNKS = 16
 _READ_AHEAD = 3
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, order=True)
 class ChunkRange:
     """A byte range of a chunk. `chunk` is an index into the backup's chunk table."""
 
@@ -42,28 +39,38 @@ class ChunkRange:
 
 def chunk_prefix(store: StoreName, source: str) -> str:
     """Return the key prefix of a source's chunks."""
-    return f"{CHUNKS}{store}/{source}/"
+    return f"{CHUNKS_PREFIX}{store}/{source}/"
 
 
-def corrupt_chunks(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> set[str]:
+def corrupt_chunks(catalogue: Catalogue, store: StoreName, source: str) -> set[str]:
     """Return the names of the chunks that a check found corrupt."""
-    failed_backups = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
-    details = [
-        cast("dict[str, object]", check["details"]) for backup in failed_backups for check in catalogue.checks(backup)
-    ]
-    return {str(name) for detail in details for name in cast("list[str]", detail.get("spoiled", []))}
+    failures = []
+    for listed in catalogue.list_backups(store, source):
+        if listed.exists and listed.state is BackupState.FAILED:
+            failures += [record for record in listed.records if record.state is BackupState.FAILED]
+    names: set[str] = set()
+    for record in failures:
+        with suppress(KeyMissing, CorruptCopy, NotFound):  # an unreadable record must not block new backups
+            names.update(catalogue.read_check(record)["details"].get("spoiled", ()))
+    return names
 
 
 class ChunkWriter:
     """Splits streams into chunks and stores the new ones. The caller must hold the source's lease."""
 
     def __init__(self, vault: Vault, prefix: str, corrupt_names: set[str]) -> None:
-        self._vault, self._place, self._avoid = vault, prefix, corrupt_names
+        self._vault = vault
+        self._place = prefix
+        self.corrupt_names = corrupt_names
         self._key, self._gear = vault.derive_secret(b"chunk names"), gear_table(vault.derive_secret(b"chunk cuts"))
         self._sizes = {stat.key: stat.size for stat in vault.list_objects(prefix)}
         self.table: list[StoredObject] = []
         self._ends: list[int] = []
         self.new_bytes = 0
+
+    def find_lost(self, chunks: Iterable[StoredObject]) -> set[str]:
+        """Return the names of those chunks that are missing from the vault, or have another size there."""
+        return {chunk.name for chunk in chunks if self._sizes.get(chunk.name) != chunk.stored_bytes}
 
     def put(self, blocks: Iterable[bytes]) -> None:
         """Store a stream, several chunks at a time, and append its chunks to the table."""
@@ -103,7 +110,7 @@ class ChunkWriter:
         digest = hashlib.blake2b(chunk, key=self._key, digest_size=32).hexdigest()
         name = base = f"{self._place}{digest[:2]}/{digest}"
         number = 0
-        while name in self._avoid:
+        while name in self.corrupt_names:
             number += 1
             name = f"{base}.{number}"
         if name not in self._sizes:
@@ -127,6 +134,7 @@ class ChunkReader:
 
     vault: Vault
     table: Sequence[StoredObject]
+    reads_ahead: bool = True
     _pool: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_READ_AHEAD, "chunks"), init=False)
     _held: OrderedDict[int, Future[bytes]] = field(default_factory=OrderedDict, init=False)
 
@@ -147,43 +155,11 @@ class ChunkReader:
             yield chunk[piece.begin : piece.begin + piece.length]
 
     def _fetch_chunk(self, number: int) -> bytes:
-        for index in range(number, min(number + _READ_AHEAD, len(self.table))):
+        count = _READ_AHEAD if self.reads_ahead else 1
+        for index in range(number, min(number + count, len(self.table))):
             if index not in self._held:
                 self._held[index] = self._pool.submit(self.vault.fetch, self.table[index])
         self._held.move_to_end(number)
         while len(self._held) > _CACHED_CHUNKS:
             self._held.popitem(last=False)
         return self._held[number].result()
-
-
-def put_listing(
-    vault: Vault, prefix: str, table: Sequence[StoredObject], lines: Iterable[object]
-) -> tuple[StoredObject, ...]:
-    """Store a backup's listing: the names of its chunks, then one line of JSON for each file or object."""
-    body = io.BytesIO()
-    body.write(json.dumps([stored.name for stored in table]).encode())
-    for line in lines:
-        body.write(b"\n" + json.dumps(line).encode())
-    body.seek(0)
-    return vault.put_stream(prefix, body)
-
-
-def read_listing(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Any]]:
-    """Read a backup's listing as its chunk table and its parsed lines; raise CorruptCopy if it is damaged."""
-    count = str(backup.facts.get("list_objects"))
-    if not count.isdecimal() or int(count) > len(backup.objects):
-        raise CorruptCopy("read", backup.backup_id, f"its list has {count} objects of {len(backup.objects)}")
-    parts = backup.objects[: int(count)]
-    head, *lines = b"".join(vault.fetch(part) for part in parts).split(b"\n")
-    names, *parsed = (parse_json(line, "read", backup.backup_id) for line in (head, *lines))
-    by_name = {stored.name: stored for stored in backup.objects}
-    if not isinstance(names, list):
-        raise CorruptCopy("read", backup.backup_id, "its list does not start with the names of its chunks")
-    if missing := [name for name in names if str(name) not in by_name]:
-        raise CorruptCopy("read", backup.backup_id, f"its list names {missing[0]}, which is not part of the backup")
-    return [by_name[name] for name in names], parsed
-
-
-def unique_objects(objects: Iterable[StoredObject]) -> tuple[StoredObject, ...]:
-    """Remove duplicate objects, keeping the order of first use."""
-    return tuple({stored.name: stored for stored in objects}.values())

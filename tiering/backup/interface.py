@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.listing import read_chunks
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.vault.encrypted import THREADS, Vault
@@ -31,6 +32,7 @@ from tiering.settings import Settings
 log = logging.getLogger(__name__)
 
 LATEST = "latest"
+_VERIFY_BATCH = 1000
 _DATED_IN_FUTURE = "backup %s of %s is dated in the future, so it is not the latest. Check this machine's clock."
 
 Details = Mapping[str, object]
@@ -114,6 +116,7 @@ class StoreBackups(ABC):
         scratch_dir: the parent directory of scratch servers and files; by default the system's temporary directory.
         timeline: the timeline that restores follow; by default the one that the primary was on at the target.
         cluster: the system identifier of the PostgreSQL cluster that restores use; by default it follows the target.
+        reads_all: a check of the lake also reads all that has passed it as part of an earlier backup.
     """
 
     store: ClassVar[StoreName]
@@ -124,6 +127,7 @@ class StoreBackups(ABC):
     scratch_dir: Path | None = None
     timeline: str = field(default="", kw_only=True)
     cluster: str = field(default="", kw_only=True)
+    reads_all: bool = field(default=True, kw_only=True)
 
     @property
     def subject(self) -> str:
@@ -263,12 +267,19 @@ class StoreBackups(ABC):
         return []
 
 
-def verify_objects(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
+def verify_objects(
+    vault: Vault, backup: Backup, details: dict[str, object], chunks: Sequence[StoredObject] | None = None
+) -> None:
     """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
+
+    With `chunks`, its other chunks are left out.
 
     Raises:
         CorruptCopy: objects are corrupt or missing.
     """
+    if chunks is None:
+        chunks = read_chunks(vault, backup)
+    objects = [*backup.objects, *chunks]
     problems: dict[str, str] = {}
 
     def read_object(stored: StoredObject) -> int:
@@ -278,11 +289,14 @@ def verify_objects(vault: Vault, backup: Backup, details: dict[str, object]) -> 
             problems[stored.name] = str(exc)
             return 0
 
+    size_bytes = 0
     with ThreadPoolExecutor(THREADS, "verify") as pool:
-        details.update(objects=len(backup.objects), bytes=sum(pool.map(read_object, backup.objects)))
+        for begin in range(0, len(objects), _VERIFY_BATCH):  # `map` creates all its futures at once
+            size_bytes += sum(pool.map(read_object, objects[begin : begin + _VERIFY_BATCH]))
+    details.update(objects=len(objects), bytes=size_bytes)
     if problems:
         details.update(spoiled=sorted(problems))
-        cause = f"{len(problems)} of {len(backup.objects)} parts are damaged: {next(iter(problems.values()))}"
+        cause = f"{len(problems)} of {len(objects)} parts are damaged: {next(iter(problems.values()))}"
         raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now. `tiering backups` lists older ones.")
 
 

@@ -17,12 +17,13 @@ from functools import partial
 from tiering.backup.catalogue import REMOVED, Catalogue, ListedBackup, parse_start_time
 from tiering.backup.chunks import chunk_prefix
 from tiering.backup.clock import ClockRecords
+from tiering.backup.listing import read_listing
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import read_histories
 from tiering.backup.primary import find_primary, record_primary
-from tiering.errors import LeaseHeld
+from tiering.errors import CorruptCopy, KeyMissing, LeaseHeld, NotFound
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
 from tiering.stores.epochs import past_epoch_names
 
@@ -174,13 +175,24 @@ def _find_leftovers(run: _RetentionRun, store: StoreName, source: str) -> Iterab
 def _unreferenced_chunks(
     run: _RetentionRun, store: StoreName, source: str, kept_entries: Sequence[CatalogueEntry]
 ) -> Iterable[str]:
-    """Yield the chunks that no kept backup references; none while a record is unreadable, as it may reference any."""
+    """List the chunks that no kept backup references; none while a backup is unreadable, as it may reference any."""
     if any(not entry.backup.objects for entry in kept_entries):
-        return
-    in_use = {stored.name for entry in kept_entries for stored in entry.backup.objects}
-    for stat in run.catalogue.vault.list_objects(chunk_prefix(store, source)):
-        if stat.key not in in_use and stat.modified_at < run.now - LEFTOVER_AFTER:
-            yield stat.key
+        return []
+    vault = run.catalogue.vault
+    cutoff = run.now - LEFTOVER_AFTER
+    unreferenced = {stat.key for stat in vault.list_objects(chunk_prefix(store, source)) if stat.modified_at < cutoff}
+    seen_ids: set[str] = set()
+    for entry in sorted(kept_entries, key=lambda entry: entry.backup.sort_key):
+        if not unreferenced:
+            break
+        try:
+            table, _ = read_listing(vault, entry.backup, seen_ids)
+        except (CorruptCopy, KeyMissing, NotFound) as exc:
+            log.warning("no chunk of %s/%s is deleted until %s expires: %s", store, source, entry.backup.backup_id, exc)
+            return []
+        unreferenced.difference_update(chunk.name for chunk in table)
+        seen_ids.add(entry.backup.backup_id)
+    return sorted(unreferenced)
 
 
 def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:

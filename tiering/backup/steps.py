@@ -6,11 +6,12 @@ retried must not carry the time for which it was scheduled: it has the writes si
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tiering.backup import api
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.interface import StoreBackups
 from tiering.backup.primary import is_of_another_cluster
 from tiering.backup.sources import sources_to_back_up
 from tiering.model.backup import Backup, BackupKind, StoreName
@@ -28,11 +29,13 @@ class BackupSteps:
 
     Attributes:
         scheduled_at: no backup is dated earlier, or one that starts a moment early would count as missed.
+        reads_all: see `StoreBackups`.
     """
 
     settings: Settings
     catalogue: Catalogue
     scheduled_at: datetime | None = None
+    reads_all: bool = False
 
     def take(self, store: StoreName, kind: BackupKind, source: str, progress: Progress = no_progress) -> Backup:
         """Take a backup of one source. A full one waits for a running backup or retention; others are refused."""
@@ -51,12 +54,12 @@ class BackupSteps:
         return api.first_backup_to_prove(self.settings, self.catalogue, store, source, self._now())
 
     def verify(self, backup: Backup, progress: Progress = no_progress) -> None:
-        """Read back every byte of a backup."""
-        api.backups_with(self.catalogue, backup, self.settings.scratch_dir).verify(backup, self._now(), progress)
+        """Read a backup back."""
+        self._backups_with(backup).verify(backup, self._now(), progress)
 
     def prove(self, backup: Backup, progress: Progress = no_progress) -> None:
         """Verify a backup by a test restore."""
-        api.backups_with(self.catalogue, backup, self.settings.scratch_dir).prove(backup, self._now(), progress)
+        self._backups_with(backup).prove(backup, self._now(), progress)
 
     def list_caveats(self, backup: Backup) -> list[str]:
         """Say what a new backup lacks or cannot guarantee, in one sentence each."""
@@ -70,6 +73,9 @@ class BackupSteps:
             remedy = f"If it has replaced the primary, run `tiering backup {backup.store} --primary`."
             caveats.append(f"the earlier backups are of another cluster than this server. {remedy}")
         return [f"{backup.store}/{backup.source}: {caveat}" for caveat in caveats]
+
+    def _backups_with(self, backup: Backup) -> StoreBackups:
+        return replace(api.backups_with(self.catalogue, backup, self.settings.scratch_dir), reads_all=self.reads_all)
 
     def _now(self) -> datetime:
         now = datetime.now(UTC)

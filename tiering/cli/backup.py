@@ -256,7 +256,7 @@ def verify(
     from tiering.backup.steps import BackupSteps
 
     settings, catalogue = api.open_configured_catalogue()
-    steps = BackupSteps(settings, catalogue)
+    steps = BackupSteps(settings, catalogue, reads_all=True)
     newest = {(entry.backup.store, entry.backup.source): entry for entry in catalogue.readable_entries(store)}
     entries = [catalogue.entry(backup_id)] if backup_id else list(newest.values())
     if not entries:

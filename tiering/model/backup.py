@@ -7,7 +7,7 @@ Positions are strings in the store's own notation and are comparable only within
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, time, timedelta
 from enum import StrEnum
@@ -84,6 +84,21 @@ class StoredObject:
     sha256: str
 
 
+@dataclass(frozen=True, slots=True)
+class ChunkTotals:
+    """The number and the sizes of the deduplicated chunks that a backup uses."""
+
+    count: int
+    size_bytes: int
+    stored_bytes: int
+
+    @classmethod
+    def of(cls, table: Iterable[StoredObject]) -> ChunkTotals:
+        """Add up a chunk table, in which a chunk may repeat."""
+        chunks = {chunk.name: chunk for chunk in table}.values()
+        return cls(len(chunks), sum(chunk.size_bytes for chunk in chunks), sum(chunk.stored_bytes for chunk in chunks))
+
+
 CLOCK_AHEAD_MAX = timedelta(hours=24)
 """How far two clocks may differ. A backup that is dated further in the future has an unknown age."""
 
@@ -103,8 +118,9 @@ class Backup:
         ended_at: when its last object was stored.
         begins: the WAL or oplog position at which a restore starts to replay.
         ends: the position from which the restored store is consistent.
-        objects: all its objects, in restore order.
+        objects: its own objects, in restore order.
         facts: store-specific metadata for the restore (versions, slot map, file names); contains no secret.
+        chunks: for the lake and for files, what it shares with other backups. Its listing names these chunks.
     """
 
     backup_id: str
@@ -119,6 +135,7 @@ class Backup:
     ends: str
     objects: tuple[StoredObject, ...]
     facts: Mapping[str, object] = field(default_factory=dict)
+    chunks: ChunkTotals | None = None
 
     @property
     def sort_key(self) -> tuple[str, datetime, str]:
@@ -155,14 +172,14 @@ class Backup:
         """The size of its plaintext."""
         if self.is_pgbackrest:
             return int(str(self.facts.get("file_bytes", 0)))
-        return sum(stored.size_bytes for stored in self.objects)
+        return sum(stored.size_bytes for stored in self.objects) + (self.chunks.size_bytes if self.chunks else 0)
 
     @property
     def stored_bytes(self) -> int:
         """Its size in the bucket."""
         if self.is_pgbackrest:
             return int(str(self.facts.get("repository_bytes", 0)))
-        return sum(stored.stored_bytes for stored in self.objects)
+        return sum(stored.stored_bytes for stored in self.objects) + (self.chunks.stored_bytes if self.chunks else 0)
 
     @property
     def prefix(self) -> str:

@@ -7,7 +7,7 @@ from contextlib import closing
 from tiering import errors
 from tiering.backup.interface import StoreBackups
 from tiering.backup.lake.backups import IN_PLACE, buckets_of
-from tiering.backup.lake.take import read_inventory
+from tiering.backup.lake.inventory import read_inventory
 from tiering.backup.lake.upload import find_lost_buckets
 from tiering.backup.sources import sources_of
 from tiering.model.backup import StoreName

@@ -40,7 +40,9 @@ from tests.faults.scenarios import TESTS
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.setups.postgres_backup import KEY, OTHER_KEY
 from tiering import errors
-from tiering.backup.catalogue import RECORDS_PREFIX, UPLOADED, Catalogue
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.listing import read_chunks
+from tiering.backup.records import RECORDS_PREFIX, UPLOADED
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup
 from tiering.stores.ports import ObjectStore
@@ -178,7 +180,8 @@ def check_bucket(play: Play, before: set[str], *, is_promised: bool) -> str:
     for backup in new:
         check(play, play.subject.restore(good, backup), is_late=True)
     again = play.subject.backup(good, now() + timedelta(seconds=1))
-    if not all(good.vault.fetch(stored) for stored in again.objects if stored.size_bytes):
+    objects = [*again.objects, *read_chunks(good.vault, again)]
+    if not all(good.vault.fetch(stored) for stored in objects if stored.size_bytes):
         raise WrongResult("the next backup has other objects than it says")
     return f"{len(new)} backups there and right, the next one works"
 

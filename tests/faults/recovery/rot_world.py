@@ -28,11 +28,12 @@ from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.setups.table_dataset import open_world as open_lake_world
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.chunks import ChunkReader
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.take import SnapshotSources
-from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
+from tiering.backup.lake.inventory import read_inventory, stream_version
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.postgres import restore as restore_postgres
@@ -183,10 +184,11 @@ class BackedUpServers:
             restore_files.check_restored_files(backup, Path(home) / "restored")
 
     def _lake(self, backup: Backup) -> None:
-        table, versions = backup_lake.read_inventory(self.vault, backup)
-        for version in versions:
-            if version.sha256:
-                restore_lake.read_version(self.vault, table, version)
+        table, versions = read_inventory(self.vault, backup)
+        with ChunkReader(self.vault, table) as reader:
+            for version in versions:
+                if version.sha256:
+                    list(stream_version(reader, version))
 
     def _reads_of(self, backup: Backup) -> Callable[[], None]:
         readers = {

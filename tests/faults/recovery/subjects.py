@@ -28,11 +28,13 @@ from tests.support.directory_objects import DirectoryObjects
 from tests.support.setups.postgres_backup import DATABASE, MEMORY, SOURCE, ArchivedPostgres
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.chunks import ChunkReader
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.take import SnapshotSources
-from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
+from tiering.backup.lake.inventory import read_inventory, stream_version
+from tiering.backup.listing import read_chunks
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
@@ -78,7 +80,8 @@ class Subject(ABC):
 
     def needed(self, catalogue: Catalogue, backup: Backup) -> list[str]:
         """Name the objects without which it cannot be restored."""
-        return [stored.name for stored in backup.objects]
+        objects = [*backup.objects, *read_chunks(catalogue.vault, backup)]
+        return [stored.name for stored in objects if "/changes." not in stored.name]
 
 
 @dataclass(frozen=True)
@@ -194,8 +197,9 @@ class LakeSubject(Subject):
         return backup_lake.take_inventory(catalogue, {"lake": DirectoryObjects(self.place)}, dict, now)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
-        table, versions = backup_lake.read_inventory(catalogue.vault, backup)
-        return {one.key: restore_lake.read_version(catalogue.vault, table, one) for one in versions}
+        table, versions = read_inventory(catalogue.vault, backup)
+        with ChunkReader(catalogue.vault, table) as reader:
+            return {one.key: b"".join(stream_version(reader, one)) for one in versions}
 
 
 def rows_of(url: SecretStr) -> Contents:

@@ -21,21 +21,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import (
-    ChunkRange,
-    ChunkWriter,
-    chunk_prefix,
-    corrupt_chunks,
-    put_listing,
-    read_listing,
-    unique_objects,
-)
+from tiering.backup.chunks import ChunkRange, ChunkWriter, chunk_prefix, corrupt_chunks
+from tiering.backup.listing import LIST, put_listing, read_listing
 from tiering.backup.stores.file_tree import DIRECTORY, FILE, RetryingReader, TreeNode, walk_tree
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy
-from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
+from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
 
-LIST = "list."
 NAMED_MAX = 20
 
 
@@ -74,8 +66,7 @@ def take_snapshot(
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{store}/{source}/{backup_id}/"
     with catalogue.lease(store, source, backup_id, now):
-        entries = catalogue.readable_entries(store, source)
-        writer = ChunkWriter(catalogue.vault, chunk_prefix(store, source), corrupt_chunks(catalogue, entries))
+        writer = ChunkWriter(catalogue.vault, chunk_prefix(store, source), corrupt_chunks(catalogue, store, source))
         stream = SourceStream(sources, progress)
         writer.put(stream.blocks())
         node_pieces = writer.locate([(begin, node.size) for begin, node in stream.nodes])
@@ -96,7 +87,7 @@ def take_snapshot(
         }
         snapshot = Backup(
             backup_id, store, source, BackupKind.FULL, None, "files", now, max(now, datetime.now(UTC)), "", "",
-            parts + unique_objects(writer.table), facts,
+            parts, facts, ChunkTotals.of(writer.table),
         )  # fmt: skip
         catalogue.publish(snapshot)
     return snapshot
@@ -106,8 +97,11 @@ def backup_if_changed(
     catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main"
 ) -> Backup | None:
     """Take a snapshot, or return None if it would equal the newest usable one."""
-    snapshots = [snapshot for snapshot in catalogue.backups(store, source) if not snapshot.is_dated_after(now)]
-    if snapshots and tree_digest(read_nodes(sources)) == snapshots[-1].facts["digest"]:
+    snapshots = (
+        entry.backup for entry in catalogue.newest_first(store, source) if entry.state is not BackupState.FAILED
+    )
+    newest = next((snapshot for snapshot in snapshots if not snapshot.is_dated_after(now)), None)
+    if newest and tree_digest(read_nodes(sources)) == newest.facts["digest"]:
         return None
     return take_snapshot(catalogue, store, sources, now, source=source)
 

@@ -14,8 +14,10 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
-from tiering.backup.lake.restore import check_tables, restore_in_place
-from tiering.backup.lake.take import read_inventory, take_inventory
+from tiering.backup.lake.checks import prove_inventory, verify_changes
+from tiering.backup.lake.inventory import read_inventory
+from tiering.backup.lake.restore import restore_in_place
+from tiering.backup.lake.take import take_inventory
 from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
 from tiering.backup.stores.lake import read_table_pointers
 from tiering.backup.vault.opening import open_bucket
@@ -56,10 +58,18 @@ class LakeBackups(StoreBackups):
             )  # fmt: skip
 
     @override
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        if self.reads_all:
+            return super().verify(backup, now, progress)
+        with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
+            verify_changes(self.catalogue, backup, details)
+        return details
+
+    @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Read every table from the vault alone, starting at the catalog pointers that the backup recorded."""
+        """Read the tables from the vault alone, starting at the catalog pointers that the backup recorded."""
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
-            details.update(objects=check_tables(self.catalogue.vault, backup))
+            prove_inventory(self.catalogue, backup, details, reads_all=self.reads_all)
         return details
 
     @override
@@ -101,6 +111,7 @@ class LakeBackups(StoreBackups):
             result = restore_in_place(
                 self.catalogue, warm, open_bucket(settings, settings.lake_bucket), source=self.source,
                 is_approved=request.is_approved, allow_missing=allow_missing, progress=request.progress,
+                scratch_dir=self.scratch_dir,
             )  # fmt: skip
         text = f"{plural(result.objects, 'object')} of {plural(result.tables, 'table')}: {result.present} intact"
         text += f", {result.from_versions} from older versions, {result.from_vault} from backups"

@@ -17,7 +17,7 @@ from typing import IO
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
+from tiering.backup.lake.inventory import LAKE, InventoryVersion, read_inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.stores.lake.commit import lock_publisher
@@ -112,12 +112,13 @@ class ObjectRepair:
         if vault_parts is None:
             return
         catalogue = Catalogue(Vault(*vault_parts))
-        backups = []
-        with suppress(errors.NotFound):  # the backup bucket does not exist
-            backups = [entry.backup for entry in catalogue.readable_entries(StoreName.LAKE)]
+        entries = catalogue.newest_first(StoreName.LAKE)
         by_key = {self.stores.key(live.location): live for live in to_repair}
-        while backups and by_key:
-            backup = backups.pop()
+        while by_key:
+            try:
+                backup = next(entries).backup
+            except (StopIteration, errors.NotFound):  # no more backups, or no backup bucket
+                return
             try:
                 chunks, versions = read_inventory(catalogue.vault, backup)
             except (*_UNUSABLE, KeyError):

@@ -10,13 +10,17 @@ from __future__ import annotations
 import hashlib
 import io
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import IO
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
+from tiering.backup.lake.inventory import LAKE, InventoryVersion, read_inventory, stream_version
 from tiering.backup.stores.lake import ObjectReference, ledger_references, read_table_pointers, table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.transfer import Transfer
@@ -27,9 +31,8 @@ from tiering.errors import (
     HeldError,
     InDeepArchive,
     NotFound,
-    VerificationError,
 )
-from tiering.model.backup import Backup, StoredObject, StoreName
+from tiering.model.backup import StoredObject, StoreName
 from tiering.model.text import plural
 from tiering.stores.objects.s3 import S3Objects, has_lock
 from tiering.stores.postgres.connection import Postgres
@@ -37,6 +40,9 @@ from tiering.stores.postgres.connection import Postgres
 log = logging.getLogger(__name__)
 
 NAMED_MAX = 10
+
+Download = Callable[[IO[bytes]], None]
+"""Writes the contents of a copy to an empty file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +76,7 @@ def restore_in_place(
     dry_run: bool = False,
     allow_missing: bool = False,
     progress: Progress = no_progress,
+    scratch_dir: Path | None = None,
 ) -> RestoredLake:
     """Restore every missing or damaged object that the catalog and the ledger reference.
 
@@ -82,7 +89,7 @@ def restore_in_place(
         HeldError: an object is damaged, and overwriting was not approved; nothing was written.
         KeyMissing: the vault's key is not configured.
     """
-    search = _CopySearch(catalogue, target, source, catalogue.vault.transfer.for_other_store())
+    search = _CopySearch(catalogue, target, source, catalogue.vault.transfer.for_other_store(), scratch_dir)
     table_pointers = read_table_pointers(database)
     references: dict[str, ObjectReference] = {}
     missing: list[str] = []
@@ -135,9 +142,22 @@ class _CopyLocation:
 
     reference: ObjectReference
     where: str
-    data: Callable[[], bytes] | None = None
+    download: Download | None = None
     is_over: bool = False
     attributes: Callable[[], Mapping[str, str] | None] = lambda: None
+
+
+@dataclass(frozen=True, slots=True)
+class _VaultCopy:
+    """An object version in the vault, with a table of only its own chunks."""
+
+    table: list[StoredObject]
+    version: InventoryVersion
+
+    def download(self, vault: Vault, file: IO[bytes]) -> None:
+        with ChunkReader(vault, self.table) as reader:
+            for block in stream_version(reader, self.version):
+                file.write(block)
 
 
 @dataclass
@@ -148,73 +168,63 @@ class _CopySearch:
     target: S3Objects
     source: str
     transfer: Transfer
-    _opened: list[tuple[Backup, list[StoredObject], dict[str, list[InventoryVersion]]]] | None = field(
-        default=None, init=False
-    )
+    scratch_dir: Path | None
 
     def find(self, reference: ObjectReference) -> _CopyLocation:
         key = self.target.key(reference.location)
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
+        download = partial(self._fetch, key, "")
         must_overwrite = False
         try:
-            data = self._fetch(key)
-            if _data_matches(data, reference.size, sha256):
-                return _CopyLocation(reference, "present")
+            if self._matches(download, reference.size, sha256):
+                return _CopyLocation(reference, "present", download)
             must_overwrite = True
         except NotFound:
             pass
         except CorruptCopy:
             must_overwrite = True
         except InDeepArchive:
-            return _CopyLocation(reference, "present")  # checking it would need a retrieval, which takes days
+            return _CopyLocation(reference, "present", download)  # checking it would need a retrieval, which takes days
         for version in self.transfer.run(lambda: list(self.target.versions_of(key))):
-            if not version.is_delete_marker and self._is_version_intact(
-                key, version.version_id, reference.size, sha256
-            ):
-                read = partial(self._attributes_of, key, version.version_id)
-                return _CopyLocation(
-                    reference, "version", partial(self._fetch, key, version.version_id), must_overwrite, read
-                )
-        for vault_version, table in self._vault_copies(key):
-            if _version_matches(vault_version, reference.size, sha256):
-                try:
-                    read_version(self.catalogue.vault, table, vault_version)
-                except (CorruptCopy, NotFound):
-                    continue
-                read_copy = partial(read_version, self.catalogue.vault, table, vault_version)
-                return _CopyLocation(
-                    reference,
-                    "vault",
-                    read_copy,
-                    must_overwrite,
-                    partial(self._recorded_attributes, key, vault_version.sha256),
-                )
+            download = partial(self._fetch, key, version.version_id)
+            with suppress(CorruptCopy, NotFound, InDeepArchive):
+                if not version.is_delete_marker and self._matches(download, reference.size, sha256):
+                    attributes = partial(self._attributes_of, key, version.version_id)
+                    return _CopyLocation(reference, "version", download, must_overwrite, attributes)
+        for copy in self._vault_copies.get(key, ()):
+            download = partial(copy.download, self.catalogue.vault)
+            is_candidate = reference.size in (-1, copy.version.size) and sha256 in ("", copy.version.sha256)
+            with suppress(CorruptCopy, NotFound):
+                if is_candidate and self._matches(download, reference.size, sha256):
+                    attributes = partial(self._recorded_attributes, key, copy.version.sha256)
+                    return _CopyLocation(reference, "vault", download, must_overwrite, attributes)
         return _CopyLocation(reference, "")
 
     def read(self, location: str) -> bytes:
         """Return the intact contents of a metadata object."""
         copy = self.find(ObjectReference(location))
-        if copy.where == "present":
-            return self._fetch(self.target.key(location))
-        if copy.data is None:
+        if copy.download is None:
             raise NotFound("read", location, "it is neither in the bucket nor in the vault")
-        return copy.data()
+        body = io.BytesIO()
+        copy.download(body)
+        return body.getvalue()
 
     def put(self, copy: _CopyLocation) -> int:
-        assert copy.data is not None
-        key, data = self.target.key(copy.reference.location), copy.data()
+        assert copy.download is not None
+        key = self.target.key(copy.reference.location)
         attributes = copy.attributes()
         may_lock = has_lock(attributes) and self.transfer.run(self.target.is_lockable)
         if has_lock(attributes) and not may_lock:
             log.warning("%s is restored without its lock: the bucket has no Object Lock", copy.reference.location)
-        sha256 = hashlib.sha256(data).hexdigest()
         put_restored = partial(self.target.put_restored, may_lock=may_lock, over=copy.is_over)
-        try:
-            self.transfer.run(lambda: put_restored(key, io.BytesIO(data), len(data), sha256, attributes))
-        except AlreadyExists:
-            if self._fetch(key) != data:  # otherwise it is from an attempt whose response was lost
-                raise
-        return len(data)
+        with self._spool(copy.download) as (file, size, sha256):
+            try:
+                self.transfer.run(lambda: put_restored(key, file, size, sha256, attributes))
+            except AlreadyExists:
+                # With our hash, it is from an attempt whose response was lost.
+                if self.transfer.run(partial(self.target.digest, key)) != sha256:
+                    raise
+        return size
 
     def _attributes_of(self, key: str, version_id: str) -> Mapping[str, str] | None:
         try:
@@ -224,99 +234,57 @@ class _CopySearch:
             return None
 
     def _recorded_attributes(self, key: str, sha256: str) -> Mapping[str, str] | None:
-        """Return the attributes that the newest inventory has recorded for these contents."""
-        copies = (version for version, _ in self._vault_copies(key) if version.sha256 == sha256)
+        """Return the attributes that were last recorded for these contents."""
+        copies = (copy.version for copy in self._vault_copies[key] if copy.version.sha256 == sha256)
         return next((version.attributes for version in copies if version.attributes is not None), None)
 
     def newest_inventory_time(self) -> str:
         """Return the time of the newest inventory."""
-        return max((str(backup.facts["moment"]) for backup, _, _ in self._inventories()), default="")
+        entries = self.catalogue.newest_first(StoreName.LAKE, self.source)
+        return next((str(entry.backup.facts["moment"]) for entry in entries if entry.backup.facts), "")
 
     def _known_hash(self, key: str, size: int) -> str:
         """Return the hash of the oldest copy: lake keys are written once, so any later version is wrong."""
-        same_size = [version for version, _ in self._vault_copies(key) if size in (-1, version.size)]
+        same_size = [copy.version for copy in self._vault_copies.get(key, ()) if size in (-1, copy.version.size)]
         return min(same_size, key=lambda version: version.modified_at).sha256 if same_size else ""
 
-    def _vault_copies(self, key: str) -> list[tuple[InventoryVersion, list[StoredObject]]]:
-        return [(version, table) for _, table, by_key in self._inventories() for version in by_key.get(key, ())]
+    @cached_property
+    def _vault_copies(self) -> dict[str, list[_VaultCopy]]:
+        """The distinct copies of each key in all inventories, newest first."""
+        copies: dict[str, list[_VaultCopy]] = {}
+        seen_ids: set[str] = set()
+        seen_copies: set[tuple[object, ...]] = set()
+        for entry in self.catalogue.entries(StoreName.LAKE, self.source):
+            try:
+                inventory = read_inventory(self.catalogue.vault, entry.backup, seen_ids)
+            except (CorruptCopy, NotFound):
+                continue  # a corrupt inventory must not hide the others
+            seen_ids.add(entry.backup.backup_id)
+            for version in inventory.versions:
+                copy_key = inventory.copy_key(version)
+                if version.bucket == LAKE and version.sha256 and copy_key not in seen_copies:
+                    seen_copies.add(copy_key)
+                    table, [selected] = inventory.select([version])
+                    copies.setdefault(version.key, []).insert(0, _VaultCopy(table, selected))
+        return copies
 
-    def _inventories(self) -> list[tuple[Backup, list[StoredObject], dict[str, list[InventoryVersion]]]]:
-        if self._opened is None:
-            self._opened = []
-            for entry in reversed(self.catalogue.entries(StoreName.LAKE, self.source)):
-                by_key: dict[str, list[InventoryVersion]] = {}
-                try:
-                    table, versions = read_inventory(self.catalogue.vault, entry.backup)
-                except (CorruptCopy, NotFound, KeyError):
-                    continue  # a corrupt inventory must not hide the others
-                for version in versions:
-                    if version.bucket == LAKE and version.sha256:
-                        by_key.setdefault(version.key, []).append(version)
-                self._opened.append((entry.backup, table, by_key))
-        return self._opened
+    def _fetch(self, key: str, version_id: str, file: IO[bytes]) -> None:
+        def attempt() -> None:
+            file.seek(0)
+            file.truncate()
+            self.target.fetch(key, file, version_id)
 
-    def _fetch(self, key: str, version_id: str = "") -> bytes:
-        def download() -> bytes:
-            body = io.BytesIO()
-            self.target.fetch(key, body, version_id)
-            return body.getvalue()
+        self.transfer.run(attempt)
 
-        return self.transfer.run(download)
+    def _matches(self, download: Download, size: int, sha256: str) -> bool:
+        with self._spool(download) as (_, actual_size, actual_sha256):
+            return size in (-1, actual_size) and sha256 in ("", actual_sha256)
 
-    def _is_version_intact(self, key: str, version_id: str, size: int, sha256: str) -> bool:
-        try:
-            return _data_matches(self._fetch(key, version_id), size, sha256)
-        except (CorruptCopy, NotFound, InDeepArchive):
-            return False
-
-
-def _data_matches(data: bytes, size: int, sha256: str) -> bool:
-    return size in (-1, len(data)) and (not sha256 or hashlib.sha256(data).hexdigest() == sha256)
-
-
-def _version_matches(version: InventoryVersion, size: int, sha256: str) -> bool:
-    return size in (-1, version.size) and (not sha256 or version.sha256 == sha256)
-
-
-def read_version(vault: Vault, table: Sequence[StoredObject], version: InventoryVersion) -> bytes:
-    """Read an object version from the vault; raise CorruptCopy if its size or hash is wrong."""
-    with ChunkReader(vault, table) as reader:
-        data = b"".join(reader.read(version.pieces))
-    if len(data) != version.size or hashlib.sha256(data).hexdigest() != version.sha256:
-        raise CorruptCopy("read", version.key, "its copy in the vault has the wrong size or hash")
-    return data
-
-
-def check_tables(vault: Vault, backup: Backup) -> int:
-    """Read every object of a backup's tables from the vault, and return how many there are.
-
-    Raises:
-        NotFound, VerificationError: an object that a table needs is missing or wrong.
-    """
-    table, versions = read_inventory(vault, backup)
-    names = backup.facts["buckets"]
-    assert isinstance(names, dict)
-    latest = [version for version in versions if version.bucket == LAKE and version.is_current]
-    by_location = {f"s3://{names.get(LAKE, LAKE)}/{version.key}": version for version in latest}
-
-    def read(location: str) -> bytes:
-        if location not in by_location or by_location[location].problem:
-            reason = by_location[location].problem if location in by_location else "it was not in the lake bucket"
-            hint = "Run `tiering fsck --deep`, repair the lake as it says, and take another backup."
-            raise NotFound("prove", location, f"the inventory has no copy of it: {reason}", hint)
-        return read_version(vault, table, by_location[location])
-
-    table_pointers = backup.facts["pointers"]
-    assert isinstance(table_pointers, dict)
-    references: dict[str, ObjectReference] = {}
-    for location in table_pointers.values():
-        for reference in table_references(location, read):
-            _merge_reference(references, reference)
-    for reference in references.values():
-        if reference.is_needed and not _data_matches(read(reference.location), reference.size, ""):
-            cause = f"its copy does not have the {reference.size} bytes that the table metadata states"
-            raise VerificationError("prove", reference.location, cause)
-    for version in versions:
-        if version.sha256:
-            read_version(vault, table, version)
-    return len(references)
+    @contextmanager
+    def _spool(self, download: Download) -> Iterator[tuple[IO[bytes], int, str]]:
+        """Download a copy to a temporary file, and yield that with its size and its hash."""
+        with tempfile.TemporaryFile(dir=self.scratch_dir) as file:
+            download(file)
+            size = file.tell()
+            file.seek(0)
+            yield file, size, hashlib.file_digest(file, "sha256").hexdigest()

@@ -17,72 +17,28 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import IO, Any, cast
+from typing import IO, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import (
-    ChunkRange,
-    ChunkWriter,
-    chunk_prefix,
-    corrupt_chunks,
-    put_listing,
-    read_listing,
-    unique_objects,
-)
-from tiering.backup.vault.encrypted import Vault
+from tiering.backup.chunks import ChunkWriter, chunk_prefix, corrupt_chunks
+from tiering.backup.lake.inventory import Inventory, InventoryVersion, put_inventory, read_inventory
+from tiering.backup.listing import CHANGES, LIST
 from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
-from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
+from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
+from tiering.model.text import plural
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
 
 log = logging.getLogger(__name__)
 
-LAKE = "lake"
-LIST = "list."
 BLOCK_BYTES = 1 << 20
 PARALLEL_REQUESTS = 4
 SPOOL_BYTES = 16 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class InventoryVersion:
-    """One object version in an inventory.
-
-    Attributes:
-        bucket: the bucket's role, "lake" or "files", rather than its name.
-        version_id, etag, size: as reported by the object store.
-        modified_at: when the version became visible, by the store's clock, in ISO format.
-        is_deletion: the version is a delete marker.
-        problem: why the version could not be copied; empty if it was.
-        attributes: its headers, storage class and object lock (`S3Objects.read_attributes`); None if not recorded.
-    """
-
-    bucket: str
-    key: str
-    version_id: str
-    etag: str
-    size: int
-    modified_at: str
-    is_latest: bool
-    is_deletion: bool
-    sha256: str = ""
-    problem: str = ""
-    attributes: Mapping[str, str] | None = None
-    pieces: tuple[ChunkRange, ...] = ()
-
-    @property
-    def is_current(self) -> bool:
-        """Whether a read of the key returned this version when the inventory was taken."""
-        return self.is_latest and not self.is_deletion
-
-    @property
-    def identity(self) -> tuple[object, ...]:
-        """The key by which a later inventory recognises this version."""
-        return self.bucket, self.key, self.etag or self.modified_at, self.size
+_CHUNKS_LOST = "the vault has lost %s of lake backup %s, whose objects are copied again. Run `tiering verify` on it."
 
 
 def take_inventory(
@@ -106,29 +62,31 @@ def take_inventory(
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{StoreName.LAKE}/{source}/{backup_id}/"
+    vault = catalogue.vault
     with catalogue.lease(StoreName.LAKE, source, backup_id, now):
-        entries = catalogue.readable_entries(StoreName.LAKE, source)
-        corrupt_names = corrupt_chunks(catalogue, entries)
-        backups = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
-        # Chunks outlive the rotation of their key. If that key is lost, the objects are copied again.
-        key_ids = set(cast(list[str], backups[-1].facts.get("key_ids", catalogue.vault.key_ids)) if backups else ())
-        if not key_ids <= set(catalogue.vault.key_ids):
-            backups, key_ids = [], set()
-        earlier_table, earlier = read_inventory(catalogue.vault, backups[-1]) if backups else ([], [])
-        copies = _intact_copies(earlier_table, earlier, corrupt_names)
+        base_id, key_ids, earlier = _read_base(catalogue, source)
+        corrupt_names = corrupt_chunks(catalogue, StoreName.LAKE, source)
+        writer = ChunkWriter(vault, chunk_prefix(StoreName.LAKE, source), corrupt_names)
+        if lost_names := writer.find_lost(earlier.table):
+            log.warning(_CHUNKS_LOST, plural(len(lost_names), "chunk"), base_id)
+            writer.corrupt_names |= lost_names
+        copies = _intact_copies(earlier.table, earlier.versions, writer.corrupt_names)
         table_pointers = dict(pointers())
-        transfer = catalogue.vault.transfer.for_other_store()
+        transfer = vault.transfer.for_other_store()
         listing = [version for role in sorted(buckets) for version in _list_versions(role, buckets[role], transfer)]
         new_versions = [version for version in listing if not version.is_deletion and version.identity not in copies]
-        writer = ChunkWriter(catalogue.vault, chunk_prefix(StoreName.LAKE, source), corrupt_names)
         stream = _VersionStream(buckets, new_versions, progress, transfer)
         writer.put(stream.blocks())
         listing = [version for version in listing if version.identity not in stream.gone]
         new_versions = [version for version in new_versions if version.identity not in stream.gone]
         copies |= transfer.run(partial(_match_archived_versions, buckets, new_versions, stream.done, copies))
-        listing = _with_attributes(buckets, listing, earlier, transfer)
-        table, versions = _assemble_inventory(listing, copies, stream.done, writer)
-        parts = put_listing(catalogue.vault, f"{prefix}{LIST}", table, (astuple(version) for version in versions))
+        listing = _with_attributes(buckets, listing, earlier.versions, transfer)
+        inventory = _assemble_inventory(listing, copies, stream.done, writer)
+        versions = inventory.versions
+        parts = put_inventory(vault, prefix + LIST, inventory)
+        change_parts: tuple[StoredObject, ...] = ()
+        if base_id and (changes := inventory.changes_since(earlier)).versions:
+            change_parts = put_inventory(vault, prefix + CHANGES, changes)
         problems = [version for version in versions if version.problem]
         facts: dict[str, object] = {
             "moment": now.isoformat(),
@@ -141,28 +99,32 @@ def take_inventory(
             "uncopied": [f"{version.bucket}/{version.key}: {version.problem}" for version in problems[:20]],
             "uncopied_count": len(problems),
             "list_objects": len(parts),
-            "key_ids": sorted({catalogue.vault.key_ids[0], *key_ids}),
+            "base_id": base_id,
+            "key_ids": sorted({vault.key_ids[0], *key_ids}),
         }
         new_backup = Backup(
             backup_id, StoreName.LAKE, source, BackupKind.FULL, None, "lake", now, max(now, datetime.now(UTC)), "", "",
-            parts + unique_objects(table), facts,
+            parts + change_parts, facts, ChunkTotals.of(inventory.table),
         )  # fmt: skip
         catalogue.publish(new_backup)
     return new_backup
 
 
-def read_inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[InventoryVersion]]:
-    """Read an inventory's chunk table and object versions; raise CorruptCopy if they are damaged."""
-    table, lines = read_listing(vault, backup)
-    try:
-        return table, [_parse_version(*line) for line in lines]
-    except (TypeError, IndexError) as exc:
-        raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc
-
-
-def _parse_version(*line: Any) -> InventoryVersion:
-    *fields, pieces = line
-    return replace(InventoryVersion(*fields), pieces=tuple(ChunkRange(*piece) for piece in pieces))
+def _read_base(catalogue: Catalogue, source: str) -> tuple[str | None, set[str], Inventory]:
+    """Return the ID of the backup whose copies a new one reuses, the keys of its chunks, and its inventory."""
+    vault = catalogue.vault
+    for entry in catalogue.newest_first(StoreName.LAKE, source):
+        if entry.state is BackupState.FAILED:
+            continue
+        # Chunks outlive the rotation of their key. If that key is lost, the objects are copied again.
+        key_ids = set(cast(list[str], entry.backup.facts.get("key_ids", vault.key_ids)))
+        if not key_ids <= set(vault.key_ids):
+            break
+        try:
+            return entry.backup.backup_id, key_ids, read_inventory(vault, entry.backup)
+        except (CorruptCopy, NotFound) as exc:
+            log.warning("passing over lake backup %s: %s", entry.backup.backup_id, exc)
+    return None, set(), Inventory([], [])
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,7 +295,7 @@ def _assemble_inventory(
     copies: Mapping[tuple[object, ...], _CopiedVersion],
     outcomes: Mapping[tuple[object, ...], tuple[int, str, str]],
     writer: ChunkWriter,
-) -> tuple[list[StoredObject], list[InventoryVersion]]:
+) -> Inventory:
     """Build one table from the new and the reused chunks, and locate every version in it."""
     table, numbers = list(writer.table), {stored.name: at for at, stored in enumerate(writer.table)}
     copied = [(identity, outcome) for identity, outcome in outcomes.items() if outcome[1]]
@@ -356,4 +318,4 @@ def _assemble_inventory(
         else:
             _, sha256, problem = outcomes[version.identity]
             versions.append(replace(version, sha256=sha256, problem=problem, pieces=pieces.get(version.identity, ())))
-    return table, versions
+    return Inventory(table, versions)

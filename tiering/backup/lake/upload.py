@@ -13,7 +13,8 @@ from typing import IO
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, PARALLEL_REQUESTS, SPOOL_BYTES, InventoryVersion, read_inventory
+from tiering.backup.lake.inventory import LAKE, InventoryVersion, read_inventory
+from tiering.backup.lake.take import PARALLEL_REQUESTS, SPOOL_BYTES
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AlreadyExists

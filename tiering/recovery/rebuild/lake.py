@@ -7,7 +7,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress
 from tiering.backup.lake.backups import buckets_of
-from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
+from tiering.backup.lake.inventory import LAKE, InventoryVersion, read_inventory
 from tiering.backup.lake.upload import upload_inventory
 from tiering.model import Tier
 from tiering.model.backup import StoreName

@@ -17,7 +17,7 @@ from tiering import errors
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import StoreBackups
-from tiering.backup.lake.take import read_inventory
+from tiering.backup.lake.inventory import read_inventory
 from tiering.backup.lake.upload import find_lost_buckets
 from tiering.backup.sources import database_of, servers_of
 from tiering.backup.vault.opening import open_bucket

@@ -58,8 +58,9 @@ def newest_backup_times(connection: Connection, *, proven: bool = False) -> dict
 
 def _entry_to_row(entry: CatalogueEntry) -> tuple[object, ...]:
     backup = entry.backup
+    object_count = len(backup.objects) + (backup.chunks.count if backup.chunks else 0)
     return (
         backup.backup_id, str(backup.store), backup.source, str(backup.kind), backup.parent_id, backup.incarnation,
         backup.began_at, backup.ended_at, backup.begins, backup.ends, str(entry.state), entry.proven_at,
-        entry.problem, len(backup.objects), backup.size_bytes, backup.stored_bytes, json.dumps(dict(backup.facts)),
+        entry.problem, object_count, backup.size_bytes, backup.stored_bytes, json.dumps(dict(backup.facts)),
     )  # fmt: skip

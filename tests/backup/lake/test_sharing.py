@@ -1,0 +1,144 @@
+"""Checks and retention read only what a lake backup adds to earlier ones, and still miss nothing."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from tests.backup.lake.small_lake import SmallLake
+from tiering import errors
+from tiering.backup.lake.backups import LakeBackups
+from tiering.backup.listing import read_chunks
+from tiering.backup.retention import expire_backups
+from tiering.model.backup import BackupKind, BackupStrategy, StoreName, StoreStrategy
+
+
+@pytest.fixture
+def lake(tmp_path):
+    return SmallLake(tmp_path)
+
+
+def check(lake, backup, *, reads_all=False):
+    backups = LakeBackups(lake.catalogue, reads_all=reads_all)
+    lake.now += timedelta(minutes=1)
+    backups.verify(backup, lake.now)
+    backups.prove(backup, lake.now)
+    return backup
+
+
+def chunk_names(lake, backup):
+    return sorted(chunk.name for chunk in read_chunks(lake.vault, backup))
+
+
+def fill(lake):
+    """Store five chunks, and return a checked backup of them."""
+    for key in "abcd":
+        lake.take(key)
+    return check(lake, lake.take("e"))
+
+
+def expire_before(lake, oldest_kept):
+    """Apply retention an hour after the newest backup, and return the chunks that it deleted."""
+    lake.age_chunks()
+    # A backup ends by the real clock, so the age that expires is counted from there.
+    now = lake.catalogue.entries()[-1].backup.ended_at + timedelta(hours=1)
+    strategy = BackupStrategy((StoreStrategy(StoreName.LAKE, (), {BackupKind.FULL: now - oldest_kept.ended_at}),))
+    [result] = expire_backups(lake.catalogue, strategy, now, "test", apply=True)
+    assert lake.catalogue.entries()[0].backup.backup_id == oldest_kept.backup_id
+    return list(result.leftovers)
+
+
+def rewrite_in_old_format(lake, backup):
+    """Before 0.5.0, the record described the chunks, and the listing only named them."""
+    chunks = read_chunks(lake.vault, backup)
+    head, _, lines = lake.vault.fetch(backup.objects[0]).partition(b"\n")
+    names = json.dumps([row[0] for row in json.loads(head)]).encode()
+    lake.vault.discard([f"catalogue/lake/main/{backup.backup_id}/UPLOADED", *(part.name for part in backup.objects)])
+    listing = lake.vault.put(backup.objects[0].name, names + b"\n" + lines)
+    facts = {name: value for name, value in backup.facts.items() if name != "base_id"}
+    old_backup = replace(backup, objects=(listing, *chunks), facts=facts, chunks=None)
+    lake.catalogue.publish(old_backup)
+    return old_backup
+
+
+def test_each_old_chunk_is_read_in_its_turn(lake):
+    names = chunk_names(lake, fill(lake))
+    lake.pop_reads("")
+    for _ in range(10):
+        check(lake, lake.take())
+    assert lake.pop_reads("chunks/") == 2 * names
+
+
+def test_checks_make_up_for_a_backup_that_had_none(lake):
+    old_names = chunk_names(lake, fill(lake))
+    [unchecked] = set(chunk_names(lake, lake.take("f"))) - set(old_names)
+    lake.pop_reads("")
+    check(lake, lake.take())
+    assert lake.pop_reads(unchecked) == [unchecked] * 2
+
+
+def test_damage_in_the_share_reveals_all_damage_and_the_next_backup_is_intact(lake):
+    names = chunk_names(lake, fill(lake))
+    lake.damage(names[0])
+    lake.damage(names[3])
+    damaged = lake.take()
+    concurrent = lake.take()
+    with pytest.raises(errors.CorruptCopy, match="2 of"):
+        check(lake, damaged)
+    for backup in (damaged, concurrent):
+        with pytest.raises(errors.CorruptCopy):
+            LakeBackups(lake.catalogue, reads_all=False).prove(backup, lake.now + timedelta(minutes=1))
+    assert check(lake, lake.take(), reads_all=True).facts["copied"] == 2
+
+
+def test_missing_or_truncated_chunk_is_replaced_by_the_next_backup(lake, caplog):
+    names = chunk_names(lake, fill(lake))
+    lake.vault.discard([names[2]])
+    (lake.stored.root / names[3]).write_bytes(b"")
+    assert check(lake, lake.take(), reads_all=True).facts["copied"] == 2
+    assert "the vault has lost 2 chunks" in caplog.text
+
+
+def test_damaged_listing_blocks_no_later_backup_and_loses_no_chunk(lake):
+    first = check(lake, lake.take("a"))
+    lake.damage(first.objects[0].name)
+    lake.bucket.delete(["a"])
+    check(lake, lake.take("b"))
+    assert expire_before(lake, first) == []
+
+
+@pytest.mark.parametrize("fault", ["", "changes damaged", "base removed"])
+def test_retention_deletes_exactly_the_chunks_that_no_kept_backup_has(lake, fault):
+    backups = []
+    for number in range(8):  # each object is in two backups
+        lake.bucket.delete([f"object{number - 2}"])
+        backups.append(check(lake, lake.take(f"object{number}")))
+    unneeded = chunk_names(lake, backups[1])
+    if fault == "changes damaged":
+        lake.damage(backups[5].objects[-1].name)
+    if fault == "base removed":
+        lake.catalogue.mark_removed(lake.catalogue.list_backups()[5], "test", lake.now)
+    lake.pop_reads("")
+
+    assert expire_before(lake, backups[3]) == unneeded
+
+    assert len(lake.pop_reads("/list.")) == (2 if fault else 1)
+    for entry in lake.catalogue.entries():
+        assert LakeBackups(lake.catalogue).prove(entry.backup, lake.now + timedelta(hours=1))["bytes"] == 2000
+
+
+def test_backup_in_the_old_format_is_restored_continued_and_expired(lake):
+    [old_chunk] = chunk_names(lake, lake.take("a"))
+    written = rewrite_in_old_format(lake, lake.take("b"))
+    old = check(lake, lake.catalogue.entry(written.backup_id).backup)
+    assert (len(old.objects), old.size_bytes, old.stored_bytes) == (1, written.size_bytes, written.stored_bytes)
+    lake.bucket.delete(["a"])
+    new = check(lake, lake.take())
+    assert new.facts["copied"] == 0
+    check(lake, lake.take())
+    assert expire_before(lake, old) == []
+    assert expire_before(lake, new) == [old_chunk]
+    check(lake, new, reads_all=True)

@@ -1,0 +1,80 @@
+"""The listing of a backup that consists of chunks: its chunk table, then one line of JSON for each file or object.
+
+    backups/<store>/<source>/<backup id>/list.<n>       everything
+    backups/<store>/<source>/<backup id>/changes.<n>    what its base, an earlier backup, does not list
+
+A restore needs only the first. The second lets a reader of all backups, such as retention, skip what it has seen.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from tiering.backup.records import UPLOADED, parse_backup, record_prefix
+from tiering.backup.vault.encrypted import Vault
+from tiering.errors import CorruptCopy, NotFound
+from tiering.model.backup import Backup, StoredObject
+from tiering.stores.limits import parse_json
+
+LIST = "list."
+CHANGES = "changes."
+
+
+def put_listing(
+    vault: Vault, prefix: str, table: Sequence[StoredObject], lines: Iterable[object]
+) -> tuple[StoredObject, ...]:
+    """Store a listing. A chunk needs no hash there, because its authenticated name is one."""
+    body = io.BytesIO()
+    body.write(json.dumps([(chunk.name, chunk.size_bytes, chunk.stored_bytes) for chunk in table]).encode())
+    for line in lines:
+        body.write(b"\n" + json.dumps(line).encode())
+    body.seek(0)
+    return vault.put_stream(prefix, body)
+
+
+def read_listing(
+    vault: Vault, backup: Backup, seen_ids: Container[object] = ()
+) -> tuple[list[StoredObject], Iterator[Any]]:
+    """Read a backup's chunk table and its lines; only the changes if its base is among `seen_ids`.
+
+    Raises:
+        CorruptCopy, NotFound: the listing is damaged. A line is parsed, and may raise, when it is reached.
+    """
+    count = str(backup.facts.get("list_objects"))
+    if not count.isdecimal() or int(count) > len(backup.objects):
+        raise CorruptCopy("read", backup.backup_id, f"its list has {count} objects of {len(backup.objects)}")
+    if backup.facts.get("base_id") in seen_ids:
+        change_parts = backup.objects[int(count) :]
+        if not change_parts:
+            return [], iter(())
+        with suppress(CorruptCopy, NotFound):  # the whole listing has the changes too
+            return _read_parts(vault, backup, change_parts)
+    return _read_parts(vault, backup, backup.objects[: int(count)])
+
+
+def read_chunks(vault: Vault, backup: Backup) -> list[StoredObject]:
+    """List a backup's chunks, each once. The backup of a database has none."""
+    if backup.chunks is None:
+        return []
+    table, _ = read_listing(vault, backup)
+    return list(dict.fromkeys(table))
+
+
+def _read_parts(
+    vault: Vault, backup: Backup, parts: Sequence[StoredObject]
+) -> tuple[list[StoredObject], Iterator[Any]]:
+    body = io.BytesIO(b"".join(vault.fetch(part) for part in parts))
+    rows = parse_json(body.readline(), "read", backup.backup_id)
+    try:
+        if rows and isinstance(rows[0], str):  # before 0.5.0, the sizes were in the record
+            name = record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED
+            recorded = {stored.name: stored for stored in parse_backup(vault.read(name), name).objects}
+            rows = [(name, recorded[name].size_bytes, recorded[name].stored_bytes) for name in rows]
+        table = [StoredObject(str(name), int(size), int(stored_size), "") for name, size, stored_size in rows]
+    except (TypeError, ValueError, KeyError) as exc:
+        raise CorruptCopy("read", backup.backup_id, f"its chunk table cannot be parsed ({exc!r})") from exc
+    return table, (parse_json(line, "read", backup.backup_id) for line in body)

@@ -1,0 +1,70 @@
+"""The record of a backup in the catalogue: its name and its JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from datetime import datetime
+from typing import Any
+
+from tiering.errors import CorruptCopy
+from tiering.model.backup import Backup, BackupKind, ChunkTotals, StoredObject, StoreName
+from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, decompressed_limit, over_limit_error, parse_json
+
+RECORDS_PREFIX = "catalogue/"
+CHUNKS_PREFIX = "chunks/"
+UPLOADED = "UPLOADED"
+
+
+def record_prefix(store: StoreName, source: str, backup_id: str) -> str:
+    """Return the key prefix of a backup's records."""
+    return f"{RECORDS_PREFIX}{store}/{source}/{backup_id}/"
+
+
+def backup_to_json(backup: Backup) -> bytes:
+    """Serialise a backup."""
+    record = asdict(backup) | {"began_at": backup.began_at.isoformat(), "ended_at": backup.ended_at.isoformat()}
+    # Releases before 0.5.0 reject a record with this key. Otherwise their retention would take its chunks for unused.
+    if backup.chunks is None:
+        del record["chunks"]
+    return json.dumps(record, sort_keys=True).encode()
+
+
+def _parse_stored_object(fields: Mapping[str, Any], name: str) -> StoredObject:
+    """Parse the description of an object, and reject sizes that the vault would not read."""
+    stored = StoredObject(**fields)
+    for size, limit in (
+        (stored.stored_bytes, STORED_BYTES_MAX),
+        (stored.size_bytes, decompressed_limit(stored.stored_bytes, RECORD_RATIO_MAX)),
+    ):
+        if not 0 <= size <= limit:
+            raise over_limit_error(
+                "read", name, f"bytes of {stored.name}", size, limit, "`tiering backups` lists the backups."
+            )
+    return stored
+
+
+def parse_backup(data: bytes, name: str) -> Backup:
+    """Reverse `backup_to_json`; raise CorruptCopy for anything else."""
+    hint = "It was written by another version of this program. Use that version."
+    record = parse_json(data, "read", name, hint)
+    try:
+        record["store"], record["kind"] = StoreName(record["store"]), BackupKind(record["kind"])
+        for key in ("began_at", "ended_at"):
+            record[key] = datetime.fromisoformat(record[key])
+        record["objects"] = tuple(_parse_stored_object(stored, name) for stored in record["objects"])
+        if "chunks" in record:
+            record["chunks"] = ChunkTotals(**record["chunks"])
+        return Backup(**record)
+    except (ValueError, TypeError, KeyError, AttributeError) as exc:
+        raise CorruptCopy("read", name, f"the record cannot be parsed ({exc})", hint) from exc
+
+
+def without_chunk_table(backup: Backup) -> Backup:
+    """Replace the chunks that a record from before 0.5.0 lists by their totals, which take no memory."""
+    chunks = [stored for stored in backup.objects if stored.name.startswith(CHUNKS_PREFIX)]
+    if not chunks:
+        return backup
+    own_objects = tuple(stored for stored in backup.objects if not stored.name.startswith(CHUNKS_PREFIX))
+    return replace(backup, objects=own_objects, chunks=ChunkTotals.of(chunks))
