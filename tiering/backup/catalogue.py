@@ -7,6 +7,7 @@ UPLOADED record does, which is written last. Objects without such a record are l
     catalogue/<store>/<source>/<backup id>/<STATE>-<UTC time>           one check: VERIFIED, PROVEN or FAILED
     catalogue/<store>/<source>/<backup id>/REMOVED                      the backup has expired and is hidden
     log/<store>/<source>/<incarnation>/<timeline>/<begins>-<ends>       one WAL or oplog range
+    index/…                                                             a cache of records; see `record_index.py`
     lease/…                                                             running backups; see `lease.py`
 
 Records are kept apart from the data, so that one request lists a thousand of them however large the backups are.
@@ -20,6 +21,7 @@ import logging
 import secrets
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -29,6 +31,7 @@ from itertools import groupby
 from typing import Any
 
 from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
+from tiering.backup.record_index import INDEXED_MIN, read_index
 from tiering.backup.records import (
     RECORDS_PREFIX,
     UPLOADED,
@@ -236,8 +239,13 @@ class Catalogue:
 
     def read_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
         """Like `all_entries`, for these backups."""
+        unread = [listed for listed in listing if listed.record_prefix + UPLOADED not in self._read]
+        for (store, source), count in Counter((listed.store, listed.source) for listed in unread).items():
+            if count >= INDEXED_MIN:
+                for backup in read_index(self.vault, store, source):
+                    self._read.setdefault(record_prefix(store, source, backup.backup_id) + UPLOADED, backup)
         # Parsing a record takes many times its size in memory.
-        has_large_record = any(listed.record_bytes > _LARGE_RECORD_BYTES for listed in listing)
+        has_large_record = any(listed.record_bytes > _LARGE_RECORD_BYTES for listed in unread)
         with ThreadPoolExecutor(2 if has_large_record else _READERS, "catalogue") as pool:
             return sorted(pool.map(self._entry_or_placeholder, listing), key=lambda entry: entry.backup.sort_key)
 

@@ -23,6 +23,7 @@ from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_ret
 from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import read_histories
 from tiering.backup.primary import find_primary, record_primary
+from tiering.backup.record_index import write_index
 from tiering.errors import CorruptCopy, KeyMissing, LeaseHeld, NotFound
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
 from tiering.stores.epochs import past_epoch_names
@@ -120,7 +121,11 @@ def _expire_source(
         if skew > CLOCK_AHEAD_MAX:
             return replace(result, skipped=f"this machine's clock is {skew} ahead of the bucket's")
         _record_run(run, result.plan)
-        return _apply_plan(run, result)
+        result = _apply_plan(run, result)
+        # After the deletions, because the vault may be full. Not from the plan, whose dates may be clamped.
+        entries = run.catalogue.all_entries(strategy.store, source)
+        write_index(run.catalogue.vault, strategy.store, source, [entry.backup for entry in entries])
+        return result
 
 
 def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> RetentionResult:

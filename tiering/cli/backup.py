@@ -257,8 +257,9 @@ def verify(
 
     settings, catalogue = api.open_configured_catalogue()
     steps = BackupSteps(settings, catalogue, reads_all=True)
-    newest = {(entry.backup.store, entry.backup.source): entry for entry in catalogue.readable_entries(store)}
-    entries = [catalogue.entry(backup_id)] if backup_id else list(newest.values())
+    candidates = [catalogue.entry(backup_id)] if backup_id else catalogue.readable_entries(store)
+    newest = {(entry.backup.store, entry.backup.source): entry for entry in candidates}
+    entries = list(newest.values())
     if not entries:
         catalogue.entries(store)  # raises if the key is the reason
         raise errors.NotFound("verify", str(store or "backups"), "no backup exists", "Run `tiering backup STORE`.")

@@ -7,12 +7,16 @@ from dataclasses import replace
 from datetime import timedelta
 
 import pytest
+from pydantic import SecretStr
 
 from tests.backup.lake.small_lake import SmallLake
+from tests.support.setups.postgres_backup import KEY, OTHER_KEY
 from tiering import errors
 from tiering.backup.lake.backups import LakeBackups
 from tiering.backup.listing import read_chunks
+from tiering.backup.record_index import INDEXED_MIN
 from tiering.backup.retention import expire_backups
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind, BackupStrategy, StoreName, StoreStrategy
 
 
@@ -128,6 +132,24 @@ def test_retention_deletes_exactly_the_chunks_that_no_kept_backup_has(lake, faul
     assert len(lake.pop_reads("/list.")) == (2 if fault else 1)
     for entry in lake.catalogue.entries():
         assert LakeBackups(lake.catalogue).prove(entry.backup, lake.now + timedelta(hours=1))["bytes"] == 2000
+
+
+def test_index_replaces_the_records_unless_it_is_damaged_or_their_key_is_lost(lake):
+    backups = [lake.take() for _ in range(INDEXED_MIN)]
+    lake.vault = Vault(lake.stored, Keyring(SecretStr(f"{OTHER_KEY.get_secret_value()},{KEY.get_secret_value()}")))
+    for _ in range(2):
+        expire_before(lake, backups[0])
+    [index] = lake.vault.list_objects("index/")
+    backups.append(lake.take())
+    lake.pop_reads("")
+
+    assert lake.catalogue.backups(StoreName.LAKE, "main") == backups
+    assert len(lake.pop_reads("")) == 2, "the index and the newer record"
+
+    without_old_key = replace(lake.catalogue, vault=Vault(lake.stored, Keyring(OTHER_KEY)))
+    assert without_old_key.backups(StoreName.LAKE, "main") == backups[-1:]
+    lake.damage(index.key)
+    assert lake.catalogue.backups(StoreName.LAKE, "main") == backups
 
 
 def test_backup_in_the_old_format_is_restored_continued_and_expired(lake):

@@ -5,7 +5,8 @@ the others are stored in shared chunks. The pointers are read before the buckets
 everything that they reference.
 
 An object in deep archive that was never copied is listed but not copied, so restoring it needs the original bucket. As
-in every backup, an erased person's rows remain in older inventories until those expire.
+in every backup, an erased person's rows remain in older inventories until those expire. A chunk is kept whole while
+any object in it is.
 """
 
 from __future__ import annotations

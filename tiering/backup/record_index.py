@@ -1,0 +1,43 @@
+"""A copy of one source's records in a single object, so that listing 720 hourly backups does not take 720 requests.
+
+    index/<store>/<source>/<random>     the IDs of the keys that read the records, then one record per line
+
+Retention rewrites it. It is only a cache: records never change, and the catalogue's names say which backups exist.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+
+from tiering.backup.records import backup_to_json, parse_backup
+from tiering.backup.vault.encrypted import Vault
+from tiering.errors import CorruptCopy, KeyMissing, NotFound
+from tiering.model.backup import Backup, StoreName
+
+INDEXED_MIN = 24
+"""Fewer records are read one by one."""
+
+
+def write_index(vault: Vault, store: StoreName, source: str, backups: Sequence[Backup]) -> None:
+    """Replace a source's index. The records of a database are left out, because they grow with its size."""
+    prefix = f"index/{store}/{source}/"
+    old_names = [stat.key for stat in vault.list_objects(prefix)]
+    records = [backup_to_json(backup) for backup in backups if backup.chunks]
+    if len(records) >= INDEXED_MIN:
+        vault.put(prefix + secrets.token_hex(8), b"\n".join([" ".join(vault.key_ids).encode(), *records]))
+    if old_names:
+        vault.discard(old_names)
+
+
+def read_index(vault: Vault, store: StoreName, source: str) -> list[Backup]:
+    """Return the backups in a source's index; none if it has no usable one."""
+    stats = vault.list_objects(f"index/{store}/{source}/")
+    if newest := max(stats, key=lambda stat: stat.modified_at, default=None):
+        with suppress(CorruptCopy, KeyMissing, NotFound):
+            key_ids, *records = vault.read(newest.key).split(b"\n")
+            # A backup whose key has since been lost must not pass for readable.
+            if set(key_ids.decode(errors="replace").split()) <= set(vault.key_ids):
+                return [parse_backup(record, newest.key) for record in records]
+    return []
