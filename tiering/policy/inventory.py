@@ -203,6 +203,10 @@ KINDS = {
     "hidden rows": ItemKind(
         (OBSTACLE, HARMLESS, OBSTACLE), "row-level security on {table} hides rows from the role {name}",
         "Run `ALTER ROLE {name} BYPASSRLS`.", is_of_role=True),
+    "hidden operators": ItemKind(
+        _ALWAYS, "the operators for the key column {name} of {table} are in {detail}, outside the search_path",
+        "Give Tiering's role USAGE on that schema, and let only the database's owner own it and create in it.",
+        is_of_role=True),
     "missing privileges": ItemKind(
         _OF_ROWS, "the role {name} lacks {detail} on {table}", "Run `GRANT {detail} ON {quoted} TO {name}`.",
         is_of_role=True),

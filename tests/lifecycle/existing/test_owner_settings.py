@@ -88,6 +88,9 @@ def test_a_key_may_have_a_type_from_outside_the_search_path(owner, is_partitione
                   CREATE FUNCTION fits(n int) RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RETURN n >= lowest(); END'""")
     owner.create("id ext.ltree, n int", "('a.n' || n)::ext.ltree, n", is_partitioned=is_partitioned)
     owner.sql('ALTER TABLE "Shop".things ADD CHECK (fits(n))')  # it needs the owner's path
+    owner.sql("GRANT CREATE ON SCHEMA ext TO PUBLIC")
+    assert "key column id" in owner.tiering("install").err
+    owner.sql("REVOKE CREATE ON SCHEMA ext FROM PUBLIC")
     owner.ok("install")
     owner.move("things", "hot-to-warm")
     for schema in ('"Shop"', "twin"):

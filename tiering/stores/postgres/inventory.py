@@ -129,6 +129,11 @@ _COLUMNS = """
 
 _ROLE = """
     SELECT 'hidden rows', quote_ident(current_user), '' WHERE row_security_active(c.oid)
+    UNION ALL SELECT 'hidden operators', attname::text, opcnamespace::regnamespace::text
+              FROM pg_attribute JOIN pg_opclass o
+                ON opcintype IN (atttypid, (SELECT typbasetype FROM pg_type WHERE oid = atttypid))
+              WHERE attrelid = c.oid AND attname = ANY (%(key)s::text[]) AND opcdefault
+                AND opcmethod = (SELECT oid FROM pg_am WHERE amname = 'btree') AND NOT pg_opclass_is_visible(o.oid)
     UNION ALL SELECT 'missing privileges', quote_ident(current_user), string_agg(privilege, ', ')
               FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege
               WHERE NOT has_table_privilege(c.oid, privilege) HAVING count(*) > 0
@@ -173,6 +178,7 @@ def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePa
         "root": root_oid,
         "target": target_oid,
         "parent": regclass(dataset.parent.table) if dataset.parent else None,
+        "key": list(dataset.key),
         "is_by_rows": is_by_rows,
         "is_installed": has_companions,
         "is_hypertable": is_by_rows and len(oids) > 1 and owner_partitions.is_hypertable(connection, table),
