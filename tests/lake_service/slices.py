@@ -16,7 +16,8 @@ old: {warm_to_cold: 6mo, retention: 1000y}
 datasets:
   t: {class: old, table: public.t, time_column: at, key: [id], unit: 1mo, cold_rows: read}
 """
-TOKEN_LINE = """(SELECT token || E'\\n' FROM tiering_cold."t token")"""
+TOKEN_LINE = "public.token_line()"
+"""A function, because a view of the token's table would keep `convert` from replacing it."""
 FILE_LINES = """(SELECT coalesce(string_agg(concat_ws(' ', extract(epoch FROM begin_at)::bigint,
     extract(epoch FROM end_at)::bigint, location), E'\\n'), '') FROM tiering.unit WHERE tier = 'cold')"""
 FILES = f"(SELECT {TOKEN_LINE} || {FILE_LINES})"
@@ -52,6 +53,8 @@ class SlicedTable(Installation):
         site.sql(
             f"""CREATE EXTENSION postgres_fdw; CREATE TABLE t (id int PRIMARY KEY, at timestamptz NOT NULL, {columns});
             CREATE INDEX ON t (at);
+            CREATE FUNCTION {TOKEN_LINE} RETURNS text LANGUAGE plpgsql STABLE
+                AS 'BEGIN RETURN token || chr(10) FROM tiering_cold."t token"; END';
             INSERT INTO t SELECT n, CASE WHEN n > {rows} THEN timestamptz '{NOW}'
                 ELSE timestamptz '{BEGIN}' + n % 59 * interval '24 hours' END, {values}
             FROM generate_series(1, {rows} + 10) n;

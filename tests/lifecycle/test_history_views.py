@@ -135,7 +135,7 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
         compare(owner)
     assert service.counts["rows"]
     shop.sql(f'GRANT USAGE ON SCHEMA "Shop", twin TO {reader}')
-    with pytest.raises(DENIED, match="view orders"):
+    with pytest.raises(DENIED, match="table .*orders"):
         compare(reader)
     shop.both(f"""GRANT SELECT ON orders, items, notes TO {reader}; ALTER TABLE orders ENABLE ROW LEVEL SECURITY;
                   CREATE POLICY own ON orders USING (customer = 1)""")

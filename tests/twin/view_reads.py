@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from random import Random
 
 import psycopg2
 
-from tests.history.model import Violation
+from tests.history.model import Violation, require
+from tests.support.statement_forms import FORMS, RETRY, FormReaders, wrong_answers
 from tests.twin import operations as op
 from tests.twin.columns import TYPES, literal, quoted
 from tests.twin.compare import require_same
 from tests.twin.pair import Reader
 from tests.twin.table_reads import compare_live, compare_range
 from tests.twin.tables import TWIN
+from tests.twin.view_policies import compare_under_policy
 
 MOVES = (op.Move, op.Compact, op.Rehydrate, op.Untier, op.UntierAll, op.Sweep)
 """The operations that change no row."""
@@ -52,40 +55,40 @@ def compare_history(pair, reader, begin, end, random):
 READERS = {
     "live": Reader(compare_live, (10, 30)),
     "history": Reader(compare_history, (20, 70)),
+    "policy": Reader(compare_under_policy, (0.5, 2)),
     "read rows": Reader(compare_range, (2, 0.3)),
 }
 
 
 @contextmanager
 def compared_throughout(pair):
-    """Read all rows again and again during the block, and afterwards in a snapshot from before it."""
+    """Read all rows again and again during the block, and in drawn forms of statement that wait for its end."""
     pair.install()
     pair.confirm_values()
-    url, is_done = pair.world.site.setting("hot_pg_url"), threading.Event()
-
-    def compare(connection, reader):
-        with connection, connection.cursor() as cursor:
-            cursor.execute(_ALL_ROWS.format(f"live.{pair.name}"))
-            require_same(f"{reader} differs", cursor.fetchall(), expected)
-            pair.counts[f"compared: {reader}, all"] += 1
+    url = pair.world.site.setting("hot_pg_url")
+    is_done = threading.Event()
+    random = Random(repr(pair.units))
+    view = random.choice((f"live.{pair.name}", f"history.{pair.hot.partition('.')[2]}"))
 
     def compare_until_done():
         with closing(psycopg2.connect(url, options="-c statement_timeout=120s")) as connection:
             while not is_done.wait(PAUSE_SECONDS):
-                compare(connection, "live during a move")
+                with suppress(psycopg2.errors.SerializationFailure), connection, connection.cursor() as cursor:
+                    cursor.execute(_ALL_ROWS.format(view))
+                    require_same("live during a move differs", cursor.fetchall(), expected_rows)
+                    pair.counts["compared: live during a move, all"] += 1
 
-    with closing(psycopg2.connect(url)) as older, older.cursor() as cursor, ThreadPoolExecutor(1) as pool:
-        older.set_session(isolation_level="REPEATABLE READ")
-        cursor.execute(_ALL_ROWS.format(TWIN))
-        expected, reading = cursor.fetchall(), pool.submit(compare_until_done)
-        try:
-            yield
-        finally:
-            is_done.set()
+    expected_rows = pair.world.site.sql(_ALL_ROWS.format(TWIN))
+    with closing(FormReaders(url, view, random.sample(list(FORMS), 3))) as readers:
+        with readers.waiting() as answers, ThreadPoolExecutor(1) as pool:
+            reading = pool.submit(compare_until_done)
+            try:
+                yield
+            finally:
+                is_done.set()
         if isinstance(error := reading.exception(), psycopg2.Error):
             raise Violation("live fails during a move", error) from error
         reading.result()
-        try:
-            compare(older, "live in an older snapshot")
-        except psycopg2.errors.SerializationFailure:
-            pair.counts["by design: view-old-snapshot"] += 1
+        require(not wrong_answers(answers, readers.digest(TWIN)), "a statement that waited differs", answers)
+    for form, answer in answers.items():
+        pair.counts["by design: view-old-snapshot" if answer == RETRY else f"compared: {form}, all"] += 1

@@ -210,9 +210,13 @@ class DatasetDirectory:
         if self._whole_views.get(dataset.name) == shape.signature:
             return shape.by_name.keys()
         columns = await self._hot.fetch(_VIEW, hot_table(dataset), seconds=seconds, subject=dataset.name)
+        domains = {column.name for column in shape.types if column.declared != column.cast_type}
         for database in dict.fromkeys((self._hot, self._ledger)):
             view = await database.fetch(_VIEW, f"live.{dataset.name}", seconds=seconds, subject=dataset.name)
-            is_prefix = all(tuple(in_view) == tuple(in_table) for in_view, in_table in zip(view, columns, strict=False))
+            is_prefix = all(
+                view_name == name and (view_type == pg_type or name in domains)  # a view may have the base type
+                for (view_name, view_type), (name, pg_type) in zip(view, columns, strict=False)
+            )
             columns = columns[: len(view)] if is_prefix and len(view) <= len(shape.types) else []
         if len(columns) == len(shape.types):
             self._whole_views[dataset.name] = shape.signature

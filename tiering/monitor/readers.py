@@ -7,7 +7,7 @@ from functools import partial
 
 from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.maintenance.compact import files_without_defaults
-from tiering.lifecycle.schema import live_view, value_changes
+from tiering.lifecycle.schema import live_policies, live_view, value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.model import ColdRows, Dataset, Kind, Tier
@@ -27,7 +27,8 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     with stores.hot.transaction("inspect", name, read_only=True) as connection:
         if not partitions.relation_exists(connection, partitions.sealed_parent(name)):
             return
-        is_secured = read_row_security(connection, dataset).is_enabled
+        security = read_row_security(connection, dataset)
+        refused_policies = live_policies.find_refused_policies(stores, connection, dataset, security)
     with stores.warm.transaction("inspect", name, read_only=True) as connection:
         if not partitions.relation_exists(connection, partitions.warm_parent(name)) or not partitions.relation_exists(
             connection, "tiering.unit"
@@ -39,7 +40,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
     if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
-        is_guarded = is_secured or dataset.cold_rows is not ColdRows.OMIT
+        is_guarded = security.is_enabled or dataset.cold_rows is not ColdRows.OMIT
         verdict = DoctorVerdict.PROBLEM if is_guarded else DoctorVerdict.LIMIT
         yield DoctorRemark(view, "rows", verdict, text, "Run `tiering install`.")
     else:
@@ -52,7 +53,12 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             yield DoctorRemark(view, "rows", DoctorVerdict.OK, text)
         if dataset.cold_rows is ColdRows.READ:
             yield from check_cold_rows(stores, dataset)
-    if is_secured:
+    for cause in refused_policies.values():
+        verdict = DoctorVerdict.PROBLEM if dataset.cold_rows is ColdRows.READ else DoctorVerdict.LIMIT
+        yield DoctorRemark(
+            view, "row security", verdict, f"it refuses some roles: {cause}", live_policies.POLICY_REMEDY
+        )
+    if security.is_enabled:
         ok_text = "only roles that bypass its policies can read the other tables directly"
         yield from summarize_faults(
             dataset.hot_table, "row security", DoctorVerdict.PROBLEM, _row_security_bypasses(stores, name), ok_text

@@ -1,10 +1,28 @@
 -- The functions that the live views call (lifecycle/schema/live_view.py), in both databases. Each runs with its caller's
--- privileges and names nothing outside pg_catalog, so SELECT on a view is all that a reader needs.
+-- privileges and looks up nothing outside pg_catalog, so SELECT on a view is all that a reader needs.
 
 CREATE OR REPLACE FUNCTION live.deny(message text, hint text) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
 BEGIN
     RAISE EXCEPTION USING ERRCODE = 'insufficient_privilege', MESSAGE = message, HINT = hint;
+END $$;
+
+-- Immutable, so that the planner calls it before it passes statistics of moved rows to the reader's operators.
+CREATE OR REPLACE FUNCTION live.check_privilege(hot text) RETURNS boolean
+LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF has_table_privilege(hot, 'SELECT') THEN
+        RETURN true;
+    END IF;
+    RAISE EXCEPTION 'permission denied for table %', hot::regclass
+        USING ERRCODE = 'insufficient_privilege', HINT = 'Grant SELECT on that table.';
+END $$;
+
+-- The Python client knows this SQLSTATE (access/read/tables.py).
+CREATE OR REPLACE FUNCTION live.refuse_outdated(message text, hint text) RETURNS boolean
+LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+BEGIN
+    RAISE EXCEPTION USING ERRCODE = 'datatype_mismatch', MESSAGE = message, HINT = hint;
 END $$;
 
 CREATE OR REPLACE FUNCTION live.warn(message text, hint text) RETURNS boolean
@@ -52,15 +70,44 @@ BEGIN
     RETURN digest;
 END $$;
 
--- Fail if a dataset's tables have changed since the transaction's snapshot: the planner uses the present partitions,
+-- Return a digest of the order, types and collations of some columns. It has no OID or attnum, because a dump changes
+-- them; but only a column that has replaced another can be beyond `attnum_max`. A varchar's length changes no value.
+CREATE OR REPLACE FUNCTION live.digest_columns(hot regclass, names name[], attnum_max integer) RETURNS text
+LANGUAGE plpgsql STABLE PARALLEL SAFE
+SET search_path = pg_catalog, pg_temp SET quote_all_identifiers = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN encode(sha256(textsend(ARRAY(
+        SELECT concat_ws(' ', attname, format_type(atttypid, CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END),
+                         attcollation::regcollation)
+        FROM pg_attribute WHERE attrelid = hot AND attnum BETWEEN 1 AND attnum_max AND attname = ANY (names)
+        ORDER BY attnum)::text)), 'hex');
+END $$;
+
+-- In READ COMMITTED, a volatile function takes a new snapshot.
+CREATE OR REPLACE FUNCTION live.take_snapshot() RETURNS text LANGUAGE plpgsql VOLATILE PARALLEL SAFE AS $$
+BEGIN
+    RETURN (SELECT pg_catalog.pg_current_snapshot());
+END $$;
+
+-- True if no transaction has ended since the query's snapshot, which spares most queries live.check_snapshot. A
+-- replica's snapshots list no running transactions. Not volatile, or a WITH query over a view would not be inlined.
+CREATE OR REPLACE FUNCTION live.is_snapshot_latest() RETURNS boolean STABLE PARALLEL SAFE
+RETURN current_setting('transaction_isolation') = 'read committed' AND NOT pg_is_in_recovery()
+       AND pg_current_snapshot()::text = live.take_snapshot();
+
+-- Fail if a dataset's tables have changed since the query's snapshot: the planner uses the present partitions,
 -- so the query would miss or repeat rows. Catalog tables are read in the snapshot, and catalog functions are not.
+-- READ COMMITTED is no exception: COPY, cursors and stable functions take their snapshot before they wait for a lock.
 CREATE OR REPLACE FUNCTION live.check_snapshot(hot regclass, dataset text) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp SET jit = off AS $$
 DECLARE
     parents oid[] := hot::oid || ARRAY(
         SELECT oid FROM pg_class WHERE (relnamespace, relname) IN (
             (to_regnamespace('hot'), (dataset || '_sealed')::name), (to_regnamespace('warm'), dataset::name),
-            (to_regnamespace('warm'), (dataset || '_packed')::name), (to_regnamespace('tiering_cold'), dataset::name)));
+            (to_regnamespace('warm'), (dataset || '_packed')::name), (to_regnamespace('tiering_cold'), dataset::name),
+            (to_regnamespace('hot'), (dataset || '_late')::name),
+            (to_regnamespace('tiering'), ('marker_' || dataset)::name)));
+    next_xid bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
 BEGIN
     IF EXISTS (
         -- Rewritten, dropped or detached. A chunk of a hypertable is no partition, but leaves its schema.
@@ -79,11 +126,19 @@ BEGIN
           AND CASE WHEN xmax = 0 THEN false ELSE
               pg_partition_root(objid) = ANY (parents)
               OR (pg_identify_object(classid, objid, 0)).identity ~ ('^warm\.' || dataset || '_[0-9]') END
+    ) OR EXISTS (
+        -- Altered, which the digests of columns and policies cannot see. `next_xid` supplies the epoch.
+        SELECT FROM (SELECT xmax FROM pg_attribute WHERE attrelid = hot
+                     UNION ALL SELECT xmax FROM pg_policy WHERE polrelid = hot) entry
+        WHERE CASE WHEN xmax = 0 THEN false ELSE
+              pg_xact_status((next_xid + (xmax::text::bigint - next_xid)::bit(32)::integer)::text::xid8)
+              = 'committed' END
     ) THEN
-        RAISE EXCEPTION 'could not serialize access: rows of % have moved since this transaction began', dataset
+        RAISE EXCEPTION 'could not serialize access: rows of % have moved, or its table was altered', dataset
             USING ERRCODE = 'serialization_failure', HINT = 'Retry the transaction.';
     END IF;
     RETURN true;
 END $$;
 
-GRANT EXECUTE ON FUNCTION live.check_snapshot, live.deny, live.warn, live.refuse_omission, live.check_policies TO PUBLIC;
+GRANT EXECUTE ON FUNCTION live.check_snapshot, live.deny, live.warn, live.refuse_omission, live.check_policies,
+    live.check_privilege, live.refuse_outdated, live.digest_columns, live.take_snapshot, live.is_snapshot_latest TO PUBLIC;

@@ -26,6 +26,9 @@ from tiering.model import Dataset, Tier
 VIEW_SECONDS = 60.0
 """How long to fall back to the view after a call of its function has failed."""
 
+_OUTDATED_VIEW = "42804"
+"""The SQLSTATE of `live.refuse_outdated`."""
+
 Row = tuple[Any, ...]
 
 
@@ -116,7 +119,7 @@ class TableReadPath:
                 if is_hot_table or not dataset.is_tiered:
                     return convert_tuples(read.columns, await self._read_hot_table(read), as_arrow)
                 return convert_tuples(read.columns, await self._read_moving(read), as_arrow)
-            except _StaleError:
+            except (_StaleError, errors.CommitConflict):  # the views report a move since the snapshot as a conflict
                 pass
             except errors.PermanentError:
                 # A statement also fails if its columns or its view are out of date, so try once with current ones.
@@ -153,13 +156,26 @@ class TableReadPath:
         if any(unit.tier is Tier.COLD for unit in locations):
             raise cold_unit_error(dataset.name)
         view_columns = await self._directory.live_columns(dataset, read.shape, read.seconds)
-        if not view_columns >= {*(column.name for column in read.columns), *(name for name, _ in request.where)}:
-            if locations:
-                raise OutdatedViewError
-            return await self._read_without_view(read)
+        if view_columns >= {*(column.name for column in read.columns), *(name for name, _ in request.where)}:
+            try:
+                return await self._read_function_or_view(
+                    read, min([request.begin, *(unit.begin for unit in locations)])
+                )
+            except errors.SchemaMismatch as exc:
+                if getattr(exc.__cause__, "sqlstate", "") != _OUTDATED_VIEW:
+                    raise
+            self._directory.forget_shape(dataset.name)
+            if (await self._directory.shape(dataset, read.seconds)).signature != read.shape.signature:
+                raise _StaleError
+        if locations:
+            raise OutdatedViewError
+        return await self._read_without_view(read)
+
+    async def _read_function_or_view(self, read: _TableRead, since: datetime) -> list[Row]:
+        dataset = read.dataset
         if monotonic() >= self._by_view.get(dataset.name, 0.0):
             try:
-                return await self._read_live(read, min([request.begin, *(unit.begin for unit in locations)]))
+                return await self._read_live(read, since)
             except (errors.AccessDenied, errors.SchemaMismatch):
                 # The function is being replaced, not installed, or denied to this role. The view has the same rows.
                 rows = await self._read_live(read, None)

@@ -50,7 +50,7 @@ def install(
     from tiering.lifecycle import install
     from tiering.lifecycle.compliance import erased, holds
     from tiering.lifecycle.retention import unusual_expiry
-    from tiering.lifecycle.schema import creation
+    from tiering.lifecycle.schema import creation, live_policies
     from tiering.lifecycle.schema.table_layout import require_movable
     from tiering.onboarding.buckets import require_capable_buckets, used_buckets
     from tiering.settings import load_settings
@@ -83,6 +83,7 @@ def install(
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
         for dataset in datasets:  # last, so that a paused dataset keeps no other from being updated
             require_movable(stores, dataset)
+        live_policies.require_applicable_policies(stores, datasets)
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
     output.emit({"installed": rows}, as_json, table)
 

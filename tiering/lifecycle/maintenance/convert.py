@@ -108,7 +108,8 @@ def convert(
                 table_evidence.put_state(connection, dataset.name, evidence.version, state, evidence.sample)
                 append_audit(connection, actor, "convert-done", dataset.name, None, {"number": state.conversion.number})
             marks.advance_marks(stores)
-        record_changes(stores, dataset)
+        layout, _ = record_changes(stores, dataset)
+        follow_columns(stores, dataset, layout)  # the views refuse queries during a conversion
         for name in {dataset.name, dataset.root.name}:  # a child's change also stops the topmost table
             for move in stores.ledger.moves(name, [State.QUARANTINED]):
                 if "tiering convert" in move.problem:

@@ -2,22 +2,31 @@
 
 A view reads with its owner's privileges, and compressed units have no rows to which PostgreSQL could apply a policy. So
 the view contains the policies, and checks for each query that they are still the hot table's (decision 42).
+
+A policy that reads a tiered table would miss its moved rows, so the view refuses the roles to which it applies.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import Column, Dataset
+from tiering import errors
+from tiering.model import ColdRows, Column, Dataset, Form
+from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
-from tiering.stores.postgres.row_security import RowSecurity, RowSecurityPolicy
+from tiering.stores.postgres.policy_reads import find_tiered_read
+from tiering.stores.postgres.row_security import RowSecurity, RowSecurityPolicy, read_row_security
 from tiering.stores.postgres.rows.children import hot_relation
+
+POLICY_REMEDY = (
+    "Let the policy test a column of its own table, or a table that is not tiered. See docs/reference/live-views.md."
+)
 
 
 @dataclass(slots=True)
@@ -67,7 +76,13 @@ def hot_rows_query(helpers: ViewFunctions, columns: Sequence[Column], *, as_read
         return select
     body = sql.Literal(select.as_string(helpers.connection))
     definition = sql.SQL("() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE AS {}")
-    return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition.format(column_definitions(columns), body)))
+    function = helpers.add(definition.format(column_definitions(columns), body))
+    if helpers.dataset.table:
+        return sql.SQL("SELECT * FROM {}()").format(function)
+    # The unused column makes a reader lock the hot table first, as a move does, or they could deadlock. The move of an
+    # owner's table gives way instead (`lock_briefly`).
+    template = 'SELECT {} FROM (SELECT *, EXISTS (SELECT FROM {}) AS "tiering lock" FROM {}()) hot'
+    return sql.SQL(template).format(select_list, identifier(helpers.dataset.hot_table), function)
 
 
 def hot_regclass(dataset: Dataset) -> sql.Composable:
@@ -79,24 +94,56 @@ def hot_regclass(dataset: Dataset) -> sql.Composable:
 
 def privilege_condition(dataset: Dataset) -> sql.Composable:
     """Return the condition that raises unless the current role may read the hot table."""
-    return sql.SQL("CASE WHEN has_table_privilege({}, 'SELECT') THEN true ELSE live.deny({}, {}) END").format(
-        hot_regclass(dataset),
-        sql.Literal(f"permission denied for table {dataset.hot_table}"),
-        sql.Literal("Grant SELECT on that table."),
-    )
+    # The first call runs when the query is planned. The second runs each time, because another role may reuse a plan.
+    table = sql.Literal(partitions.regclass(dataset.hot_table))
+    return sql.SQL("live.check_privilege({0}) AND live.check_privilege((SELECT {0}::text))").format(table)
 
 
-def visibility_condition(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+def find_refused_policies(
+    stores: Stores, connection: Connection, dataset: Dataset, security: RowSecurity
+) -> dict[RowSecurityPolicy, str]:
+    """Return the policies that the views cannot apply, each with the cause."""
+    tables = [d.hot_table for d in stores.policies.datasets if d.form is Form.TABLE and d.is_tiered]
+    causes = {}
+    for policy in security.policies:
+        if read := find_tiered_read(connection, policy.parse_tree, tables):
+            causes[policy] = f"the policy {policy.name} on {dataset.hot_table} {read}, and would miss its moved rows"
+    return causes
+
+
+def require_applicable_policies(stores: Stores, datasets: Sequence[Dataset]) -> None:
+    """Raise SchemaMismatch if a history view refuses some of the roles that may read its table.
+
+    `install_dataset` only warns, because an erasure or `untier` must work in spite of such a policy.
+    """
+    causes: list[str] = []
+    for dataset in datasets:
+        if dataset.cold_rows is ColdRows.READ:
+            with stores.hot.transaction("read policies of", dataset.name, read_only=True) as connection:
+                security = read_row_security(connection, dataset)
+                causes += find_refused_policies(stores, connection, dataset, security).values()
+    if causes:
+        raise errors.SchemaMismatch("install", "history views", "; ".join(causes), POLICY_REMEDY)
+
+
+def visibility_condition(
+    helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column], refused: Mapping[RowSecurityPolicy, str]
+) -> sql.Composable:
     """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
     table = hot_regclass(helpers.dataset)
     is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
     if not security.is_enabled:
         return is_current
-    permissive = [_policy_condition(helpers, p, columns) for p in security.policies if p.is_permissive]
-    restrictive = [_policy_condition(helpers, p, columns) for p in security.policies if not p.is_permissive]
+    checks = [is_current]
+    for policy, cause in refused.items():
+        check = sql.SQL("CASE WHEN row_security_active({}) AND {} THEN live.deny({}, {}) ELSE true END")
+        checks.append(check.format(table, _role_condition(policy), sql.Literal(cause), sql.Literal(POLICY_REMEDY)))
+    policies = [policy for policy in security.policies if policy not in refused]
+    permissive = [_policy_condition(helpers, p, columns) for p in policies if p.is_permissive]
+    restrictive = [_policy_condition(helpers, p, columns) for p in policies if not p.is_permissive]
     any_permissive = sql.SQL("({})").format(sql.SQL(" OR ").join(permissive or [sql.SQL("false")]))
     return sql.SQL("{} AND CASE WHEN (SELECT row_security_active({})) THEN {} ELSE true END").format(
-        is_current, table, sql.SQL(" AND ").join([any_permissive, *restrictive])
+        sql.SQL(" AND ").join(checks), table, sql.SQL(" AND ").join([any_permissive, *restrictive])
     )
 
 
@@ -115,11 +162,13 @@ def _policy_condition(helpers: ViewFunctions, policy: RowSecurityPolicy, columns
         condition = sql.SQL("{}({})").format(name, sql.SQL(", ").join(sql.Identifier(c.name) for c in used_columns))
     if not policy.roles:
         return condition
-    role_condition = sql.SQL(" OR ").join(
-        sql.SQL("pg_has_role({}, 'USAGE')").format(sql.Literal(r)) for r in policy.roles
-    )
     otherwise = sql.Literal(not policy.is_permissive)
-    return sql.SQL("CASE WHEN (SELECT {}) THEN {} ELSE {} END").format(role_condition, condition, otherwise)
+    return sql.SQL("CASE WHEN {} THEN {} ELSE {} END").format(_role_condition(policy), condition, otherwise)
+
+
+def _role_condition(policy: RowSecurityPolicy) -> sql.Composable:
+    tests = [sql.SQL("pg_has_role({}, 'USAGE')").format(sql.Literal(role)) for role in policy.roles]
+    return sql.SQL("(SELECT {})").format(sql.SQL(" OR ").join(tests or [sql.SQL("true")]))
 
 
 def bypass_only_condition(dataset: str, security: RowSecurity) -> sql.Composable:

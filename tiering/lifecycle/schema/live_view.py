@@ -14,20 +14,22 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.lifecycle.schema import late_keys
+from tiering.lifecycle.schema import late_keys, live_columns, value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.lifecycle.schema.live_policies import (
+    POLICY_REMEDY,
     ViewFunctions,
     bypass_only_condition,
     column_definitions,
+    find_refused_policies,
     hot_regclass,
     hot_rows_query,
     privilege_condition,
@@ -62,12 +64,14 @@ log = logging.getLogger(__name__)
 class _ViewDefinition:
     """A view's definition, and those of its function and its history view. The comment ends with a digest."""
 
+    columns: Sequence[Column]
     rows: sql.Composable
     rows_within: sql.Composable
     history_rows: sql.Composable | None
     helpers: ViewFunctions
     is_barrier: bool
     comment: str
+    refusals: list[str]
 
 
 def create_view(
@@ -80,6 +84,8 @@ def create_view(
         return
     _create_functions(connection)
     view = _define_view(stores, connection, dataset, layout.live, in_warm)
+    for cause in view.refusals:
+        log.warning("the views of %s refuse some roles: %s. %s", dataset.name, cause, POLICY_REMEDY)
     if dataset.cold_rows is ColdRows.READ:
         owner = read_owner(connection, f"live.{dataset.name}")
         slices.require_extension(connection, dataset.name, owner)
@@ -87,13 +93,13 @@ def create_view(
         ensure_server(connection, stores.lake_endpoint)
     # Replacing the view waits for all its readers, so do it only if the definition has changed.
     if not _is_installed(connection, dataset, view):
-        _replace_views(stores, connection, dataset, layout.live, view)
+        _replace_views(stores, connection, dataset, view)
     if dataset.cold_rows is not ColdRows.OMIT and stores.is_one_database:
         execute(connection, "SELECT tiering.mark_cold_ranges(%s)", (dataset.name,))
     if dataset.cold_rows is ColdRows.READ:
         ensure_token(connection, dataset.name)
         slices.update_slices(connection, dataset.name)
-        history_views.copy_grants(connection, dataset)
+        history_views.reset_grants(connection, dataset)
 
 
 def _is_installed(connection: Connection, dataset: Dataset, view: _ViewDefinition) -> bool:
@@ -104,9 +110,8 @@ def _is_installed(connection: Connection, dataset: Dataset, view: _ViewDefinitio
     return True
 
 
-def _replace_views(
-    stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], view: _ViewDefinition
-) -> None:
+def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, view: _ViewDefinition) -> None:
+    columns = view.columns
     name, has_marker = f"live.{dataset.name}", dataset.cold_rows is not ColdRows.OMIT
     if dataset.cold_rows is ColdRows.READ:
         release_tables(connection, dataset)
@@ -173,26 +178,29 @@ def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
 
 
 def _define_view(
-    stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], in_warm: bool
+    stores: Stores, connection: Connection, dataset: Dataset, hot_columns: Sequence[Column], in_warm: bool
 ) -> _ViewDefinition:
-    has_hot, helpers = stores.is_one_database or not in_warm, ViewFunctions(connection, dataset)
+    has_hot = stores.is_one_database or not in_warm
+    helpers = ViewFunctions(connection, dataset)
+    is_current = _current_condition(stores, connection, dataset, hot_columns, has_hot)
+    columns = live_columns.without_domains(connection, dataset, hot_columns)
+    casts = {column.name: sql.SQL(f"::{column.pg_type}") for column in columns if column not in hot_columns}
+    # The tables of moved rows keep the collations with which they were created.
+    collations = read_collations(connection, dataset) if has_hot else {}
     security = _row_security(stores, connection if has_hot else None, dataset)
-    condition = (
-        visibility_condition(helpers, security, columns) if has_hot else bypass_only_condition(dataset.name, security)
-    )
-    is_snapshot_current = sql.SQL(
-        "(current_setting('transaction_isolation') = 'read committed' OR live.check_snapshot({}, {}))"
-    ).format(hot_regclass(dataset) if has_hot else sql.NULL, sql.Literal(dataset.name))
-    # Not for every view: one whose collation changes must be dropped, which the owner's views over it would prevent.
-    follows_collations = has_hot and (security.is_enabled or dataset.cold_rows is ColdRows.READ)
-    collations = read_collations(connection, dataset) if follows_collations else {}
+    refused = find_refused_policies(stores, connection, dataset, security) if has_hot else {}
+    if has_hot:
+        condition = visibility_condition(helpers, security, columns, refused)
+    else:
+        condition = bypass_only_condition(dataset.name, security)
 
-    def build_union(*, within: bool = False, as_reader: bool = False) -> sql.Composed:
+    def build_union(*, within: bool = False, as_reader: bool = False) -> sql.Composable:
         parts = stores.warm_tables.all_rows_selects(dataset, columns, within=within) if in_warm else []
         if has_hot:
             as_reader = as_reader or security.binds_owner or bool(dataset.table)
             hot_rows = hot_rows_query(helpers, columns, as_reader=as_reader)
             parts = _add_hot_rows(helpers, security, columns, hot_rows, parts, has_ledger=in_warm)
+        parts = [live_columns.apply_clauses(part, columns, casts) for part in parts]
         # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
         if dataset.cold_rows is ColdRows.READ and not within:
             is_newest = late_keys.cold_row_condition(helpers, security, columns)
@@ -200,14 +208,14 @@ def _define_view(
         elif dataset.cold_rows is not ColdRows.OMIT:
             position = len(parts) if stores.is_one_database else 0
             parts.insert(position, _marker_rows(dataset, columns, stores.is_one_database, within))
-        return _apply_collations(sql.SQL(" UNION ALL ").join(parts), columns, collations)
+        return live_columns.apply_clauses(sql.SQL(" UNION ALL ").join(parts), columns, collations)
 
     def build_select(union: sql.Composable, selected: Sequence[Column], *tests: sql.Composable) -> sql.Composed:
         return sql.SQL("SELECT {} FROM ({}) {} WHERE {}").format(
             sql.SQL(", ").join(_select_with_warning(dataset, column) for column in selected),
             union,
             sql.Identifier(dataset.hot_table.partition(".")[2]),
-            sql.SQL(" AND ").join([*tests, is_snapshot_current, condition]),
+            sql.SQL(" AND ").join([*tests, is_current, condition]),
         )
 
     all_rows, within = build_select(build_union(), columns), build_select(build_union(within=True), columns)
@@ -223,22 +231,20 @@ def _define_view(
         text += history_rows.as_string(connection) + tiering.sql.read("cold_rows")
     digest = hashlib.sha256(text.encode()).hexdigest()[:16]
     comment = f"{_describe_view(stores, dataset, in_warm)} `tiering query` reads every tier. Definition {digest}."
-    return _ViewDefinition(all_rows, within, history_rows, helpers, security.is_enabled, comment)
+    refusals = list(refused.values())
+    return _ViewDefinition(columns, all_rows, within, history_rows, helpers, security.is_enabled, comment, refusals)
 
 
-def _apply_collations(
-    rows: sql.Composed, columns: Sequence[Column], collations: Mapping[str, sql.Identifier]
-) -> sql.Composed:
-    """State the collations, because the tables of moved rows keep those with which they were created."""
-    if not collations:
-        return rows
-    values = (
-        sql.SQL("{0} COLLATE {1} AS {0}").format(sql.Identifier(column.name), collations[column.name])
-        if column.name in collations
-        else sql.Identifier(column.name)
-        for column in columns
+def _current_condition(
+    stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], has_hot: bool
+) -> sql.Composable:
+    """Return the condition that raises if the snapshot or the view is out of date. A subquery runs only once."""
+    return sql.SQL("(SELECT (live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {})").format(
+        hot_regclass(dataset) if has_hot else sql.NULL,
+        sql.Literal(dataset.name),
+        live_columns.unaltered_condition(connection, dataset, columns) if has_hot else sql.SQL("true"),
+        live_columns.converted_condition(dataset, columns, value_changes.read_state(stores, dataset)),
     )
-    return sql.SQL("SELECT {} FROM ({}) tiers").format(sql.SQL(", ").join(values), rows)
 
 
 def _describe_view(stores: Stores, dataset: Dataset, in_warm: bool) -> str:

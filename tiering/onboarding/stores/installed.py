@@ -156,8 +156,8 @@ def drop_relation(connection: Connection, name: str, is_view: bool) -> None:
 
 def drop_schemas(connection: Connection, own_pattern: str) -> list[str]:
     """Drop our functions and schemas, with the ledger. Return the schemas that stay: the owner's, or not empty."""
-    for (signature,) in fetch(connection, _FUNCTIONS, (own_pattern,)):
-        execute_format(connection, "DROP FUNCTION {}", sql.SQL(signature))
+    if signatures := [signature for (signature,) in fetch(connection, _FUNCTIONS, (own_pattern,))]:
+        execute_format(connection, "DROP FUNCTION {}", sql.SQL(", ".join(signatures)))  # some depend on others
     slices.drop_unused_schema(connection)
     slices.drop_server(connection)
     restore_search_path(connection)

@@ -24,10 +24,8 @@ _VIEWS = """SELECT nspname || '.' || relname FROM pg_description
             WHERE objoid >= 16384 AND relkind = 'v' AND starts_with(description, %s) ORDER BY 1"""
 _EMPTY_SCHEMAS = """SELECT nspname FROM pg_namespace n WHERE obj_description(oid, 'pg_namespace') = %s AND NOT EXISTS (
                         SELECT FROM pg_depend WHERE (refclassid, refobjid, deptype) = (n.tableoid, n.oid, 'n'))"""
-_READERS = """SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
-              FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
-              WHERE oid = to_regclass(%s) AND privilege_type = 'SELECT'
-                AND grantee <> (SELECT relowner FROM pg_class WHERE oid = to_regclass(%s))"""
+_READERS = """SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END FROM pg_class, aclexplode(relacl)
+              WHERE oid = to_regclass(%s) AND privilege_type = 'SELECT' AND grantee <> relowner"""
 
 
 def view_name(dataset: Dataset) -> str:
@@ -57,16 +55,13 @@ def create_view(connection: Connection, dataset: Dataset, rows: sql.Composable, 
     execute_format(connection, "COMMENT ON VIEW {} IS {}", name, sql.Literal(f"{_VIEW_COMMENT}{dataset.name}."))
 
 
-def copy_grants(connection: Connection, dataset: Dataset) -> None:
-    """Let exactly those roles read a history view that are granted SELECT on its table."""
+def reset_grants(connection: Connection, dataset: Dataset) -> None:
+    """Grant a history view to PUBLIC alone. It checks the table's grants itself, and a copy would block DROP ROLE."""
     view = view_name(dataset)
-    wanted, present = (
-        {role for (role,) in fetch(connection, _READERS, (partitions.regclass(name), partitions.regclass(view)))}
-        for name in (dataset.hot_table, view)
-    )
-    for role in wanted - present:
-        execute_format(connection, "GRANT SELECT ON {} TO {}", view, sql.SQL(role))
-    for role in present - wanted:
+    roles = {role for (role,) in fetch(connection, _READERS, (partitions.regclass(view),))}
+    if "PUBLIC" not in roles:
+        execute_format(connection, "GRANT SELECT ON {} TO PUBLIC", view)
+    for role in roles - {"PUBLIC"}:
         execute_format(connection, "REVOKE SELECT ON {} FROM {} CASCADE", view, sql.SQL(role))
 
 

@@ -17,7 +17,7 @@ from tiering.stores.postgres.connection import execute_format, fetch, fetch_valu
 
 SHARED_SCHEMAS = ("live", "warm", "hot")
 """These may also have the owner's objects."""
-LIVE_FUNCTIONS = ("deny", "warn", "refuse_omission", "check_policies", "check_snapshot")
+LIVE_FUNCTIONS = tuple(re.findall(r"REPLACE FUNCTION live\.(\w+)", tiering.sql.read("live")))
 
 _STAGE_SCHEMA = "tiering_stage"
 _SCHEMA_COMMENT = "Created by `tiering install`."

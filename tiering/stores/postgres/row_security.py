@@ -22,15 +22,21 @@ class RowSecurityPolicy:
     Attributes:
         roles: empty for PUBLIC.
         condition: its USING expression, in which the table has its own name.
-        reads_tables: whether the condition has a subquery on a table.
+        parse_tree: the same, as the catalog stores it.
         columns: the columns that the condition uses; None if it uses the whole row.
     """
 
+    name: str
     is_permissive: bool
     roles: tuple[str, ...]
     condition: str
-    reads_tables: bool
+    parse_tree: str
     columns: tuple[str, ...] | None
+
+    @property
+    def reads_tables(self) -> bool:
+        """Whether the condition has a subquery on a table."""
+        return ":rtekind 0 " in self.parse_tree
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +58,8 @@ class RowSecurity:
 _FLAGS = """SELECT relforcerowsecurity, rolsuper OR rolbypassrls, current_setting('search_path')
             FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass(%s)"""
 _POLICIES = """
-    SELECT polpermissive, ARRAY(SELECT rolname::text FROM pg_roles WHERE oid = ANY(polroles) ORDER BY 1),
-           pg_get_expr(polqual, polrelid), polqual::text ~ ':rtekind 0 ', polqual::text ~ ':varattno 0 ',
+    SELECT polname, polpermissive, ARRAY(SELECT rolname::text FROM pg_roles WHERE oid = ANY(polroles) ORDER BY 1),
+           pg_get_expr(polqual, polrelid), polqual::text, polqual::text ~ ':varattno 0 ',
            ARRAY(SELECT DISTINCT attname::text FROM pg_depend JOIN pg_attribute ON attrelid = refobjid
                    AND attnum = refobjsubid
                  WHERE classid = 'pg_policy'::regclass AND objid = p.oid AND refobjid = polrelid ORDER BY 1)
@@ -88,8 +94,8 @@ def read_row_security(connection: Connection, dataset: Dataset) -> RowSecurity:
     rows = fetch(connection, _POLICIES, (table,))
     execute(connection, "SELECT set_config('search_path', %s, true)", (path,))
     policies = tuple(
-        RowSecurityPolicy(is_permissive, tuple(roles), condition, reads_tables, None if uses_row else tuple(columns))
-        for is_permissive, roles, condition, reads_tables, uses_row, columns in rows
+        RowSecurityPolicy(name, is_permissive, tuple(roles), condition, tree, None if uses_row else tuple(columns))
+        for name, is_permissive, roles, condition, tree, uses_row, columns in rows
     )
     return RowSecurity(True, is_forced, is_forced and not owner_bypasses, digest, policies)
 

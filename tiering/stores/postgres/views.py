@@ -2,18 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from psycopg2 import errors as driver_errors
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.model import Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, qualified_names
 from tiering.stores.postgres.partitions import read_comment, regclass, relation_exists, sealed_parent, warm_parent
 
 _GRANTS = """SELECT CASE a.grantee WHEN 0 THEN '' ELSE pg_get_userbyid(a.grantee) END, a.privilege_type, a.is_grantable
              FROM pg_class c, aclexplode(c.relacl) a WHERE c.oid = to_regclass(%s) AND a.grantee <> c.relowner"""
+_BASE_TYPES = """
+    WITH RECURSIVE resolved AS (
+        SELECT name, to_regtype(pg_type)::oid AS type, -1 AS modifier, '' AS suffix, 0 AS depth
+        FROM unnest(%s::text[], %s::text[]) c (name, pg_type)
+        WHERE NOT EXISTS (
+            SELECT FROM unnest(%s::text[]) view JOIN pg_attribute ON attrelid = to_regclass(view)
+            JOIN pg_depend ON (refclassid, refobjid, deptype) = ('pg_class'::regclass, attrelid, 'n')
+            WHERE attname = name AND atttypid = to_regtype(pg_type)
+              AND objid NOT IN (SELECT oid FROM pg_rewrite WHERE ev_class = attrelid))
+        UNION ALL
+        SELECT name, CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END, typtypmod,
+               CASE typtype WHEN 'd' THEN suffix ELSE '[]' END, depth + 1
+        FROM resolved JOIN pg_type t ON t.oid = type
+        WHERE typtype = 'd' OR EXISTS (SELECT FROM pg_type e WHERE e.oid = t.typelem AND e.typtype = 'd'
+                                                                 AND e.typcategory <> 'A'))
+    SELECT DISTINCT ON (name) name, format_type(type, modifier) || suffix FROM resolved WHERE depth > 0
+    ORDER BY name, depth DESC"""
 
 
 def replace_view(connection: Connection, name: str, rows: sql.Composable, *, is_barrier: bool) -> None:
@@ -29,7 +49,12 @@ def replace_view(connection: Connection, name: str, rows: sql.Composable, *, is_
         execute(connection, "ROLLBACK TO SAVEPOINT replace_view")
         grants = fetch(connection, _GRANTS, (regclass(name),))
         comment = sql.Literal(read_comment(connection, name))
-        execute_format(connection, "DROP VIEW {}", name)
+        try:
+            execute_format(connection, "DROP VIEW {}", name)
+        except driver_errors.DependentObjectsStillExist as exc:
+            cause = f"a column's name, type or collation has changed, but {exc.diag.message_detail}"
+            hint = "Drop what depends on it, run `tiering install`, and create that again."
+            raise errors.SchemaMismatch("replace", name, cause, hint) from None
         execute_format(connection, create, name, rows)
         execute_format(connection, "COMMENT ON VIEW {} IS {}", name, comment)
         for grantee, privilege, may_grant in grants:
@@ -52,8 +77,8 @@ def disable_view(connection: Connection, name: str, cause: str, hint: str, *, ke
     replace_view(connection, name, rows, is_barrier=False)
 
 
-def read_collations(connection: Connection, dataset: Dataset) -> dict[str, sql.Identifier]:
-    """Return the hot table's collation of each column that has one of its own, there or in the tables of moved rows."""
+def read_collations(connection: Connection, dataset: Dataset) -> dict[str, sql.Composable]:
+    """Return the hot table's COLLATE for each column that has one of its own, there or in the tables of moved rows."""
     listing = """SELECT attname, nspname, collname FROM pg_attribute
                  JOIN pg_collation c ON c.oid = attcollation JOIN pg_namespace n ON n.oid = collnamespace
                  WHERE attrelid = to_regclass(%s) AND attname IN (
@@ -61,7 +86,16 @@ def read_collations(connection: Connection, dataset: Dataset) -> dict[str, sql.I
                      JOIN pg_type t ON t.oid = atttypid WHERE attcollation <> typcollation)"""
     tables = [regclass(table) for table in (dataset.hot_table, sealed_parent(dataset.name), warm_parent(dataset.name))]
     rows = fetch(connection, listing, (regclass(dataset.hot_table), tables))
-    return {column: sql.Identifier(schema, collation) for column, schema, collation in rows}
+    return {column: sql.SQL("COLLATE ") + sql.Identifier(*collation) for column, *collation in rows}
+
+
+def read_base_types(connection: Connection, types: Mapping[str, str], views: Sequence[str]) -> dict[str, str]:
+    """Given column → type, return the base types of the domains and of the arrays of domains.
+
+    A column is left out if one of the views has it as a domain, and cannot be dropped because objects depend on it.
+    """
+    with qualified_names(connection):
+        return dict(fetch(connection, _BASE_TYPES, (list(types), list(types.values()), list(map(regclass, views)))))
 
 
 def read_owner(connection: Connection, name: str) -> str:

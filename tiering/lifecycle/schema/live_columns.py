@@ -1,0 +1,93 @@
+"""The columns of the live views: their types and collations, and the check that the hot table still has them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.schema import value_changes
+from tiering.lifecycle.schema.live_policies import hot_regclass
+from tiering.model import ColdRows, Column, Dataset
+from tiering.model.migration import MigrationState
+from tiering.stores.postgres import history_views
+from tiering.stores.postgres.connection import fetch_value
+from tiering.stores.postgres.rows.children import hot_columns
+from tiering.stores.postgres.views import read_base_types
+
+
+def unaltered_condition(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> sql.Composable:
+    """Return the condition that raises once a column is renamed, replaced, retyped or has another collation.
+
+    Raises:
+        CommitConflict: that has happened already.
+    """
+    tests = [_has_columns(connection, dataset, [c.name for c in columns if c.name not in dataset.inherited])]
+    if dataset.parent:
+        tests.append(_has_columns(connection, dataset.root, list(dataset.inherited.values())))
+    present_columns = {(name, pg_type) for _, name, pg_type, _ in hot_columns(connection, dataset)}
+    if not present_columns >= {(column.name, column.pg_type) for column in columns}:
+        raise errors.CommitConflict("install", dataset.hot_table, "it was altered meanwhile", "Run it again.")
+    refusal = _refusal(
+        f"the columns of {dataset.hot_table} have changed since its views were created",
+        f"Run `tiering install`, and `tiering convert {dataset.name}` if it asks for that.",
+    )
+    return sql.SQL("CASE WHEN {} THEN true ELSE {} END").format(sql.SQL(" AND ").join(tests), refusal)
+
+
+def _has_columns(connection: Connection, dataset: Dataset, names: list[str]) -> sql.Composable:
+    attnums = [attnum for attnum, name, _, _ in hot_columns(connection, dataset) if name in names]
+    call = sql.SQL("live.digest_columns({}, {}::name[], {})").format(
+        hot_regclass(dataset), sql.Literal(names), sql.Literal(max(attnums, default=0))
+    )
+    digest = ""
+    if fetch_value(connection, "SELECT to_regproc('live.digest_columns') IS NOT NULL"):  # `doctor` before an upgrade
+        digest = fetch_value(connection, sql.SQL("SELECT {}").format(call))
+    return sql.SQL("{} = {}").format(call, sql.Literal(digest))
+
+
+def converted_condition(dataset: Dataset, columns: Sequence[Column], state: MigrationState) -> sql.Composable:
+    """Return a condition that raises if the moved rows are half converted, or if a lookup would skip their old keys."""
+    key_ids = {column.field_id for column in columns if column.name in dataset.key}
+    if not state.conversion.is_finished:
+        return _refusal(*value_changes.describe_unfinished(dataset))
+    if dataset.cold_rows is ColdRows.READ and any(change.field_id in key_ids for change in state.changes):
+        return _refusal(f"the keys of {dataset.hot_table} have changed", "`tiering doctor` names the remedy.")
+    return sql.SQL("true")
+
+
+def _refusal(cause: str, hint: str) -> sql.Composable:
+    return sql.SQL("live.refuse_outdated({}, {})").format(sql.Literal(cause), sql.Literal(hint))
+
+
+def without_domains(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> list[Column]:
+    """Give base types to the columns whose values a view parses, because a domain would apply its present constraints.
+
+    Those are all columns of cold rows, and the arrays and initial defaults of compressed ones.
+    """
+    types = {
+        column.name: column.pg_type
+        for column in columns
+        if dataset.cold_rows is ColdRows.READ or column.pg_type.endswith("[]") or column.initial_default is not None
+    }
+    if not types:
+        return list(columns)
+    views = [f"live.{dataset.name}", *history_views.list_views(connection, dataset.name)]
+    base_types = read_base_types(connection, types, views)
+    return [replace(column, pg_type=base_types.get(column.name, column.pg_type)) for column in columns]
+
+
+def apply_clauses(
+    rows: sql.Composable, columns: Sequence[Column], clauses: Mapping[str, sql.Composable]
+) -> sql.Composable:
+    """Select the columns of a query, some of them followed by a cast or a COLLATE."""
+    if not clauses:
+        return rows
+    values = (
+        sql.SQL("{0} {1} AS {0}").format(sql.Identifier(column.name), clauses.get(column.name, sql.SQL("")))
+        for column in columns
+    )
+    return sql.SQL("SELECT {} FROM ({}) tiers").format(sql.SQL(", ").join(values), rows)
