@@ -94,7 +94,7 @@ _PRESERVED_KINDS = (
     *("own pg_statistic_ext", "uses pg_namespace", "uses pg_class", "uses pg_type", "uses pg_collation", "uses pg_am"),
     *("uses pg_proc", "uses pg_operator", "uses pg_opclass", "relkind r", "persistence p", "generated s"),
     *("option fillfactor", "option toast", "option parallel", "option autovacuum", "option vacuum", "option log"),
-    *("typtype b", "typtype c", "typtype d", "typtype e", "typtype m", "typtype r"),
+    *("typtype b", "typtype c", "typtype d", "typtype e", "typtype m", "typtype r", "inherited constraint"),
 )
 _TIED_KINDS = (
     *("own sequence", "own pg_rewrite", "own pg_publication_rel", "other pg_proc"),

@@ -19,11 +19,15 @@ from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows.catalog import TREE
 
+_FEW_RELATIONS_MAX = 50
+
 # An object is the relation's own if it is dropped with it. The relations that depend on the whole of `c` in that way
 # are its TOAST table, its columns, indexes without a column, and its partitions, which have an inventory of their own.
 _DEPENDENCIES = """
     SELECT kind, pg_describe_object(classid, objid, 0), '' FROM (
         SELECT classid, objid, CASE
+            WHEN classid = 'pg_constraint'::regclass AND (SELECT conparentid FROM pg_constraint WHERE oid = objid) <> 0
+                THEN 'inherited constraint'
             WHEN NOT bool_or(deptype IN ('a', 'i', 'P', 'S')) THEN 'other ' || classid::regclass
             WHEN classid = 'pg_class'::regclass THEN (
                 SELECT CASE WHEN relkind = 'S' THEN 'own sequence' WHEN relkind IN ('i', 'I') THEN 'own index'
@@ -89,7 +93,8 @@ _WRITES = """
               WHERE conrelid = c.oid AND NOT convalidated AND confrelid IS DISTINCT FROM to_regclass(%(parent)s)
                 AND to_jsonb(k) ->> 'conenforced' IS DISTINCT FROM 'false'
     UNION ALL SELECT 'foreign key', conrelid::regclass || ': ' || conname, '' FROM pg_constraint
-              WHERE oid = ANY (ARRAY(SELECT tgconstraint FROM pg_trigger WHERE tgrelid = c.oid))
+              WHERE oid = ANY (ARRAY(SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass
+                                        AND refobjid = c.oid AND refobjsubid > 0))
                 AND confrelid = c.oid AND (conparentid = 0 OR c.oid = %(root)s)
     UNION ALL SELECT 'subscription', subname::text, ''
               FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid
@@ -251,10 +256,13 @@ def _read_items(
     connection: Connection, branches: str, oids: list[int], part: TablePart, arguments: dict[str, object]
 ) -> list[InventoryItem]:
     # OFFSET 0 keeps the branches lookups for each relation. As joins, they might scan the catalogs.
+    # Pushing the filter into each branch saves describing the silent items, but takes the planner 30 ms.
+    fence = "OFFSET 0" if len(oids) <= _FEW_RELATIONS_MAX else ""
     statement = f"""
         SELECT (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) || '.' || c.relname, kind, name, detail
         FROM pg_class c, LATERAL (
-            SELECT * FROM ({branches}) items (kind, name, detail) WHERE kind <> ALL (%(silent)s) OFFSET 0) reported
+            SELECT * FROM ({branches} {fence}) items (kind, name, detail)
+            WHERE kind <> ALL (%(silent)s) OFFSET 0) reported
         WHERE c.oid = ANY (%(oids)s::oid[]) ORDER BY c.oid <> %(root)s, 1, 2, 3"""
     rows = fetch(connection, statement, {**arguments, "oids": oids, "silent": list_silent_kinds(part)})
     return [InventoryItem(table, regclass(table), *fields) for table, *fields in rows]
