@@ -20,15 +20,15 @@ INDEXED_MIN = 24
 """Fewer records are read one by one."""
 
 
-def write_index(vault: Vault, store: StoreName, source: str, backups: Sequence[Backup]) -> None:
-    """Replace a source's index. The records of a database are left out, because they grow with its size."""
+def write_index(vault: Vault, store: StoreName, source: str, backups: Sequence[Backup]) -> list[str]:
+    """Store a source's index, and return the names of those that it supersedes."""
     prefix = f"index/{store}/{source}/"
     old_names = [stat.key for stat in vault.list_objects(prefix)]
+    # The records of a database are left out, because they grow with its size.
     records = [backup_to_json(backup) for backup in backups if backup.chunks]
     if len(records) >= INDEXED_MIN:
         vault.put(prefix + secrets.token_hex(8), b"\n".join([" ".join(vault.key_ids).encode(), *records]))
-    if old_names:
-        vault.discard(old_names)
+    return old_names
 
 
 def read_index(vault: Vault, store: StoreName, source: str) -> list[Backup]:

@@ -124,7 +124,8 @@ def _expire_source(
         result = _apply_plan(run, result)
         # After the deletions, because the vault may be full. Not from the plan, whose dates may be clamped.
         entries = run.catalogue.all_entries(strategy.store, source)
-        write_index(run.catalogue.vault, strategy.store, source, [entry.backup for entry in entries])
+        old_indexes = write_index(run.catalogue.vault, strategy.store, source, [entry.backup for entry in entries])
+        _delete_objects(run, old_indexes)
         return result
 
 
