@@ -83,6 +83,25 @@ def test_backup_without_an_archiver_outlasts_the_removal_of_its_wal(world):
 
 
 @pytest.mark.slow
+def test_server_retains_no_wal_while_the_staged_wal_is_archived(world, tmp_path):
+    class CheckpointingObjects(DirectoryObjects):
+        def put_new(self, key, *arguments):
+            if key.startswith("log/"):
+                wait_until(lambda: not world.execute(SLOTS), "the backup's slot to be dropped")
+                world.execute("SELECT pg_switch_wal()")
+                world.execute("CHECKPOINT")
+            super().put_new(key, *arguments)
+
+    def write():
+        write_segments_until_one_is_removed(world)
+        world.insert(2, 1)
+
+    world.catalogue = Catalogue(Vault(CheckpointingObjects(tmp_path), Keyring(KEY)))
+    back_up_during(world, write)
+    assert world.rows_at(LATEST) == {0, 1, 2}
+
+
+@pytest.mark.slow
 def test_backup_continues_where_a_stopped_archiver_ended(world):
     def archive_and_stop():
         with world.streaming():

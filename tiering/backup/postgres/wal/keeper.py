@@ -94,6 +94,12 @@ class WalKeeper:
         """
         self._stop_thread()
         position = self._await_archiver(wal_range)
+        if self._staged:
+            # Copying hours of staged WAL takes long, and the slot would retain all that the server writes meanwhile.
+            self._kept_until = self._archived_until(self._catalogue, max(position, self._kept_until))
+            while self._kept_until < wal_range.ends:
+                self._stage_next_piece(self._catalogue, wal_range.ends)
+            self._slot.close()
         while position < wal_range.ends:
             begins = position - position % self._piece_bytes
             if begins in self._staged:
@@ -156,14 +162,19 @@ class WalKeeper:
             if archived > self._kept_until:
                 self._kept_until = archived
                 self._archived_at = time.monotonic()
+                return
             if time.monotonic() - self._archived_at < ARCHIVER_SECONDS:
                 return
-            if data := self._read_piece(catalogue, begins, ends):
-                name = f"{self._prefix}wal.{begins:016x}"
-                with suppress(AlreadyExists):  # an earlier response was lost
-                    catalogue.vault.put(name, data)
-                self._staged[begins] = name
-            self._kept_until = ends
+            self._stage_next_piece(catalogue, ends)
+
+    def _stage_next_piece(self, catalogue: Catalogue, needed_until: int) -> None:
+        begins = self._kept_until - self._kept_until % self._piece_bytes
+        if data := self._read_piece(catalogue, begins, needed_until):
+            name = f"{self._prefix}wal.{begins:016x}"
+            with suppress(AlreadyExists):  # an earlier response was lost
+                catalogue.vault.put(name, data)
+            self._staged[begins] = name
+        self._kept_until = begins + self._piece_bytes
 
     def _archived_until(self, catalogue: Catalogue, position: int) -> int:
         """Return how far the archive continues from `position` without a gap."""
