@@ -24,6 +24,7 @@ class PostgresFacts:
         replication: why the server refuses our replication connection; empty if it accepts it.
         client: our address as the server sees it; empty on a Unix socket.
         has_slot: whether the archiver's replication slot exists, or there is room for it.
+        wal_senders: `max_wal_senders`, less those that replicas and other tools use.
         is_pooled: our URL names a session pooler.
     """
 
@@ -45,6 +46,7 @@ class PostgresFacts:
     replication: str = ""
     client: str = ""
     has_slot: bool = True
+    wal_senders: int = 10
     is_pooled: bool = False
 
 

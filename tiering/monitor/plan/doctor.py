@@ -19,6 +19,10 @@ from tiering.policy.backups import longest_backup_gap
 POSTGRES_MIN, POSTGRES_INCREMENTAL_MIN = 14, 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
+WAL_SENDERS_MIN = 3
+"""One each for the archiver, a base backup, and that backup's WAL."""
+
+_SENDERS_REMEDY = f"Backups need {WAL_SENDERS_MIN} of max_wal_senders. Raise it, and restart the server."
 LOGICAL_REMEDY = "In backup_strategy.postgresql, write `method: logical`, and remove `log` and `incremental`."
 
 
@@ -155,7 +159,9 @@ def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
         remedy = f"Put `{hba_rule} scram-sha-256` first in pg_hba.conf, and run `SELECT pg_reload_conf()`."
         yield "pg_hba.conf does not allow our replication connections", remedy
     elif facts.replication and facts.may_replicate:
-        yield f"it refuses replication connections: {facts.replication}", "Backups need two of max_wal_senders."
+        yield f"it refuses replication connections: {facts.replication}", _SENDERS_REMEDY
+    elif facts.wal_senders < WAL_SENDERS_MIN:
+        yield f"too few WAL senders are free for a backup beside the archiver: {facts.wal_senders}", _SENDERS_REMEDY
     if not facts.has_slot:
         yield "no replication slot is free for WAL archiving", "Raise max_replication_slots, and restart the server."
 

@@ -36,7 +36,9 @@ _BACKUP_RIGHTS = """
                  UNION ALL SELECT 'EXECUTE ON FUNCTION ' || oid::regprocedure::text FROM pg_proc
                  WHERE proname = ANY(%s) AND NOT has_function_privilege(oid, 'EXECUTE')),
            (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> %s)
-               < current_setting('max_replication_slots')::integer
+               < current_setting('max_replication_slots')::integer,
+           current_setting('max_wal_senders')::integer
+               - (SELECT count(*) FROM pg_stat_replication WHERE application_name !~ '^tiering( |$)')
 """
 _BACKUP_FUNCTIONS = [
     "pg_available_wal_summaries",
@@ -61,7 +63,7 @@ def postgres_facts(url: SecretStr, name: str, slot: str = "") -> PostgresFacts:
         version, encoding, is_standby, may_create, may_replicate, level, summaries, wal_keep, spaces, timescale = row
         roles = fetch(connection, "SELECT rolname::text FROM pg_roles WHERE rolname = ANY(%s)", (list(_PROVIDERS),))
         settings = fetch(connection, "SELECT name, current_setting(name) FROM unnest(%s) name", (list(_PINNED),))
-        [(user, client, grants, has_slot)] = fetch(connection, _BACKUP_RIGHTS, (_BACKUP_FUNCTIONS, slot))
+        [(user, client, grants, has_slot, senders)] = fetch(connection, _BACKUP_RIGHTS, (_BACKUP_FUNCTIONS, slot))
         is_pooled = is_behind_pooler(connection)
     provider = next((_PROVIDERS[role] for (role,) in roles), "")
     lost_settings = tuple(key for key, value in settings if value != SESSION_SETTINGS[key])
@@ -69,7 +71,7 @@ def postgres_facts(url: SecretStr, name: str, slot: str = "") -> PostgresFacts:
         version, encoding, is_standby, may_create, may_replicate, provider, level, summaries, wal_keep, tuple(spaces),
         lost_settings, timescale, role=user, grants=tuple(grants), client=client, has_slot=has_slot,
         replication="" if (provider and not may_replicate) or lost_settings else _try_replication(url),
-        is_pooled=is_pooled,
+        is_pooled=is_pooled, wal_senders=senders,
     )  # fmt: skip
 
 
