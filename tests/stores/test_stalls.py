@@ -4,14 +4,21 @@ import os
 import signal
 import threading
 from contextlib import closing, contextmanager
+from datetime import UTC, datetime
 from urllib.parse import urlsplit
 
 import pytest
 from pydantic import SecretStr
 
+from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.failpoint_mongo import failpoint_mongo
 from tests.support.servers.faulty_proxy import FaultyProxy
+from tests.support.setups.postgres_backup import KEY
 from tests.support.wait import wait_until
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.restore import restore_server
+from tiering.backup.mongo.take import take_backup
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.errors import StoreUnavailable
 from tiering.lifecycle.stores.table_rewrite import vacuum_table
 from tiering.stores.mongo.documents import MongoDatabase
@@ -169,7 +176,19 @@ def test_an_index_build_outlasts_the_limit_and_the_urls_socket_timeout(mongo, sh
     with held_index_builds(client) as release, MongoServer(url) as server:
         threading.Timer(LONG_SECONDS, release).start()
         create_indexes(server, "shop.items", [{"key": {"n": 1}, "name": "slow"}], {})
+        assert server.client.options.pool_options.socket_timeout is None, "a build of hours would exceed it"
     assert "slow" in client.shop.items.index_information()
+
+
+def test_a_restores_index_build_is_limited_by_its_progress_and_not_by_a_socket_timeout(mongo, tmp_path, monkeypatch):
+    client, url, _ = mongo
+    client.shop.items.create_index("restored")
+    catalogue = Catalogue(Vault(DirectoryObjects(tmp_path), Keyring(KEY)))
+    take_backup(catalogue, url, "main", datetime.now(UTC))
+    url = SecretStr(f"{url.get_secret_value()}&socketTimeoutMS=1000")
+    monkeypatch.setenv("TIERING_NO_PROGRESS_SECONDS", "1")
+    with held_index_builds(client), pytest.raises(StoreUnavailable, match="`createIndexes` shows no activity"):
+        restore_server(catalogue, "latest", url, now=datetime.now(UTC), is_approved=True)
 
 
 @pytest.mark.slow
