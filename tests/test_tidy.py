@@ -124,8 +124,8 @@ EXCEPTIONS = {
     ("destroys", "tiering/monitor/record.py", "close"): "its own empty marker file",
     (
         "destroys",
-        "tiering/backup/postgres/wal/archive.py",
-        "merge_small_ranges",
+        "tiering/backup/postgres/wal/merge.py",
+        "_delete_until_locked",
     ): "ranges that a merged, verified object contains",
     ("destroys", "tiering/backup/mongo/oplog.py", "_merge_run"): "ranges that a merged, verified object contains",
     ("destroys", "tiering/backup/postgres/pgbackrest/files.py", "restore_files"): "links that it has just restored",

@@ -11,9 +11,10 @@ from deployments.runs import start_run
 from deployments.runtime.first_backups import FirstBackups
 from flows.backup import ARCHIVE_LAG_MAX
 from tiering.backup import api
+from tiering.backup.catalogue import Catalogue, open_catalogue
 from tiering.errors import TieringError
 from tiering.service import Reporter, Service
-from tiering.settings import load_settings
+from tiering.settings import Settings, load_settings
 
 EVERY_SECONDS = 60.0
 DEPLOYMENT = "log-gaps/all"
@@ -25,22 +26,31 @@ class GapWatch(Service):
     def __init__(self, log: Reporter) -> None:
         self._log = log
         self._known: frozenset[tuple[str, str]] = frozenset()
+        self._opened: tuple[Settings, Catalogue] | None = None
 
     @override
     def run(self, stop: threading.Event) -> None:
         threading.Thread(target=FirstBackups(self._log).run, args=(stop,), name="first backups", daemon=True).start()
         while not stop.wait(EVERY_SECONDS):
             try:
-                if not api.read_strategy(load_settings()).archived:
-                    self._known = frozenset()
-                    continue
-                gaps = api.check_configured_archives(datetime.now(UTC), ARCHIVE_LAG_MAX)
-                gap_sources = frozenset((str(gap.store), gap.source) for gap in gaps)
-                if gap_sources != self._known:
-                    start_run(DEPLOYMENT)
-                self._known = gap_sources
+                self.check()
             except TieringError as exc:
                 self._log(f"the archives could not be checked: {exc}")
+
+    def check(self) -> None:
+        """Check the archives once."""
+        settings = load_settings()
+        if not api.read_strategy(settings).archived:
+            self._known = frozenset()
+            return
+        # An open catalogue remembers the records that it has read, and how far it has listed each archive.
+        if self._opened is None or self._opened[0] != settings:
+            self._opened = (settings, open_catalogue(settings))
+        gaps = api.check_archives(*self._opened, datetime.now(UTC), ARCHIVE_LAG_MAX)
+        gap_sources = frozenset((str(gap.store), gap.source) for gap in gaps)
+        if gap_sources != self._known:
+            start_run(DEPLOYMENT)
+        self._known = gap_sources
 
     @override
     def status(self) -> str:

@@ -26,8 +26,8 @@ from tiering.backup import lease as backup_lease
 from tiering.backup.catalogue import Catalogue, new_backup_id
 from tiering.backup.mongo import oplog
 from tiering.backup.plan.wal import merge_spans
-from tiering.backup.postgres.wal.archive import merge_small_ranges
-from tiering.backup.recent_ranges import COUNT_MAX, RecentRanges
+from tiering.backup.postgres.wal.merge import merge_small_ranges
+from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, decode_position, encode_position
 from tiering.settings import Settings
@@ -213,7 +213,7 @@ def test_covered_coalesces_adjacent_ranges(catalogue: Catalogue) -> None:
         catalogue.put_log(PG, "main", "7410", timeline, f"0/{begins:X}", f"0/{ends:X}", b"x")
     covered = catalogue.covered_ranges(PG, "main", "7410")
     assert merge_spans(covered) == merge_spans(catalogue.logs(PG, "main")) == {1: [(0, 20), (21, 40)], 2: [(40, 50)]}
-    assert len(covered) == 7
+    assert len(covered) == 3
 
 
 def test_range_is_written_once(catalogue: Catalogue) -> None:
@@ -229,14 +229,21 @@ def test_storing_a_range_lists_nothing(catalogue: Catalogue) -> None:
 
 
 def test_merge_downloads_only_the_ranges_that_are_not_in_memory(tmp_path: Path) -> None:
-    catalogue = opened(DirectoryObjects(tmp_path))
-    recent = RecentRanges()
-    wal = random.Random(SEED).randbytes(COUNT_MAX + 2)
+    downloads = []
+
+    class RecordingObjects(DirectoryObjects):
+        def fetch(self, key, *arguments):
+            downloads.append(key)
+            super().fetch(key, *arguments)
+
+    catalogue = opened(RecordingObjects(tmp_path))
+    recent = RecentRanges(size_bytes_max=256)
+    wal = random.Random(SEED).randbytes(258)
     for lsn in range(len(wal)):
         data = wal[lsn : lsn + 1]
         recent.add(catalogue.put_log(PG, "main", "7410", 1, f"0/{lsn:X}", f"0/{lsn + 1:X}", data), data)
-    downloads = calls(lambda: merge_small_ranges(catalogue, "main", "7410", 1 << 24, recent), "fetch_bytes")
-    assert downloads == 3, "the two oldest ranges, and the merged object"
+    merge_small_ranges(catalogue, "main", "7410", 1 << 24, recent)
+    assert len(downloads) == 3, "the two oldest ranges, and the merged object"
     assert [catalogue.vault.read(span.stored.name) for span in catalogue.logs(PG, "main")] == [wal]
 
 

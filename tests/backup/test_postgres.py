@@ -35,6 +35,7 @@ from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
 from tiering.backup.postgres.restore import restore_directory
 from tiering.backup.postgres.wal import archive as wal_archive
 from tiering.backup.postgres.wal.fetch import fetch_wal_file
+from tiering.backup.postgres.wal.merge import merge_small_ranges
 from tiering.backup.postgres.wal.stream import push_wal_file
 from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
 from tiering.backup.stores.postgres.base_backup import open_base_backup
@@ -320,7 +321,7 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
     wanted = list(
         wal_archive.LogArchive(world.catalogue, SOURCE, incarnation, 16 << 20).read_pieces(timeline, begins << 24)
     )
-    assert wal_archive.merge_small_ranges(world.catalogue, SOURCE, incarnation, 16 << 20) > 0
+    assert merge_small_ranges(world.catalogue, SOURCE, incarnation, 16 << 20) > 0
     (start, whole), *more = under_way.read_pieces(timeline, begins << 24)
     assert (start, whole, more) == (wanted[0][0], b"".join(piece for _, piece in wanted), [])
     assert len(world.catalogue.logs(StoreName.POSTGRESQL, SOURCE)) < before

@@ -25,11 +25,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import Any
 
+from tiering.backup.coverage import RELIST_SECONDS, ArchiveCoverage, RangeRun, Rewind
 from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
 from tiering.backup.record_index import INDEXED_MIN, read_index
 from tiering.backup.records import (
@@ -147,12 +148,15 @@ class Catalogue:
     Attributes:
         expires_after: how long a lease lasts after its last renewal.
         awaits_expiry: before a lease is refused, wait to see whether its holder is alive (`lease.hold_lease`).
+        relist_seconds: how often periodic work lists a whole archive.
     """
 
     vault: Vault
     expires_after: timedelta = EXPIRES_AFTER
     awaits_expiry: bool = False
     lease_wait_max: timedelta = WAIT_MAX
+    relist_seconds: float = RELIST_SECONDS
+    _coverage: dict[str, ArchiveCoverage] = field(default_factory=dict, init=False, repr=False, compare=False)
     _held: dict[tuple[StoreName, str], BackupLease] = field(default_factory=dict, init=False, repr=False, compare=False)
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
     _has_warned: threading.Event = field(default_factory=threading.Event, init=False, repr=False, compare=False)
@@ -328,7 +332,7 @@ class Catalogue:
             AlreadyExists: the range is stored with different bytes.
         """
         prefix = _log_prefix(store, source, incarnation)
-        name = f"{prefix}{timeline:08x}/{encode_position(begins)}-{encode_position(ends)}"
+        name = f"{_position_key(prefix, timeline, begins)}-{encode_position(ends)}"
         with suppress(KeyMissing):  # it was stored under a key that is lost, and no new backup needs it
             self._put_once(name, data)
         return name
@@ -338,10 +342,15 @@ class Catalogue:
 
         Only names are read, so `stored` has no plaintext size or hash. `vault.read(name)` authenticates the contents.
         """
-        return [
-            _parse_log_range(store, source, stat)
-            for stat in self.vault.list_objects(_log_prefix(store, source, incarnation))
-        ]
+        return list(self.iter_logs(store, source, incarnation))
+
+    def iter_logs(
+        self, store: StoreName, source: str, incarnation: str | None, since: tuple[int, str] | None = None
+    ) -> Iterator[LogRange]:
+        """Like `logs`, but request each page when it is reached. Start at `since`, a timeline and a position."""
+        prefix = _log_prefix(store, source, incarnation)
+        for stat in self.vault.list_objects(prefix, after=_position_key(prefix, *since) if since else ""):
+            yield _parse_log_range(store, source, stat)
 
     def incarnations(self, store: StoreName, source: str) -> list[str]:
         """List the incarnations that have archived ranges, without listing the ranges."""
@@ -359,15 +368,20 @@ class Catalogue:
 
     def covered_ranges(self, store: StoreName, source: str, incarnation: str) -> list[LogRange]:
         """Like `logs`, but coalesce adjacent ranges. The results serve to find gaps and cannot be read."""
-        runs: list[tuple[str, ObjectStat]] = []
-        for stat in self.vault.list_objects(_log_prefix(store, source, incarnation)):
-            begins, _, ends = stat.key.rpartition("-")
-            first = runs.pop()[1] if runs and runs[-1][0] == begins else stat
-            runs.append((begins[: begins.rindex("/") + 1] + ends, first))
-        return [
-            replace(_parse_log_range(store, source, first), ends=decode_position(reach.rpartition("/")[2]))
-            for reach, first in runs
-        ]
+        runs = ArchiveCoverage(_log_prefix(store, source, incarnation)).list_runs(self.vault)
+        return [_parse_range_run(store, source, run) for run in runs]
+
+    def poll_covered_ranges(
+        self, store: StoreName, source: str, incarnation: str, since: tuple[int, str], rewind: Rewind
+    ) -> list[LogRange]:
+        """Like `covered_ranges`, for periodic checks: skip what earlier calls have listed (`coverage.py`).
+
+        Ranges that end before `since`, a timeline and a position, may be left out.
+        """
+        prefix = _log_prefix(store, source, incarnation)
+        coverage = self._coverage.setdefault(prefix, ArchiveCoverage(prefix, rewind, self.relist_seconds))
+        runs = coverage.list_runs(self.vault, _position_key(prefix, *since))
+        return [_parse_range_run(store, source, run) for run in runs]
 
     @contextmanager
     def lease(self, store: StoreName, source: str, owner: str, now: datetime) -> Iterator[BackupLease]:
@@ -486,6 +500,15 @@ def parse_start_time(backup_id: str) -> datetime:
 
 def _log_prefix(store: StoreName, source: str, incarnation: str | None) -> str:
     return f"log/{store}/{source}/" + (f"{incarnation}/" if incarnation else "")
+
+
+def _position_key(log_prefix: str, timeline: int, position: str) -> str:
+    return f"{log_prefix}{timeline:08x}/{encode_position(position)}"
+
+
+def _parse_range_run(store: StoreName, source: str, run: RangeRun) -> LogRange:
+    name = f"{run.begins}-{run.ends.rpartition('/')[2]}"
+    return _parse_log_range(store, source, ObjectStat(name, 0, "", run.stored_at))
 
 
 def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRange:

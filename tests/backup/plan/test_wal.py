@@ -256,7 +256,7 @@ def test_merges_cross_no_segment_and_have_no_gap() -> None:
             )
 
 
-def test_the_newest_segment_is_merged_only_when_it_has_many_pieces() -> None:
+def test_an_incomplete_segment_is_merged_only_when_it_has_many_pieces() -> None:
     small = [piece(p, p + 2) for p in range(0, 12, 2)]
     assert recovery.choose_merges(small, SEGMENT, 10) == []
     [run] = recovery.choose_merges(small, SEGMENT, 4)

@@ -17,6 +17,7 @@ from typing_extensions import override
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.mongo import replacement, standalone
+from tiering.backup.mongo.ranges import merge_horizon
 from tiering.backup.mongo.restore import OplogTarget, RestoredServer, contiguous_end, plan_restore, restore_server
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation, take_backup, time_series_of
@@ -277,26 +278,30 @@ class MongoBackups(StoreBackups):
             if not on_timeline:
                 return [f"a new full backup is needed: timeline {self.timeline} has none"]
             newest = on_timeline[-1]
-        logs = self.catalogue.logs(self.store, self.source, newest.incarnation)
-        reach = contiguous_end(newest, logs)
-        later_ranges = [log for log in logs if OplogPosition.parse(log.begins) > reach]
-        return [f"{reach} to {later_ranges[0].begins}"] if later_ranges else []
+        return _describe_first_gap(newest, self.catalogue.covered_ranges(self.store, self.source, newest.incarnation))
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
         if is_standalone(newest):
             return []
-        logs = self.catalogue.logs(self.store, self.source, newest.incarnation)
+        since = (0, str(OplogPosition.parse(newest.ends).following))
+        logs = self.catalogue.poll_covered_ranges(self.store, self.source, newest.incarnation, since, merge_horizon)
         stored_at = max((log.stored_at for log in logs), default=newest.ended_at)
         is_late = now - stored_at > max_lag * LAG_FACTOR
         problems = [f"nothing has been archived since {stored_at:%Y-%m-%d %H:%M:%S}Z"] if is_late else []
-        return self.find_gaps(newest) + problems
+        return _describe_first_gap(newest, logs) + problems
 
 
 def abort_restore(url: SecretStr, now: datetime) -> str:
     """Undo a server's unfinished restore, and say what the server has. This needs neither the vault nor its key."""
     with MongoServer(url, "destination MongoDB") as server:
         return replacement.describe_ended_restore(end_interrupted_restore(server, now))
+
+
+def _describe_first_gap(backup: Backup, logs: Sequence[LogRange]) -> list[str]:
+    reach = contiguous_end(backup, logs)
+    later_ranges = [log for log in logs if OplogPosition.parse(log.begins) > reach]
+    return [f"{reach} to {later_ranges[0].begins}"] if later_ranges else []
 
 
 def _remarks_on(result: RestoredServer, *, holds_ttl: bool) -> Iterator[str]:

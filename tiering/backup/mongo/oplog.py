@@ -16,12 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from itertools import takewhile
+from itertools import pairwise, takewhile
 
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.mongo.ranges import read_range
+from tiering.backup.mongo.ranges import merge_horizon, read_range
 from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_dump_oplog
@@ -129,15 +129,16 @@ def stream_oplog(
 def needs_backup(catalogue: Catalogue, progress: OplogProgress) -> bool:
     """Return whether no usable backup reaches this point of the archive without a gap."""
     backups = catalogue.backups(StoreName.MONGODB, progress.source)
-    logs = catalogue.logs(StoreName.MONGODB, progress.source, progress.incarnation)
+    logs = catalogue.covered_ranges(StoreName.MONGODB, progress.source, progress.incarnation)
     on_timeline = [backup for backup in reversed(backups) if backup.incarnation == progress.incarnation]
     return not any(contiguous_end(backup, logs) >= OplogPosition.parse(progress.through) for backup in on_timeline)
 
 
 def merge_small_ranges(
-    catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT, recent: RecentRanges | None = None
-) -> int:
-    """Merge `count` or more contiguous small ranges into one object, and return how many were replaced.
+    catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT, recent: RecentRanges | None = None,
+    since: str = "0,0",
+) -> int:  # fmt: skip
+    """Merge `count` or more contiguous small ranges from `since` on into one object; return how many were replaced.
 
     The new object is read back before the ranges are deleted. A crash in between leaves harmless duplicates. The newest
     range is never merged, because readers use it to find the end of the archive.
@@ -146,9 +147,7 @@ def merge_small_ranges(
         CorruptCopy: a range or the merged object is damaged; nothing was deleted.
     """
     recent = recent or RecentRanges()
-    ranges = sorted(
-        catalogue.logs(StoreName.MONGODB, source, incarnation), key=lambda span: OplogPosition.parse(span.ends)
-    )
+    ranges = _after_last_overlap(catalogue.logs_from(StoreName.MONGODB, source, incarnation, 0, since))
     try:
         return _merge_run(catalogue, ranges[:-1], count, recent)
     except KeyMissing:
@@ -166,15 +165,23 @@ def merge_small_ranges(
         return 0
 
 
+def _after_last_overlap(ranges: list[LogRange]) -> list[LogRange]:
+    """Leave out the ranges that were merged but not deleted, as under Object Lock. They stay until they expire."""
+    ranges = sorted(ranges, key=lambda span: OplogPosition.parse(span.ends))
+    first = 0
+    for index, (earlier, later) in enumerate(pairwise(ranges)):
+        if OplogPosition.parse(later.begins) < OplogPosition.parse(earlier.ends):
+            first = index + 2
+    return ranges[first:]
+
+
 def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int, recent: RecentRanges) -> int:
     run = choose_merge_run(ranges, count, MERGED_BYTES_MAX)
     if not run:
         return 0
     with ThreadPoolExecutor(_READERS, "oplog") as pool:
         entries = merge_entries(pool.map(lambda span: recent.pop(span.stored.name) or read_range(catalogue, span), run))
-    ends = max((span.ends for span in run), key=OplogPosition.parse)
-    if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
-        return 0  # one range contains the others (archives of SecantusDB), so the merged name is taken
+    ends = run[-1].ends
     data = join_entries(entries)
     merged_name = catalogue.put_log(StoreName.MONGODB, run[0].source, run[0].incarnation, 0, run[0].begins, ends, data)
     if catalogue.vault.read(merged_name, ratio=LOG_RATIO_MAX) != data:
@@ -194,7 +201,7 @@ class _OplogArchiver:
     on_archived: Callable[[OplogProgress], None]
     on_gap: Callable[[OplogGap], None]
     stored: int = 0
-    recent: RecentRanges = field(default_factory=RecentRanges)
+    recent: RecentRanges = field(default_factory=lambda: RecentRanges(2 * MERGED_BYTES_MAX))
 
     def run(self, stop: threading.Event) -> None:
         """Archive until `stop` is set.
@@ -211,7 +218,7 @@ class _OplogArchiver:
             pending: list[RawEntry] = []
             if archive_end is not None:
                 pending, ends = self._check_overlap(cursor, archive_end, incarnation)
-            elif self.catalogue.logs(StoreName.MONGODB, self.source):
+            elif self.catalogue.incarnations(StoreName.MONGODB, self.source):
                 reason = "the archive cannot be continued: the server was restored or replaced, or the key is lost"
                 self.on_gap(OplogGap(self.source, incarnation, "", str(ends), reason))
             stored_at, rounds = time.monotonic(), LAST_ROUNDS
@@ -228,8 +235,9 @@ class _OplogArchiver:
                 if pending and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
                     ends = self._store_entries(incarnation, ends, pending)
                     pending, stored_at = [], time.monotonic()
-                if self.stored >= SMALL_COUNT:
-                    merge_small_ranges(self.catalogue, self.source, incarnation, recent=self.recent)
+                if self.stored > SMALL_COUNT:
+                    since = merge_horizon(str(ends))
+                    merge_small_ranges(self.catalogue, self.source, incarnation, recent=self.recent, since=since)
                     self.stored = 0
                 if is_stopping:
                     rounds -= 1
@@ -238,10 +246,10 @@ class _OplogArchiver:
 
     def _find_resume_point(self, incarnation: str) -> _ArchiveEnd | None:
         """Find where to resume: at the end of this incarnation's archive, or else of its newest backup."""
-        ranges = self.catalogue.logs(StoreName.MONGODB, self.source, incarnation)
-        if not ranges:
+        ranges = self.catalogue.iter_logs(StoreName.MONGODB, self.source, incarnation)
+        newest = max(ranges, key=lambda span: OplogPosition.parse(span.ends), default=None)
+        if newest is None:
             return self._find_backup_end(incarnation)
-        newest = max(ranges, key=lambda span: OplogPosition.parse(span.ends))
         try:
             entries = merge_entries([read_range(self.catalogue, newest)])
         except KeyMissing:

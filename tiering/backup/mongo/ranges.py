@@ -11,6 +11,14 @@ from tiering.model.backup import LogRange
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
 
+MERGE_SECONDS = 3600
+"""Only the ranges that begin this long before the archive's end are merged, so older ones need not be listed again."""
+
+
+def merge_horizon(archive_end: str) -> str:
+    """Return the position before which no range is merged any more, once the archive has reached `archive_end`."""
+    return str(OplogPosition(max(0, OplogPosition.parse(archive_end).seconds - MERGE_SECONDS), 0))
+
 
 def read_range(catalogue: Catalogue, span: LogRange) -> bytes:
     """Read the raw entries of an archived oplog range."""

@@ -320,19 +320,18 @@ def evaluate_archive(
 def choose_merges(ranges: Sequence[LogRange], segment_bytes: int, small_count_max: int) -> list[tuple[LogRange, ...]]:
     """Select the runs of WAL ranges to merge into one object each. No run crosses a segment boundary.
 
-    Complete segments are merged, except for the newest. Any other run must exceed `small_count_max` ranges.
+    Complete segments are merged. Any other run must exceed `small_count_max` ranges.
     """
     groups: dict[tuple[int, int], list[LogRange]] = {}
     for log in ranges:
         groups.setdefault((log.timeline, lsn_number(log.begins) // segment_bytes), []).append(log)
-    newest = max(groups, default=None)
     runs = []
-    for key, group in groups.items():
+    for group in groups.values():
         run = _contiguous_run(group)
         if len(run) < 2:
             continue
         is_whole = lsn_number(run[0].begins) % segment_bytes == 0 and lsn_number(run[-1].ends) % segment_bytes == 0
-        if (is_whole and key != newest) or len(run) > small_count_max:
+        if is_whole or len(run) > small_count_max:
             runs.append(tuple(run))
     return runs
 

@@ -24,6 +24,7 @@ from tiering.backup.plan.wal import (
     TargetKind,
     choose_path,
     consistent_at,
+    evaluate_archive,
     parse_target,
     target_too_early_error,
     usable_bases,
@@ -38,7 +39,7 @@ from tiering.backup.postgres.restore import (
 )
 from tiering.backup.postgres.take import take_backup
 from tiering.backup.postgres.timelines import read_timelines
-from tiering.backup.postgres.wal.archive import LogArchive, inspect_archive, read_histories, segment_bytes_of
+from tiering.backup.postgres.wal.archive import LogArchive, read_histories, segment_bytes_of
 from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.primary import confirm_primary, find_primary
@@ -221,7 +222,8 @@ class PostgresBackups(StoreBackups):
         return self._with_gaps(window, branch.archive)
 
     def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
-        report = inspect_archive(self.catalogue, self.source, archive.incarnation, archive.path)
+        entries = self.catalogue.readable_entries(self.store, self.source)
+        report = evaluate_archive(entries, archive.ranges, archive.path, archive.incarnation)
         gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
         return replace(window, gap=report.needs_full or "; ".join(gaps))
 
@@ -260,15 +262,15 @@ class PostgresBackups(StoreBackups):
 
     @override
     def find_gaps(self, newest: Backup) -> list[str]:
-        archive_key = (self.source, self._followed_cluster() or newest.incarnation)
+        system_id = self._followed_cluster() or newest.incarnation
+        entries = self.catalogue.readable_entries(self.store, self.source)
         try:
-            history_files = read_histories(self.catalogue, *archive_key)
-            path = choose_path(
-                self.catalogue.covered_ranges(self.store, *archive_key), history_files, self._timeline_number()
-            )
+            history_files = read_histories(self.catalogue, self.source, system_id)
+            ranges = self.catalogue.covered_ranges(self.store, self.source, system_id)
+            path = choose_path(ranges, history_files, self._timeline_number())
         except NotFound as exc:
             return [str(exc)]
-        report = inspect_archive(self.catalogue, *archive_key, path)
+        report = evaluate_archive(entries, ranges, path, system_id)
         gaps = [f"{lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}" for gap in report.gaps]
         return gaps + ([f"a new full backup is needed: {report.needs_full}"] if report.needs_full else [])
 

@@ -21,7 +21,7 @@ from tiering.stores.ports import ObjectStore, ObjectVersion
 
 _DELETE_BATCH = 1000  # S3's limit
 _PAGE = 1000
-_SHARED_LISTING_KEYS_MIN = 100
+_SHARED_LISTING_KEYS_MIN = 10
 _NO_LOCKS = (
     "ObjectLockConfigurationNotFoundError",
     "NoSuchObjectLockConfiguration",
@@ -147,14 +147,20 @@ class VersionedBucket(S3Bucket, ObjectStore):
             raise self._refusal_error("delete", *refusals[0])
 
     def _find_versions(self, keys: list[str]) -> list[tuple[str, str]]:
-        """List the keys' version ids: with one listing if they are many of a small folder, else with one for each."""
+        """List the keys' version ids, with one listing for many keys if their common prefix has few other objects."""
+        wanted = set(keys)
+        if len(wanted) < _SHARED_LISTING_KEYS_MIN:
+            return [(key, version.version_id) for key in keys for version in self.versions_of(key)]
+        prefix = os.path.commonprefix(keys)
         folders = {key.rpartition("/")[0] for key in keys}
-        if len(keys) >= _SHARED_LISTING_KEYS_MIN and len(folders) == 1 and "" not in folders:
-            listed = list(itertools.islice(self.versions(os.path.commonprefix(keys)), _PAGE))
+        if len(folders) == 1 and "" not in folders:
+            listed = list(itertools.islice(self.versions(prefix), _PAGE))
             if len(listed) < _PAGE:
-                wanted = set(keys)
                 return [(version.key, version.version_id) for version in listed if version.key in wanted]
-        return [(key, version.version_id) for key in keys for version in self.versions_of(key)]
+        versions = []
+        for _, neighbors in itertools.groupby(sorted(wanted), key=lambda key: key[: len(prefix) + 1]):
+            versions += self._find_versions(list(neighbors))
+        return versions
 
     def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
         """Delete object versions by key and version id. Missing versions are ignored.

@@ -1,10 +1,10 @@
-"""Read the archived WAL of one PostgreSQL system: assemble segments, keep timeline histories, merge small objects."""
+"""Read the archived WAL of one PostgreSQL system: assemble segments, and keep timeline histories."""
 
 from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,14 +15,12 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import WalRange
 from tiering.backup.primary import find_primary
-from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import check_segment_bytes
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError
 from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_text
 
 STORE = StoreName.POSTGRESQL
-SMALL_COUNT_MAX = 120
-_READERS = 8
+READERS = 8
 _TAKE_BACKUP = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
 NEW_TIMELINE = (
     "If this server is the primary, give it a new timeline: stop it, create standby.signal in its data directory, "
@@ -37,7 +35,7 @@ class LogArchive:
     """The archived WAL of one system, as listed when this object was created.
 
     `timeline` selects the timeline to follow; 0 means the newest. With `begins`, the start of a segment, only that
-    timeline's own WAL from there on is listed.
+    timeline's own WAL in that segment is listed, and its first range after it.
     """
 
     catalogue: Catalogue
@@ -77,7 +75,7 @@ class LogArchive:
         while True:
             ranges = self._by_segment.get(segment_key, [])
             try:
-                with ThreadPoolExecutor(_READERS, "log") as pool:
+                with ThreadPoolExecutor(READERS, "log") as pool:
                     contents = list(pool.map(self._read_range, ranges))
                 break
             except NotFound:
@@ -149,11 +147,10 @@ class LogArchive:
             write_private_file(directory / f"{timeline:08X}.history", text.encode())
 
     def _list_ranges(self) -> None:
-        archive_key = (STORE, self.source, self.incarnation)
         if self.begins is None:
-            self.ranges = self.catalogue.logs(*archive_key)
+            self.ranges = self.catalogue.logs(STORE, self.source, self.incarnation)
         else:
-            self.ranges = self.catalogue.logs_from(*archive_key, self.timeline, lsn_text(self.begins))
+            self.ranges = list(self._list_segment(self.begins))
         self.spans = wal.merge_spans(self.ranges)
         self._by_segment: dict[tuple[int, int], list[LogRange]] = {}
         obsolete = {span.stored.name for span in wal.superseded_ranges(self.ranges)}
@@ -161,6 +158,14 @@ class LogArchive:
             if span.stored.name not in obsolete:
                 key = (span.timeline, lsn_number(span.begins) // self.segment_bytes)
                 self._by_segment.setdefault(key, []).append(span)
+
+    def _list_segment(self, begins: int) -> Iterator[LogRange]:
+        for span in self.catalogue.iter_logs(STORE, self.source, self.incarnation, (self.timeline, lsn_text(begins))):
+            if span.timeline != self.timeline:
+                return
+            yield span
+            if lsn_number(span.begins) >= begins + self.segment_bytes:
+                return
 
 
 def stored_until(catalogue: Catalogue, source: str, incarnation: str, timeline: int, begins: int) -> int:
@@ -202,43 +207,6 @@ def read_histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[
         with suppress(KeyMissing):
             texts[int(stat.key.removeprefix(prefix)[:8], 16)] = catalogue.vault.read(stat.key).decode()
     return wal.with_ancestors(texts)
-
-
-def merge_small_ranges(
-    catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int, recent: RecentRanges | None = None
-) -> int:
-    """Merge the small objects of each segment into one, and return how many objects were deleted.
-
-    A merged object is read back before its inputs are deleted. After a crash in between, the next run deletes them.
-    """
-    recent = recent or RecentRanges()
-    ranges = catalogue.logs(STORE, source, incarnation)
-    runs = wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX)
-    for run in runs:
-        buffer = bytearray()
-        first = lsn_number(run[0].begins)
-        try:
-            for span in run:
-                data = recent.pop(span.stored.name) or catalogue.vault.read(span.stored.name, limit=segment_bytes)
-                buffer += data[first + len(buffer) - lsn_number(span.begins) :]
-        except KeyMissing:
-            continue
-        archive_key = (source, incarnation, run[0].timeline, run[0].begins, run[-1].ends)
-        merged_name = catalogue.put_log(STORE, *archive_key, bytes(buffer))
-        if catalogue.vault.read(merged_name, limit=segment_bytes) != buffer:
-            cause = "it differs from what was written"
-            raise PermanentError("merge WAL", merged_name, cause, "Nothing was deleted.")
-    if runs:
-        ranges = catalogue.logs(STORE, source, incarnation)
-    obsolete = wal.superseded_ranges(ranges)
-    catalogue.vault.discard([span.stored.name for span in obsolete])
-    return len(obsolete)
-
-
-def inspect_archive(catalogue: Catalogue, source: str, incarnation: str, path: Sequence[WalRange]) -> wal.LogReport:
-    """Find the gaps in a source's archived WAL along a timeline path, without contacting the server."""
-    entries, ranges = catalogue.readable_entries(STORE, source), catalogue.covered_ranges(STORE, source, incarnation)
-    return wal.evaluate_archive(entries, ranges, path, incarnation)
 
 
 def _history_prefix(source: str, incarnation: str) -> str:

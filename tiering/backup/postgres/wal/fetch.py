@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import LSN_MAX, WalRange, covered_until
 from tiering.backup.postgres.wal.archive import (
     RESERVED_HISTORY,
+    STORE,
     LogArchive,
     newest_backup,
     read_histories,
@@ -24,6 +26,7 @@ from tiering.backup.postgres.wal.archive import (
 from tiering.backup.stores.postgres.tablespaces import find_tablespaces, is_used_by_other_server
 from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name, read_system_id
 from tiering.errors import NotFound, PermanentError, TransientError
+from tiering.model.backup import Backup
 
 ABORT_RECOVERY = 200
 ATTEMPTS = 5
@@ -45,10 +48,8 @@ def fetch_wal_file(catalogue: Catalogue, source: str, name: str, path: Path) -> 
 
 
 def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
-    data_directory, system_id = path.parent.parent, None
-    with suppress(NotFound):  # outside a data directory, the primary's cluster is meant
-        system_id = read_system_id(data_directory)
-    backup = newest_backup(catalogue, source, system_id)
+    data_directory = path.parent.parent
+    backup = _find_cluster_backup(catalogue, source, data_directory)
     segment_bytes = segment_bytes_of(backup)
     if history := HISTORY_NAME.fullmatch(name):
         texts, timeline = read_histories(catalogue, source, backup.incarnation), int(history[1], 16)
@@ -67,7 +68,8 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
     if reach < begins + segment_bytes and has_later_wal:
         raise NotFound("fetch", name, "the archived WAL has a gap there", "Choose a recovery target before the gap.")
     data = _assemble_segment(archive, begins)
-    for record in find_tablespaces(data, lambda: _assemble_segment(archive, begins + segment_bytes)):
+    ends = begins + segment_bytes
+    for record in find_tablespaces(data, lambda: _assemble_segment(replace(archive, begins=ends), ends)):
         # The WAL is not redirected as in a restore: a standby mixes these segments with those that it streams.
         if is_used_by_other_server(record, data_directory):
             cause = f"it creates tablespace {record.oid} in {record.location}, which another server uses"
@@ -75,6 +77,18 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
             raise PermanentError("fetch", name, cause, hint)
     write_private_file(path, data)
     return True
+
+
+def _find_cluster_backup(catalogue: Catalogue, source: str, data_directory: Path) -> Backup:
+    """Return the newest backup of a data directory's cluster, without reading the records of older ones."""
+    try:
+        system_id = read_system_id(data_directory)
+    except NotFound:  # outside a data directory, the primary's cluster is meant
+        return newest_backup(catalogue, source)
+    for entry in catalogue.newest_first(STORE, source):
+        if entry.backup.incarnation == system_id:
+            return entry.backup
+    return newest_backup(catalogue, source, system_id)  # raises the error that says why there is none
 
 
 def _assemble_segment(archive: LogArchive, begins: int) -> bytes:

@@ -147,7 +147,7 @@ class WalReceiver:
 
     def _plan_ranges(self, position: ServerPosition, history: str) -> list[tuple[int, int, int | None]]:
         """Return the ranges to stream as (timeline, start, end). The end is None for the current timeline."""
-        ranges = self.catalogue.logs(STORE, self.source, position.system_id)
+        ranges = self.catalogue.covered_ranges(STORE, self.source, position.system_id)
         path, archived = wal.parse_history(position.timeline, history), {span.timeline for span in ranges}
         if (highest := max(archived, default=0)) > position.timeline:
             timelines = f"the server is on timeline {position.timeline}, and the archive also has timeline {highest}"

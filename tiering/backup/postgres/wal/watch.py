@@ -7,21 +7,24 @@ problem.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import LogReport, WalRange, merge_spans, parse_history
-from tiering.backup.postgres.wal import archive
+from tiering.backup.plan.wal import LogReport, WalRange, evaluate_archive, merge_spans, parse_history, usable_bases
+from tiering.backup.postgres.wal.archive import STORE
+from tiering.backup.postgres.wal.merge import merge_small_ranges
 from tiering.backup.recent_ranges import RecentRanges
-from tiering.backup.stores.postgres.wal import WalServer, WalStream
+from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
 from tiering.errors import TieringError
-from tiering.model.backup import LogRange, lsn_text
+from tiering.model.backup import Backup, LogRange, lsn_number, lsn_text
 from tiering.service import Reporter
 
 log = logging.getLogger(__name__)
@@ -29,8 +32,7 @@ log = logging.getLogger(__name__)
 EVERY_SECONDS = 20.0
 PATIENCE_SECONDS = 15.0
 _POLL_SECONDS = 0.5
-_RECENT_BYTES = 2 << 30
-"""Twice the largest segment size: a receiver may resume at the start of a segment."""
+_POLL_SECONDS_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +42,15 @@ class LogCheck:
     Attributes:
         report: the gaps in the archive.
         behind_bytes: WAL that the server had at the start of the check and that was not archived in time.
+        archived_end: the LSN that the archive has reached on the server's timeline.
         problems: one message for each problem.
     """
 
     report: LogReport
     system_id: str
+    segment_bytes: int
     behind_bytes: int
+    archived_end: int
     problems: tuple[str, ...]
 
 
@@ -58,17 +63,30 @@ def check_wal_archive(
 ) -> LogCheck:
     """Check for gaps, and wait up to `patience_seconds`, or until `stop` is set, for current WAL to be archived.
 
+    Keep the catalogue for the next check, which then lists only the end of the archive and its gaps.
+
     Raises:
         StoreUnavailable: the server or the bucket is unreachable.
     """
     with closing(WalStream(url, "tiering check")) as stream:
         position = stream.identify()
         path = parse_history(position.timeline, stream.history(position.timeline) if position.timeline > 1 else "")
-    deadline, stop = time.monotonic() + patience_seconds, stop or threading.Event()
-    while (lag_bytes := _bytes_behind(catalogue, source, position.system_id, position.timeline, position.flushed)) > 0:
-        if time.monotonic() > deadline or stop.wait(_POLL_SECONDS):
+    segment_bytes = WalServer(url).segment_bytes()
+    rewind = partial(_segment_start, segment_bytes)
+    deadline = time.monotonic() + patience_seconds
+    stop = stop or threading.Event()
+    pause_seconds = _POLL_SECONDS
+    while True:
+        # Backups are listed first: one that is published after the archive's listing would seem to lack its WAL.
+        entries = catalogue.readable_entries(STORE, source)
+        since = _first_needed(usable_bases(entries, path, position.system_id), position)
+        ranges = catalogue.poll_covered_ranges(STORE, source, position.system_id, since, rewind)
+        archived_end = _archived_end(ranges, position.timeline, position.flushed)
+        lag_bytes = max(0, position.flushed - archived_end)
+        if not lag_bytes or time.monotonic() > deadline or stop.wait(pause_seconds):
             break
-    report = archive.inspect_archive(catalogue, source, position.system_id, path)
+        pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
+    report = evaluate_archive(entries, ranges, path, position.system_id)
     problems = [_gap_text(gap) for gap in report.gaps]
     if lag_bytes > 0:
         problems.append(
@@ -76,7 +94,7 @@ def check_wal_archive(
         )
     if report.needs_full:
         problems.append(f"a new full backup is needed: {report.needs_full}")
-    return LogCheck(report, position.system_id, max(0, lag_bytes), tuple(problems))
+    return LogCheck(report, position.system_id, segment_bytes, lag_bytes, archived_end, tuple(problems))
 
 
 @dataclass
@@ -95,6 +113,8 @@ class ArchiveWatch:
     patience_seconds: float = PATIENCE_SECONDS
     recent: RecentRanges | None = None
     _reported: set[str] = field(default_factory=set, init=False)
+    _merged_until: tuple[int, str] | None = field(default=None, init=False)
+    _relist_at: float = field(default=-math.inf, init=False)
 
     def run(self, stop: threading.Event) -> None:
         """Check until `stop` is set. A failed check is reported and retried."""
@@ -118,20 +138,31 @@ class ArchiveWatch:
         self._reported = set(result.problems)
         if result.report.needs_full and self.take_full is not None:
             self.take_full()
-        segment_bytes = WalServer(self.url).segment_bytes()
-        archive.merge_small_ranges(self.catalogue, self.source, result.system_id, segment_bytes, self.recent)
+        self._merge_new_ranges(result)
         return result
 
+    def _merge_new_ranges(self, result: LogCheck) -> None:
+        since = self._merged_until
+        # The position advances first, so that a damaged segment does not keep the later ones from being merged.
+        self._merged_until = (
+            result.report.timeline,
+            _segment_start(result.segment_bytes, lsn_text(result.archived_end)),
+        )
+        if time.monotonic() >= self._relist_at:
+            self._relist_at = time.monotonic() + self.catalogue.relist_seconds
+            since = None
+        merge_small_ranges(self.catalogue, self.source, result.system_id, result.segment_bytes, self.recent, since)
 
-def _bytes_behind(catalogue: Catalogue, source: str, system_id: str, timeline: int, flushed: int) -> int:
-    """Return how many bytes the newest contiguous range of the archive ends before `flushed`."""
-    archive_key = (archive.STORE, source, system_id)
-    recent_ranges = catalogue.logs_from(*archive_key, timeline, lsn_text(max(0, flushed - _RECENT_BYTES)))
-    # List the whole archive, which may span a month, only if there is no recent WAL.
-    end_lsn = _archived_end(recent_ranges, timeline, flushed) or _archived_end(
-        catalogue.logs(*archive_key), timeline, flushed
-    )
-    return flushed - end_lsn
+
+def _first_needed(bases: Sequence[Backup], position: ServerPosition) -> tuple[int, str]:
+    """Return the timeline and the LSN from which a check needs the archive."""
+    starts = [(int(str(base.facts.get("timeline", 1))), lsn_number(base.begins)) for base in bases]
+    timeline, lsn = min([*starts, (position.timeline, position.flushed)])
+    return timeline, lsn_text(lsn)
+
+
+def _segment_start(segment_bytes: int, lsn: str) -> str:
+    return lsn_text(lsn_number(lsn) // segment_bytes * segment_bytes)
 
 
 def _archived_end(ranges: Sequence[LogRange], timeline: int, flushed: int) -> int:

@@ -1,0 +1,81 @@
+"""Find which positions a WAL or oplog archive covers, without listing all of it for each check.
+
+A periodic check remembers the long contiguous runs of ranges, and skips to their ends. Gaps are listed each time,
+because an archiver or a backup may still fill them. Only a deletion inside a run goes unnoticed, until the whole
+archive is listed again.
+
+Positions here are the beginnings of object names, `<archive>/<timeline>/<position>`, which sort as a listing does.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tiering.backup.vault.encrypted import Vault
+from tiering.model.backup import decode_position, encode_position
+
+RELIST_SECONDS = 3600.0
+LONG_RUN_RANGES = 200
+"""Skipping a run costs a request, so shorter ones are listed."""
+
+Rewind = Callable[[str], str]
+"""Maps the LSN or timestamp at which a run ends to the earliest one at which a range that extends it can begin."""
+
+
+@dataclass(slots=True)
+class RangeRun:
+    """Ranges of one timeline without a gap between them. `stored_at` is that of the newest."""
+
+    begins: str
+    ends: str
+    stored_at: datetime
+    count: int = 0
+
+
+class ArchiveCoverage:
+    """The runs of the archive under one prefix. Thread-safe: a remembered run is never changed."""
+
+    def __init__(self, prefix: str, rewind: Rewind = str, relist_seconds: float = RELIST_SECONDS) -> None:
+        self._prefix = prefix
+        self._rewind = rewind
+        self._relist_seconds = relist_seconds
+        self._long_runs: dict[str, RangeRun] = {}
+        self._relist_at = -math.inf
+
+    def list_runs(self, vault: Vault, since: str = "") -> list[RangeRun]:
+        """Return the runs in order. Those that end before `since` may be left out."""
+        if time.monotonic() >= self._relist_at:
+            self._relist_at = time.monotonic() + self._relist_seconds
+            self._long_runs = {}
+        known_runs = dict(self._long_runs)
+        runs = []
+        after = ""
+        if first := max((begins for begins in known_runs if begins <= since), default=""):
+            runs.append(replace(known_runs.pop(first)))
+            after = self._tail_of(runs[0])
+        listing = vault.list_objects(self._prefix, after=after)
+        while stat := next(listing, None):
+            begins, _, end_position = stat.key.rpartition("-")
+            ends = begins[: begins.rindex("/") + 1] + end_position
+            if not runs or begins > runs[-1].ends:
+                runs.append(RangeRun(begins, ends, stat.modified_at))
+            _extend_run(runs[-1], ends, stat.modified_at, 1)
+            if known_run := known_runs.pop(begins, None):
+                _extend_run(runs[-1], known_run.ends, known_run.stored_at, known_run.count)
+                listing = vault.list_objects(self._prefix, after=max(stat.key, self._tail_of(known_run)))
+        self._long_runs = {run.begins: run for run in runs if run.count >= LONG_RUN_RANGES}
+        return runs
+
+    def _tail_of(self, run: RangeRun) -> str:
+        folder, _, position = run.ends.rpartition("/")
+        return f"{folder}/{encode_position(self._rewind(decode_position(position)))}"
+
+
+def _extend_run(run: RangeRun, ends: str, stored_at: datetime, count: int) -> None:
+    run.ends = max(run.ends, ends)
+    run.stored_at = max(run.stored_at, stored_at)
+    run.count += count

@@ -1,0 +1,76 @@
+"""Merge the small objects of each archived WAL segment into one, so that a restore needs few requests.
+
+A merged object is read back before its inputs are deleted. A crash in between, or Object Lock, leaves superseded
+objects, which readers skip. Only a pass over the whole archive tries to delete those.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import groupby
+
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.plan import wal
+from tiering.backup.postgres.wal.archive import READERS, STORE
+from tiering.backup.recent_ranges import RecentRanges
+from tiering.errors import KeyMissing, PermanentError
+from tiering.model.backup import LogRange, lsn_number
+
+SMALL_COUNT_MAX = 120
+_DELETE_BATCH = 500
+
+
+def merge_small_ranges(
+    catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int, recent: RecentRanges | None = None,
+    since: tuple[int, str] | None = None,
+) -> int:  # fmt: skip
+    """Merge the segments that are due, and return how many objects were replaced.
+
+    `since` is a timeline and the LSN at which a segment starts. Without it, the whole archive is listed.
+    """
+    recent = recent or RecentRanges()
+    listing = catalogue.iter_logs(STORE, source, incarnation, since)
+    deletes_leftovers = since is None
+    obsolete: list[str] = []
+    count = 0
+    for _, group in groupby(listing, key=lambda span: (span.timeline, lsn_number(span.begins) // segment_bytes)):
+        ranges = list(group)
+        if deletes_leftovers:
+            obsolete += [span.stored.name for span in wal.superseded_ranges(ranges)]
+        for run in wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
+            with suppress(KeyMissing):
+                _store_merged(catalogue, run, segment_bytes, recent)
+                obsolete += [span.stored.name for span in run]
+                count += len(run)
+        if len(obsolete) >= _DELETE_BATCH:
+            # Locks expire in the order of the objects' ages, so the later leftovers are locked too.
+            deletes_leftovers &= _delete_until_locked(catalogue, obsolete)
+            obsolete = []
+    _delete_until_locked(catalogue, obsolete)
+    return count
+
+
+def _store_merged(catalogue: Catalogue, run: tuple[LogRange, ...], segment_bytes: int, recent: RecentRanges) -> None:
+    def read_range(span: LogRange) -> bytes:
+        return recent.pop(span.stored.name) or catalogue.vault.read(span.stored.name, limit=segment_bytes)
+
+    first = run[0]
+    buffer = bytearray()
+    with ThreadPoolExecutor(READERS, "log") as pool:
+        for span, data in zip(run, pool.map(read_range, run), strict=True):
+            buffer += data[lsn_number(first.begins) + len(buffer) - lsn_number(span.begins) :]
+    range_key = (first.source, first.incarnation, first.timeline, first.begins, run[-1].ends)
+    merged_name = catalogue.put_log(STORE, *range_key, bytes(buffer))
+    if catalogue.vault.read(merged_name, limit=segment_bytes) != buffer:
+        raise PermanentError("merge WAL", merged_name, "it differs from what was written", "Its parts were kept.")
+
+
+def _delete_until_locked(catalogue: Catalogue, names: list[str]) -> bool:
+    """Delete objects in batches. Stop and return False if the last object of a full batch remains."""
+    for begin in range(0, len(names), _DELETE_BATCH):
+        batch = names[begin : begin + _DELETE_BATCH]
+        catalogue.vault.discard(batch)
+        if len(batch) == _DELETE_BATCH and next(catalogue.vault.list_objects(batch[-1]), None):
+            return False
+    return True
