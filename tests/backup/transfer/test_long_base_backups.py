@@ -27,7 +27,7 @@ from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind, BackupState
 
 LATEST = RecoveryTarget(TargetKind.LATEST)
-SLOTS = "SELECT FROM pg_replication_slots WHERE temporary"
+SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE temporary"
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,10 @@ def server():
 
 @pytest.fixture
 def world(server, tmp_path):
-    wait_until(lambda: not server.execute("SELECT FROM pg_replication_slots WHERE active"), "the slots to be released")
+    wait_until(
+        lambda: not server.execute("SELECT slot_name FROM pg_replication_slots WHERE active"),
+        "the slots to be released",
+    )
     server.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
     server.execute("TRUNCATE entries")
     server.execute("CHECKPOINT")
