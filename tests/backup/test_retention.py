@@ -23,12 +23,14 @@ from tests.support.directory_objects import DirectoryObjects
 from tests.support.fakes import Tripwire, Wired
 from tests.support.wait import wait_until
 from tiering import errors
+from tiering.backup import api
 from tiering.backup import retention as sweep_backups
 from tiering.backup.catalogue import Catalogue, mirror_to_postgres, new_backup_id
 from tiering.backup.clock import ClockRecords
 from tiering.backup.primary import find_primary
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import (
+    HAS_ALL_BLOCKS,
     Backup,
     BackupKind,
     BackupState,
@@ -36,9 +38,11 @@ from tiering.model.backup import (
     CatalogueEntry,
     StoreName,
     StoreStrategy,
+    lsn_text,
 )
 from tiering.settings import Settings
 from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres, execute, fetch
@@ -357,3 +361,33 @@ def test_backups_that_are_taken_weekly_expire_and_a_jump_still_pauses_that(tmp_p
 
     add_proven(catalogue, days_ago(20))
     assert "the clock may have jumped" in retain_at(catalogue, days_ago(20)).plan.refused
+
+
+@pytest.mark.parametrize("days_per_full_backup", [1, 20])
+def test_expired_wal_is_no_gap_and_lost_wal_is_one(tmp_path: Path, days_per_full_backup: int) -> None:
+    directory = BackupDirectory(tmp_path)
+    directory.initialize()
+    catalogue = opened(directory)
+    now = datetime.now(UTC)
+    full_id = None
+    for day in range(12):
+        at = now - timedelta(days=11.5 - day)
+        kind = BackupKind.INCREMENTAL if day % days_per_full_backup else BackupKind.FULL
+        backup_id = new_backup_id(kind, at)
+        parent_id = None if kind is BackupKind.FULL else full_id
+        full_id = parent_id or backup_id
+        begins, ends, next_day = (lsn_text(16 * day + offset) for offset in (16, 24, 32))
+        stored = catalogue.vault.put(f"backups/{PG}/main/{backup_id}/base", b"x")
+        facts = {"timeline": 1, HAS_ALL_BLOCKS: True}
+        backup = Backup(backup_id, PG, "main", kind, parent_id, "7", at, at, begins, ends, (stored,), facts)
+        catalogue.publish(backup)
+        catalogue.mark_state(backup, BackupState.PROVEN, at, {}, "")
+        for span in ((begins, ends), (ends, next_day)):
+            directory.set_modified_at(catalogue.put_log(PG, "main", "7", 1, *span, bytes(8)), at)
+    [result] = sweep_backups.expire_backups(catalogue, MONTH_OF_FULL_BACKUPS, now, "test", apply=True)
+    assert len(result.plan.removed_logs) == 4
+    assert api.backups_with(catalogue, backup).find_gaps(backup) == []
+
+    first_after_window_base = next(log for log in catalogue.logs(PG, "main") if log.begins == "0/58")
+    directory.delete([first_after_window_base.stored.name])
+    assert api.backups_with(catalogue, backup).find_gaps(backup)[0] == "0/58 to 0/60 on timeline 1"

@@ -1,6 +1,7 @@
 """What retention remembers about the clock from one run to the next, in the names of empty objects.
 
 clock/<store>/<source>/expired-<time>                   the last run that expired something
+clock/<store>/<source>/window-<time>                    the start of the PITR window when WAL or oplog last expired
 clock/<store>/<source>/future-<furthest date>-<time>    a run that found dates in the future
 """
 
@@ -34,6 +35,18 @@ class ClockRecords:
         """Record that retention is about to expire something, and return the names of the outdated records."""
         self._write("expired", now)
         return [name for name, (at,) in self._read("expired").items() if at != now]
+
+    def window_start(self) -> datetime:
+        """Return the time before which retention has given up PITR."""
+        return max((at for (at,) in self._read("window").values()), default=EARLIEST)
+
+    def record_window_start(self, start: datetime, now: datetime) -> list[str]:
+        """Record the PITR window before ranges outside it expire, and return the names of the outdated records."""
+        self._write("window", start)
+        records = self._read("window")
+        # A longer window in the policy brings no range back. A start in the future came from a wrong clock.
+        latest = max(at for (at,) in records.values() if at <= now)
+        return [name for name, (at,) in records.items() if at != latest]
 
     def future_dates(self) -> dict[datetime, datetime]:
         """Map the furthest date that each run has found in the future to the time of that run."""

@@ -120,7 +120,7 @@ def _expire_source(
         skew = run.now - lease.taken_at()
         if skew > CLOCK_AHEAD_MAX:
             return replace(result, skipped=f"this machine's clock is {skew} ahead of the bucket's")
-        _record_run(run, result.plan)
+        _record_run(run, strategy, result.plan)
         result = _apply_plan(run, result)
         # After the deletions, because the vault may be full. Not from the plan, whose dates may be clamped.
         entries = run.catalogue.all_entries(strategy.store, source)
@@ -144,7 +144,7 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
     return RetentionResult(plan, (*leftovers, *_unreferenced_chunks(run, strategy.store, source, kept_entries)))
 
 
-def _record_run(run: _RetentionRun, plan: RetentionPlan) -> None:
+def _record_run(run: _RetentionRun, strategy: StoreStrategy, plan: RetentionPlan) -> None:
     """Record what later runs cannot tell from the backups that remain."""
     catalogue, source_key = run.catalogue, (plan.store, plan.source)
     clock = ClockRecords(catalogue.vault, *source_key)
@@ -153,6 +153,9 @@ def _record_run(run: _RetentionRun, plan: RetentionPlan) -> None:
     if plan.removed or plan.removed_logs:
         catalogue.vault.discard(clock.record_expiry(run.now))
         record_primary(catalogue, *source_key)
+    if plan.removed_logs:
+        window_start = run.now - (strategy.log_window or timedelta())
+        catalogue.vault.discard(clock.record_window_start(window_start, run.now))
 
 
 def _read_forks(run: _RetentionRun, store: StoreName, source: str) -> dict[tuple[str, int], str]:

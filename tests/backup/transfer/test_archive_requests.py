@@ -156,7 +156,7 @@ def test_idle_watcher_does_not_list_the_archive(world, tmp_path):
         watch.catalogue.publish(backup_record(PG, system_id, "0/28"))
         assert watch.check().problems == ()
         costs.append(objects.count(watch.check))
-    assert costs == [{"listings": 3}] * 2, "the backups, and the archive's end for the check and for merging"
+    assert costs == [{"listings": 4}] * 2, "the backups, the window, and the archive's end to check and to merge"
 
 
 def test_locked_wal_is_not_deleted_again_and_again(world, tmp_path):

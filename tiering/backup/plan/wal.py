@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 
+from tiering.backup.plan.timelines import EARLIEST
 from tiering.errors import NotFound
 from tiering.model.backup import (
     Backup,
@@ -82,7 +83,7 @@ class LogReport:
 
     Attributes:
         ends: the furthest LSN that a full backup reaches without a gap, or 0 if there is no full backup.
-        gaps: the gaps after the oldest usable backup.
+        gaps: the gaps in the PITR window.
         needs_full: why a new full backup is needed; empty if it is not.
     """
 
@@ -291,22 +292,37 @@ def target_too_early_error(bases: Sequence[Backup], target: RecoveryTarget) -> N
     return NotFound("restore", str(target), cause, "A backup can only be restored to its end or later.")
 
 
+def bases_of_window(bases: Sequence[Backup], window_start: datetime) -> list[Backup]:
+    """Cut `usable_bases` after the newest one before the PITR window. Retention deletes the WAL between older ones."""
+    kept = []
+    for base in bases:
+        kept.append(base)
+        if base.ended_at < window_start:
+            break
+    return kept
+
+
 def evaluate_archive(
-    entries: Sequence[CatalogueEntry], ranges: Sequence[LogRange], path: Sequence[WalRange], incarnation: str
+    entries: Sequence[CatalogueEntry],
+    ranges: Sequence[LogRange],
+    path: Sequence[WalRange],
+    incarnation: str,
+    window_start: datetime = EARLIEST,
 ) -> LogReport:
     """Find the gaps in one system's WAL archive, and determine whether a new full backup is needed.
 
-    A gap before the newest full backup is reported as long as an older backup is kept, because no target between the
+    A gap before the newest full backup is reported as long as it is in the PITR window, because no target between the
     gap's start and the end of that full backup is recoverable.
     """
     logs = [log for log in ranges if log.incarnation == incarnation]
-    bases = usable_bases(entries, path, incarnation)
+    bases = bases_of_window(usable_bases(entries, path, incarnation), window_start)
     timeline = path[-1].timeline
     if not bases:
         return LogReport(timeline, 0, (), "there is no full backup of this history")
     spans = merge_spans(logs)
     gaps = find_gaps(spans, path, lsn_number(bases[-1].begins))
-    fulls = [base for base in bases if base.kind is BackupKind.FULL]
+    # An incremental backup that opens the window stands for its full backup, whose WAL has expired.
+    fulls = [base for base in bases if base.kind is BackupKind.FULL or base.ended_at < window_start]
     ends = max((covered_until(spans, path, lsn_number(base.begins)) for base in fulls), default=0)
     newest = spans[timeline][-1][1] if timeline in spans else 0
     if not fulls:

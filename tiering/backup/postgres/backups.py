@@ -16,12 +16,14 @@ from typing_extensions import override
 
 from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.clock import ClockRecords
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import (
     RecoveryTarget,
     TargetKind,
+    bases_of_window,
     choose_path,
     consistent_at,
     evaluate_archive,
@@ -201,7 +203,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        """The window spans from the end of the oldest backup to the last archived commit or backup."""
+        """The window spans from the oldest backup whose later WAL is kept to the last archived commit or backup."""
         with self._open_scan(self.choose_cluster(None)) as scan:
             timelines = read_timelines(scan)
             followed = timelines.by_name(str(self._timeline_number())) if self.timeline else timelines.current
@@ -212,7 +214,7 @@ class PostgresBackups(StoreBackups):
                     raise target_too_early_error(bases, RecoveryTarget(TargetKind.LATEST))
                 commit = branch.last_commit(lsn_number(bases[0].begins))
         ends = max(consistent_at(bases[0]), commit.ended_at if commit else EARLIEST)
-        begins = min(map(consistent_at, bases))
+        begins = min(map(consistent_at, bases_of_window(bases, self._window_start())))
         abandoned = timelines.abandoned_intervals(followed)
         window = Window(
             self.store, self.source, begins, ends,
@@ -221,9 +223,12 @@ class PostgresBackups(StoreBackups):
         )  # fmt: skip
         return self._with_gaps(window, branch.archive)
 
+    def _window_start(self) -> datetime:
+        return ClockRecords(self.catalogue.vault, self.store, self.source).window_start()
+
     def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
         entries = self.catalogue.readable_entries(self.store, self.source)
-        report = evaluate_archive(entries, archive.ranges, archive.path, archive.incarnation)
+        report = evaluate_archive(entries, archive.ranges, archive.path, archive.incarnation, self._window_start())
         gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
         return replace(window, gap=report.needs_full or "; ".join(gaps))
 
@@ -270,7 +275,7 @@ class PostgresBackups(StoreBackups):
             path = choose_path(ranges, history_files, self._timeline_number())
         except NotFound as exc:
             return [str(exc)]
-        report = evaluate_archive(entries, ranges, path, system_id)
+        report = evaluate_archive(entries, ranges, path, system_id, self._window_start())
         gaps = [f"{lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}" for gap in report.gaps]
         return gaps + ([f"a new full backup is needed: {report.needs_full}"] if report.needs_full else [])
 

@@ -18,7 +18,16 @@ from functools import partial
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import LogReport, WalRange, evaluate_archive, merge_spans, parse_history, usable_bases
+from tiering.backup.clock import ClockRecords
+from tiering.backup.plan.wal import (
+    LogReport,
+    WalRange,
+    bases_of_window,
+    evaluate_archive,
+    merge_spans,
+    parse_history,
+    usable_bases,
+)
 from tiering.backup.postgres.wal.archive import STORE
 from tiering.backup.postgres.wal.merge import merge_small_ranges
 from tiering.backup.recent_ranges import RecentRanges
@@ -79,14 +88,16 @@ def check_wal_archive(
     while True:
         # Backups are listed first: one that is published after the archive's listing would seem to lack its WAL.
         entries = catalogue.readable_entries(STORE, source)
-        since = _first_needed(usable_bases(entries, path, position.system_id), position)
+        window_start = ClockRecords(catalogue.vault, STORE, source).window_start()
+        bases = bases_of_window(usable_bases(entries, path, position.system_id), window_start)
+        since = _first_needed(bases, position)
         ranges = catalogue.poll_covered_ranges(STORE, source, position.system_id, since, rewind)
         archived_end = _archived_end(ranges, position.timeline, position.flushed)
         lag_bytes = max(0, position.flushed - archived_end)
         if not lag_bytes or time.monotonic() > deadline or stop.wait(pause_seconds):
             break
         pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
-    report = evaluate_archive(entries, ranges, path, position.system_id)
+    report = evaluate_archive(entries, ranges, path, position.system_id, window_start)
     problems = [_gap_text(gap) for gap in report.gaps]
     if lag_bytes > 0:
         problems.append(
