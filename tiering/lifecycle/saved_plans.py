@@ -34,10 +34,10 @@ from tiering.lifecycle.planning.survey import (
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.runs.run import MoveRun
 from tiering.lifecycle.space.budget import begin_waves, predict_wait
-from tiering.lifecycle.space.estimate import estimate_costs
+from tiering.lifecycle.space.estimate import estimate_children, estimate_costs
 from tiering.model import Dataset, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
 from tiering.model.results import MoveResult
-from tiering.model.space import BudgetWait, SpaceCost
+from tiering.model.space import BudgetWait, ChildEstimate, SpaceCost
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
 
@@ -87,6 +87,7 @@ class EstimatedPlans:
         survey_seconds: how long the survey took, for reports.
         space: the cost of all moves, if no budget makes them wait for a sweep.
         waits: the moves that a budget would hold back now.
+        children: the rows that leave with their parents. `totals` and `space` count their rows and bytes.
     """
 
     now: datetime
@@ -97,6 +98,7 @@ class EstimatedPlans:
     survey_seconds: float
     space: SpaceCost
     waits: tuple[BudgetWait, ...]
+    children: tuple[ChildEstimate, ...] = ()
 
     @property
     def plans(self) -> tuple[Plan, ...]:
@@ -154,7 +156,15 @@ def make_plans(
     estimates = tuple(estimate for entry in surveyed for estimate in _estimate_moves(estimator, entry))
     units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
     totals, space = estimator.total(units, estimates), sum(costs.values(), SpaceCost())
-    return EstimatedPlans(now, tuple(surveyed), estimates, totals, position, seconds, space, tuple(waits))
+    children: tuple[ChildEstimate, ...] = ()
+    for entry in surveyed:
+        children += tuple(estimate_children(stores, entry.dataset, entry.plan.moves))
+    for child in children:
+        totals = replace(
+            totals, row_count=totals.row_count + child.row_count, size_bytes=totals.size_bytes + child.size_bytes
+        )
+        space += SpaceCost(lake_bytes=child.lake_bytes)
+    return EstimatedPlans(now, tuple(surveyed), estimates, totals, position, seconds, space, tuple(waits), children)
 
 
 def _estimate_moves(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[MoveEstimate]:

@@ -36,6 +36,16 @@ class SpaceCost:
 
 
 @dataclass(frozen=True, slots=True)
+class ChildEstimate:
+    """The rows of a child table that will leave with the planned rows of its topmost parent."""
+
+    dataset: str
+    row_count: int
+    size_bytes: int
+    lake_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class BudgetWait:
     """Why due units of a dataset wait. A wait that `is_stalled` needs a person."""
 

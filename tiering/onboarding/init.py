@@ -73,6 +73,9 @@ def inspect_databases(
             *(sampling.list_collections(server, only) if server else ()),
         ]
         for name in sorted({*only, *time_names}.difference(*map(_accepted_names, all_candidates))):
+            if database and (root := database.find_partitioned_table(name)):
+                hint = f"Name {root} instead. To tier this partition alone, write its dataset by hand."
+                raise errors.BadArgument("inspect", name, f"it is a partition of {root}", hint)
             raise errors.BadArgument("inspect", name, "no such table or collection", "Letter case counts.")
         stated_times = {
             candidate.name: column

@@ -92,12 +92,15 @@ def plan(
         "totals": plans.totals,
         "ledger_position": plans.position,
         "notes": notes,
+        "children": plans.children,
     }
     document |= {"past_retention": past_retention, "space": plans.space, "waiting": plans.waits}
     tables = () if as_json else _plan_tables(plans)
     output.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
     for name, note in ((name, note) for name, reasons in notes.items() for note in reasons):
         output.note(f"{name}: {note.code}: {note.text}")
+    for child in plans.children:
+        output.note(f"{child.dataset}: the total includes about {plural(child.row_count, 'row')} of this child table.")
     output.notes(past_retention)
     output.notes([f"{wait.dataset}: {wait.text}." for wait in plans.waits])
     if out_file:

@@ -52,8 +52,9 @@ def missing_tables_remedy(connection: Connection, datasets: Sequence[Dataset]) -
     if all(dataset.schema or is_shipped_table(dataset) for dataset in datasets):
         return "Run `tiering install`, which creates it."
     if tables := [dataset.table for dataset in datasets if dataset.table and not dataset.schema]:
-        similar_query = """SELECT min(schemaname || '.' || tablename) FROM pg_tables
-                   WHERE lower(tablename) = lower(split_part(%s, '.', 2))"""
+        # Only the same name in another case. A table of another schema could be ours, or another tenant's.
+        similar_query = """SELECT min(name) FROM pg_tables, concat(schemaname, '.', tablename) name
+                           WHERE lower(name) = lower(%s)"""
         suggestion = fetch_value(connection, similar_query, (tables[0],))
         question = f" Did you mean {suggestion}?" if suggestion else ""
         return f"Correct `table` in the policy file; letter case counts.{question}"

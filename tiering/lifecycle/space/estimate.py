@@ -9,9 +9,11 @@ from dataclasses import replace
 from tiering import errors
 from tiering.lifecycle.plan.space import RowSizes, estimate_move, is_export
 from tiering.lifecycle.space.kinds import space_of
-from tiering.model import Dataset, Move, Residence, Tier
-from tiering.model.space import SpaceCost
+from tiering.lifecycle.stores.table_space import TableSample, sample_table
+from tiering.model import Dataset, Move, Residence, Tier, Transition
+from tiering.model.space import ChildEstimate, SpaceCost
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 log = logging.getLogger(__name__)
 
@@ -39,3 +41,33 @@ def estimate_costs(
     profile = space.read_profile(moves)
     cold_counts = {residence.unit.begin: residence.row_count for residence in cold_units}
     return {move: estimate_move(dataset, profile, sizes, move, cold_counts.get(move.unit.begin, 0)) for move in moves}
+
+
+def estimate_children(stores: Stores, dataset: Dataset, moves: Sequence[Move]) -> list[ChildEstimate]:
+    """Estimate what leaves each child table, as the same share that leaves the parent. No plan has their moves yet."""
+    leaving_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
+    if dataset.parent or not dataset.children or not leaving_moves:
+        return []
+    try:
+        with stores.hot.transaction("measure", dataset.name, read_only=True, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
+            parent_sample, *samples = [sample_table(hot, member.table) for member in dataset.family]
+        share = min(1.0, sum(move.row_count for move in leaving_moves) / max(1.0, parent_sample.row_count))
+        file_count = sum(is_export(dataset, move) for move in leaving_moves)
+        pairs = zip(dataset.family[1:], samples, strict=True)
+        return [_estimate_child(stores, child, sample, share, file_count) for child, sample in pairs]
+    except (errors.PermanentError, errors.CommitConflict) as exc:
+        log.warning("estimating %s without its children: %s", dataset.name, exc.cause)
+        return []
+
+
+def _estimate_child(
+    stores: Stores, child: Dataset, sample: TableSample, share: float, file_count: int
+) -> ChildEstimate:
+    row_count = round(share * sample.row_count)
+    lake_bytes = 0
+    if file_count:
+        from tiering.lifecycle.space.lake_sample import size_table_rows  # deferred: it loads the Parquet writer
+
+        sizes = size_table_rows(stores.hot, child, sample)
+        lake_bytes = round(row_count * sizes.lake_bytes) + file_count * sizes.file_bytes
+    return ChildEstimate(child.name, row_count, round(row_count * sample.table_bytes), lake_bytes)

@@ -115,6 +115,16 @@ class DatabaseReflection:
                 self._compressed.add(name)
                 self.tables[name].size_bytes = self.tables[name].data_bytes = size
 
+    def find_partitioned_table(self, partition: str) -> str:
+        """Return the owner's table that has a partition of this name, with or without its schema; or else ""."""
+        statement = """SELECT rn.nspname || '.' || r.relname
+                       FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+                       JOIN pg_class r ON r.oid = pg_partition_root(c.oid)
+                       JOIN pg_namespace rn ON rn.oid = r.relnamespace
+                       WHERE c.relispartition AND %s IN (c.relname::text, n.nspname || '.' || c.relname)"""
+        roots = {root for (root,) in fetch(self.connection, statement, (partition,))}
+        return min(roots.intersection(self.tables), default="")
+
     def read_keys(self, table: str) -> TableKeys:
         """Reflect a table's keys."""
         schema, name = table.split(".", 1)
