@@ -69,6 +69,7 @@ SECTIONS = {
     "Retain and delete data": {
         "hold": "lifecycle.moves:hold_app",
         "delete": "deletion:delete",
+        "discard": "deletion:discard",
         "erase": "erasure:erase",
         "sweep": "lifecycle.maintenance:sweep",
         "shrink": "lifecycle.shrink:shrink",

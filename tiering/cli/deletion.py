@@ -1,4 +1,4 @@
-"""`tiering delete`: delete the rows or documents that satisfy a condition, in every tier."""
+"""The commands `delete`, for the rows that satisfy a condition, and `discard`, for those of a dropped table."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def delete(
             marks.warn_if_diverged(stores)
             _show_preview(condition, selection, as_json)
             return
-        if result.row_count and not yes and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
+        if result.row_count and not yes and _is_interactive():
             _confirm_delete(condition, selection)
         with output.progress(f"delete from {dataset}", len(result.units)) as advance:
             result = api.delete(stores, selection, now, actor(), reason, lambda unit: advance(1, unit))
@@ -80,6 +80,50 @@ def delete(
         output.note(
             f"Until {result.undo_until:%Y-%m-%d %H:%M}Z, `tiering undo --delete {result.number}` brings them back."
         )
+
+
+def discard(
+    dataset: Annotated[str, typer.Argument(help="The dataset of a dropped table.")],
+    reason: Annotated[
+        str, typer.Option("--reason", help="For the audit trail, where it stays; do not name a person.")
+    ] = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the units.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation on a terminal.")] = False,
+    at: At = None,
+    as_json: Json = False,
+) -> None:
+    """Delete all moved rows of a dropped table and its children.
+
+    Every unit expires, and `tiering undo --expired` brings it back while its trash exists. If any is under a legal hold
+    or an object lock, nothing is discarded. After a crash, run the command again. See docs/guides/dropped-tables.md.
+
+    Examples:
+        tiering discard acme_events --dry-run
+        tiering discard acme_events --reason "contract ended"
+    """
+    from tiering.lifecycle.maintenance import discard
+    from tiering.lifecycle.planning.survey import require_dataset
+
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
+        target = require_dataset(stores, dataset)
+        units = discard.plan_discard(stores, target, now)
+        if not dry_run:
+            if units and not yes and _is_interactive():
+                _confirm(f"Discard {plural(len(units), 'unit')} of {dataset}?")
+            with output.progress(f"discard {dataset}") as advance:
+                units = discard.discard(stores, target, now, actor(), reason, lambda unit: advance(1, unit))
+    rows = [{"unit": unit.unit.name, "tier": unit.tier, "rows": unit.row_count + unit.late_count} for unit in units]
+    title = "would be discarded" if dry_run else "discarded"
+    table = output.Table(title, ["unit", "tier", "rows"], map(dict.values, rows))
+    output.emit({"dry_run": dry_run, "dataset": dataset, "units": rows}, as_json, table)
+    if units and not dry_run:
+        output.note(f"Until the sweep destroys them, `tiering undo {dataset} --expired` brings them back.")
+        output.note("Keep the dataset in the policy file until then; `tiering doctor` says when it can go.")
+
+
+def _is_interactive() -> bool:
+    return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _result_document(result: Deleted, *, dry_run: bool) -> dict[str, object]:
@@ -109,6 +153,10 @@ def _confirm_delete(condition: DeleteCondition, selection: SelectedRows) -> None
     result = selection.summary()
     with redirect_stdout(sys.stderr):  # stdout is for the result
         _show_preview(condition, selection, False)
-    output.note(f"Delete {plural(result.row_count, 'row')} from {result.dataset}? [y/N]")
+    _confirm(f"Delete {plural(result.row_count, 'row')} from {result.dataset}?")
+
+
+def _confirm(question: str) -> None:
+    output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         output.exit_on_problems(["Cancelled; nothing was deleted."])

@@ -83,6 +83,7 @@ class TableCondition(DeleteCondition):
 
     @override
     def find_keys(self, span: Span | None) -> SelectedKeys:
+        read_layout(self.stores, self.dataset)  # or a missing table would be blamed on the condition
         return _iter_table_keys(self._query([quote_identifier(name) for name in self.dataset.key], span))
 
     @override

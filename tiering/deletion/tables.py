@@ -19,6 +19,7 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.rewrite import open_rewrite, write_verified_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults
+from tiering.lifecycle.schema.dropped_tables import require_table_for_return
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.schema.table_layout import require_deletable
 from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
@@ -77,7 +78,7 @@ class TableDeletion(DeletionEffects):
                 unit,
                 [c.name for c in request.read_layout(request.dataset).require_compatible()],
             )
-            rows.load_keys(partitions.hot_parent(request.dataset), keys)
+            rows.load_keys(rows.hot_table, keys)
             return rows.hash_rows()
 
     def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
@@ -129,7 +130,7 @@ class TableDeletion(DeletionEffects):
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
         with open_hot_transaction(context, connection) as hot:
             rows = _unit_rows(context, hot)
-            rows.load_keys(partitions.hot_parent(context.dataset), target.keys)
+            rows.load_keys(rows.hot_table, target.keys)
             return rows.delete_unchanged(target.versions, _trash_table(context))
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
@@ -157,6 +158,7 @@ class TableDeletion(DeletionEffects):
                 hot, item.location
             ):  # the delete was killed, or an erasure has emptied it
                 return 0
+            require_table_for_return(hot, context.dataset)
             rows = _unit_rows(context, hot)
             rows.create_keys_table(partitions.hot_parent(context.dataset))
             sources = map_trashed_columns(context, hot, item.location, trash.field_ids(connection, item))

@@ -25,6 +25,7 @@ from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.marks import ledger_may_be_restored
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.sweep import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
 from tiering.model import Dataset, Form, State, Tier
@@ -363,8 +364,9 @@ def _check_contents(
         if _TABLES in reader.unreachable:
             return [], 0
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            if not partitions.relation_exists(connection, partitions.hot_parent(dataset)):
-                return [], 0
+            has_table = partitions.relation_exists(connection, partitions.hot_parent(dataset))
+        if not has_table and not is_dropped(stores, dataset):
+            return [], 0
     records = [record for record in records if str(record.unit) not in damaged and not is_deep_archived(record)]
     cold_records = [record for record in records if record.tier is Tier.COLD]
     all_findings = []

@@ -29,15 +29,16 @@ from tiering.lifecycle.schema.columns import (
     wanted_compressed_columns,
 )
 from tiering.lifecycle.schema.creation import create_hot_tables
+from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_relative, is_dropped
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
-from tiering.lifecycle.schema.live_view import create_view, release_tables
+from tiering.lifecycle.schema.live_view import close_views, create_view, release_tables
 from tiering.lifecycle.schema.table_layout import (
     read_table_layout,
     require_admissible,
     require_deletable,
     table_layout_of,
 )
-from tiering.lifecycle.schema.value_changes import record_changes
+from tiering.lifecycle.schema.value_changes import read_state, record_changes
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
@@ -59,6 +60,7 @@ from tiering.stores.postgres.connection import (
 from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.postgres.ownership import create_schemas, find_reserved_names
+from tiering.stores.postgres.rows.sealed import create_companions
 
 log = logging.getLogger(__name__)
 
@@ -181,6 +183,11 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     if check.edits:
         apply_table_edits(stores, dataset, check)
     layout = _record_layout(stores, dataset)
+    if dropped := find_dropped_relative(stores, dataset):
+        if dropped.name == dataset.name:
+            log.warning("%s. %s", *describe_drop(dropped))
+        follow_columns(stores, dataset, layout)
+        return layout.live
     require_tierable(stores, dataset, layout.live)
     table_layout = read_table_layout(stores, dataset)
     table_layout.prepare_table(stores)
@@ -218,14 +225,26 @@ def _install_files(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:
     """Create a table's companions and views, or give them the columns of its layout."""
     parent = partitions.hot_parent(dataset)
+    # The readers of a new table must not get the former one's rows, and a view cannot warn them.
+    has_views = not layout.is_dropped and not read_state(stores, dataset).is_replaced
+
+    def update_views(connection: Connection, *, in_warm: bool) -> None:
+        if has_views:
+            create_view(stores, connection, dataset, layout, in_warm=in_warm)
+        else:
+            close_views(connection, dataset)
+
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, "tiering.install")
         _require_no_migration(connection, dataset)
-        hot_companions = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
+        if layout.is_dropped:
+            hot_companions = create_companions(connection, dataset, layout.stored)
+        else:
+            hot_companions = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
         _update_companions(connection, dataset, [(table, wanted_columns(layout.stored)) for table in hot_companions])
         enum_columns.create_signposts(connection, partitions.sealed_parent(dataset.name))
         if not stores.is_one_database:
-            create_view(stores, connection, dataset, layout, in_warm=False)
+            update_views(connection, in_warm=False)
     stage_tables = _list_stage_tables(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, "tiering.install")
@@ -248,7 +267,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
         if is_new and stores.is_one_database:
             for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):
                 partitions.copy_collations(connection, table, parent)
-        create_view(stores, connection, dataset, layout, in_warm=True)
+        update_views(connection, in_warm=True)
 
 
 def _require_no_migration(connection: Connection, dataset: Dataset) -> None:
@@ -293,7 +312,7 @@ def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]
     Rows in the late partition whose unit has never left the hot tier merely arrived before their partition existed, and
     are moved into it. The late rows of units that have left stay there until the merge.
     """
-    if dataset.form is not Form.TABLE or dataset.table:
+    if dataset.form is not Form.TABLE or dataset.table or is_dropped(stores, dataset):
         return []
     grid = read_grid(stores, dataset)
     with stores.hot.transaction("survey", dataset.name) as connection:

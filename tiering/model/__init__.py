@@ -419,6 +419,7 @@ class Residence:
         written_at: when its copy was written; None while it is hot.
         backed_up_at: when the newest backup of its store started.
         is_kept: `tiering untier` keeps it in the hot tier.
+        dropped_table: a table of its family that no longer exists; otherwise empty.
     """
 
     unit: Unit
@@ -439,6 +440,7 @@ class Residence:
     written_at: datetime | None = None
     backed_up_at: datetime | None = None
     is_kept: bool = False
+    dropped_table: str = ""
 
 
 @dataclass(frozen=True, slots=True)

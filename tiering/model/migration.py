@@ -6,6 +6,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 
+TRUNCATED = "was truncated"
+REPLACED = "was replaced by another table"
+"""The causes of a change of ROWS."""
+
 
 class ChangeKind(StrEnum):
     """How a migration has made the moved rows differ from the hot table's."""
@@ -17,7 +21,7 @@ class ChangeKind(StrEnum):
     TEXT = "text"
     """An enum or composite type was altered, so the text in lake files is no longer valid."""
     ROWS = "rows"
-    """The table was truncated."""
+    """The table was truncated or replaced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +71,18 @@ class TypeFacts:
 
 @dataclass(frozen=True, slots=True)
 class TableFacts:
-    """A hot table in the catalog, with columns and types by field id. A rewrite changes its `file_number`."""
+    """A hot table in the catalog, with columns and types by field id. A rewrite changes its `file_number`.
+
+    Attributes:
+        sealed_identity: that of our sealed parent. It changes too if the whole database is restored or upgraded.
+    """
 
     signature: str = ""
     identity: str = ""
     file_number: int = 0
     columns: dict[int, ColumnFacts] = field(default_factory=dict)
     types: dict[int, TypeFacts] = field(default_factory=dict)
+    sealed_identity: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,3 +132,8 @@ class MigrationState:
     copied_from: dict[int, int] = field(default_factory=dict)
     ignored: frozenset[int] = frozenset()
     conversion: Conversion = field(default_factory=Conversion)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the owner has yet to say if a new table inherits the moved rows."""
+        return any(change.cause == REPLACED for change in self.changes)

@@ -35,6 +35,7 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.lifecycle.schema.creation import has_file_datasets, locked_datasets
+from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
 from tiering.lifecycle.schema.hot_table import find_problems, missing_tables_remedy
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Column, Dataset, Form, Policies
@@ -261,6 +262,8 @@ def _check_collection(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark
 def _check_hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[DoctorRemark]:
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
         for dataset in datasets:
+            if find_dropped_relative(stores, dataset):  # `check_readers` reports it
+                continue
             table = partitions.hot_parent(dataset)
             if not partitions.relation_exists(connection, table):
                 remedy = missing_tables_remedy(connection, [dataset])

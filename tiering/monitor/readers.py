@@ -7,9 +7,17 @@ from functools import partial
 
 from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.maintenance.compact import files_without_defaults
+from tiering.lifecycle.planning.survey import list_remaining_units
 from tiering.lifecycle.schema import live_policies, live_view, value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
+from tiering.lifecycle.schema.dropped_tables import (
+    GUIDE,
+    describe_drop,
+    find_dropped,
+    find_dropped_relative,
+    is_dropped,
+)
 from tiering.model import ColdRows, Dataset, Kind, Tier
 from tiering.model.text import plural
 from tiering.monitor.cold_rows import check_cold_rows
@@ -35,6 +43,9 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         ):
             return
     yield from _check_databases(stores, dataset)
+    if dropped := find_dropped_relative(stores, dataset):
+        yield _describe_dropped_table(stores, dataset, dropped)
+        return
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
     yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
@@ -74,6 +85,21 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             )
     if any(record.tier is Tier.COLD for record in units):
         yield from _check_lake_files(stores, dataset, layout)
+
+
+def _describe_dropped_table(stores: Stores, dataset: Dataset, dropped: Dataset) -> DoctorRemark:
+    """Say what is left to do for a member of a family in which a table was dropped."""
+    remark = partial(DoctorRemark, dataset.hot_table, "table")
+    if not is_dropped(stores, dataset):
+        text = f"no row moves while the policy has {dropped.name}, whose table was dropped"
+        return remark(DoctorVerdict.PROBLEM, text, GUIDE)
+    if list_remaining_units(stores, dataset):
+        return remark(DoctorVerdict.LIMIT, *describe_drop(find_dropped(stores, [dataset]) or dropped))
+    if stores.ledger.trash(dataset.name):
+        remedy = f"Keep {dataset.name} in the policy file until the sweep has destroyed that."
+        return remark(DoctorVerdict.LIMIT, "it was dropped, and only its trash is left", remedy)
+    remedy = f"Remove {dataset.name} from the policy file."
+    return remark(DoctorVerdict.LIMIT, "it was dropped, and nothing is left of its rows", remedy)
 
 
 def _check_lake_files(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> Iterator[DoctorRemark]:

@@ -38,6 +38,7 @@ from tiering.lifecycle.maintenance.convert import prepare_return
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.lifecycle.schema.dropped_tables import require_no_drop
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.onboarding import untier_documents, untier_tables
 from tiering.onboarding.subscribers import find_subscriber_conflicts
@@ -93,6 +94,7 @@ def list_tiered_units(
 ) -> list[TieredUnit]:
     """List what `untier` would bring back, oldest first, and children before their parent. Read-only."""
     _validate_request(dataset, begin, end)
+    require_no_drop(stores, dataset, "untier")
     for member in dataset.family:
         require_definition(stores, member, is_untier=True)
     tiered_units: list[TieredUnit] = []

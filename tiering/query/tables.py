@@ -162,6 +162,9 @@ def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Itera
     if not scan.dataset.parent:
         yield from map(identifier, late)
         return
+    if not partitions.relation_exists(hot, scan.dataset.table):
+        yield from (column_aligner(hot, table, scan.columns)(identifier(table)) for table in late)
+        return
     yield (owner_rows := hot_relation(hot, scan.dataset))
     template = sql.SQL("(SELECT * FROM (SELECT * FROM {}) l WHERE NOT EXISTS (SELECT FROM {} WHERE {})) AS waiting")
     for table in late:

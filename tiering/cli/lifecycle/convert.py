@@ -28,8 +28,12 @@ def convert(
         list[str] | None,
         typer.Option("--ignore-updates", metavar="<column>", help="Like --keep, also for every later UPDATE."),
     ] = None,
-    keep_rows: Annotated[bool, typer.Option("--keep-rows", help="After a truncation, keep the moved rows.")] = False,
-    discard_rows: Annotated[bool, typer.Option("--discard-rows", help="After a truncation, delete them.")] = False,
+    keep_rows: Annotated[
+        bool, typer.Option("--keep-rows", help="If the table was truncated or replaced, keep the moved rows.")
+    ] = False,
+    discard_rows: Annotated[
+        bool, typer.Option("--discard-rows", help="If the table was truncated or replaced, delete them.")
+    ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only list the units, and some old and new values.")
     ] = False,

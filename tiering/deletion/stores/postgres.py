@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cached_property
 from io import BytesIO
 
 from psycopg2 import sql
@@ -23,7 +24,7 @@ from tiering.stores.postgres.rows.transfer import copy_rows_back
 KEYS, ROWS = "pg_temp.delete_keys", "pg_temp.delete_rows"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class UnitRows:
     """A unit's rows in one database. In all statements, the row at hand is `r`.
 
@@ -36,6 +37,11 @@ class UnitRows:
     unit: Unit
     columns: Sequence[str]
 
+    @cached_property
+    def hot_table(self) -> str:
+        """The hot table. If it was dropped, the sealed parent has all rows that are left in its database."""
+        return partitions.column_template(self.connection, self.dataset)
+
     def _run(self, template: str, **parts: str | sql.Composable) -> int:
         return execute(self.connection, self._format(template, **parts))
 
@@ -45,7 +51,7 @@ class UnitRows:
         is_dated = self.unit.begin < self.unit.end
         match_columns = key if is_dated else self.dataset.table_key or key  # the time may be NULL
         shared_parts: dict[str, str | sql.Composable] = {
-            "hot": partitions.hot_parent(self.dataset),
+            "hot": self.hot_table,
             "sealed": partitions.sealed_parent(self.dataset.name),
             "keys": KEYS,
             "rows": ROWS,
@@ -139,13 +145,16 @@ class UnitRows:
         )
         statement = """WITH taken AS (DELETE FROM {table} r WHERE {chosen} RETURNING {columns})
                   INSERT INTO {rows} SELECT * FROM taken r WHERE {is_seen}"""
-        hot, sealed = self.dataset.hot_table, self.sealed_table()
-        if sealed:
+        hot = self.dataset.hot_table
+        has_table = self.hot_table == hot
+        if sealed := self.sealed_table():
+            is_hidden = self._key_in_condition(hot) if has_table else sql.SQL("false")
             partitions.block_writes(self.connection, sealed)  # an interrupted seal by rows has not done so yet
             execute_format(self.connection, "ALTER TABLE {} DISABLE TRIGGER sealed_rows", sealed)
-            self._run(statement, table=sealed, chosen=condition, is_seen=sql.SQL("NOT ") + self._key_in_condition(hot))
+            self._run(statement, table=sealed, chosen=condition, is_seen=sql.SQL("NOT ") + is_hidden)
             execute_format(self.connection, "ALTER TABLE {} ENABLE TRIGGER sealed_rows", sealed)
-        self._run(statement, table=hot, chosen=condition, is_seen=sql.SQL("true"))
+        if has_table:
+            self._run(statement, table=hot, chosen=condition, is_seen=sql.SQL("true"))
         return self._copy_to_trash(trash)
 
     def sealed_table(self) -> str | None:

@@ -202,9 +202,13 @@ def find_refusal(stores: Stores, dataset: Dataset, *, checks_names: bool = False
 
 
 def find_orphaned_datasets(stores: Stores) -> Iterator[tuple[str, str]]:
-    """Yield each dataset that has warm or cold units but that the policy does not tier, with a description."""
+    """Yield each dataset with warm, cold or discarded units that the policy does not tier, with a description."""
     with stores.warm.transaction("count", "the units", read_only=True) as connection:
         counts = ledger.count_stored_units(connection)
+        discarded_names = ledger.list_unswept_discards(connection)
+    for name in discarded_names:
+        if stores.policies.dataset(name) is None:
+            yield name, "its discarded rows are in the trash, where neither the sweep nor an erasure looks without it"
     for name, units, rows in counts:
         dataset = stores.policies.dataset(name)
         if dataset is None or not dataset.is_tiered:

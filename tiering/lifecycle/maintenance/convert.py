@@ -56,7 +56,7 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True, slots=True)
 class ConvertRequest:
-    """The owner's answers, by column name. `discards_rows` is None unless it answers a truncation."""
+    """The owner's answers, by column name. `discards_rows` is None unless the table was truncated or replaced."""
 
     expressions: Mapping[str, str] = field(default_factory=dict)
     kept: Collection[str] = ()
@@ -228,7 +228,7 @@ def _apply_answers(
         return state, replace(last, expressions=last.expressions | unchanged | expressions), settled
     if request.discards_rows and all(change.kind is not ChangeKind.ROWS for change in state.changes):
         hint = f"To delete rows in every tier, run `tiering delete {dataset.name}`."
-        raise errors.BadArgument("convert", dataset.name, "no truncation of its table is open", hint)
+        raise errors.BadArgument("convert", dataset.name, "no truncation or replacement of its table is open", hint)
     if request.discards_rows is not None:
         settled.add(0)
     if not request.discards_rows and any(not c.is_certain and c.field_id not in settled for c in state.changes):

@@ -116,7 +116,8 @@ REMEDIES: dict[FindingCode, str] = {
         "Undo the edit of the policy file. Until then the dataset is not read, moved or checked."
     ),
     FindingCode.UNKNOWN_DATASET: (
-        "Put the dataset back into the policy file. To remove it, run `tiering untier` on it first."
+        "Put the dataset back into the policy file. To remove it, first run `tiering untier` on it; "
+        "or, if its table was dropped, `tiering discard`, and let the sweep finish."
     ),
     FindingCode.STUBS_DIFFER: "Run `tiering gateway rebuild`. Until then the gateway refuses the collection.",
     FindingCode.MISSING_ORIGINAL: (

@@ -161,6 +161,8 @@ def _decide_unit(
     dataset, residence = case.dataset, case.home
     if not dataset.is_tiered:
         return (unmoved_reason(dataset),)
+    if residence.dropped_table:
+        return (Reason("dropped", f"{residence.dropped_table} was dropped; see docs/guides/dropped-tables.md"),)
     if residence.is_kept and (residence.tier is not Tier.EXPIRED or residence.late_count):
         return (_kept_hot_reason(dataset, residence),)
     if residence.lease_owner and residence.move_transition is not None:

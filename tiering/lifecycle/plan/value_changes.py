@@ -11,7 +11,16 @@ from statistics import mode
 
 from tiering.model import Column, Dataset
 from tiering.model.document_time import MICROS_PER
-from tiering.model.migration import ChangeKind, MigrationState, SampledRow, TableFacts, TypeFacts, ValueChange
+from tiering.model.migration import (
+    REPLACED,
+    TRUNCATED,
+    ChangeKind,
+    MigrationState,
+    SampledRow,
+    TableFacts,
+    TypeFacts,
+    ValueChange,
+)
 from tiering.model.table_time import is_epoch
 
 GROUP_ROWS_MIN, BULK_ROWS_MIN = 3, 8
@@ -98,8 +107,10 @@ class TableComparison:
         """Yield the changes of values, types and rows that are new or still open."""
         before = self.state.facts
         known = {(change.kind, change.field_id): change for change in self.state.changes}
-        if (ChangeKind.ROWS, 0) in known or self._is_truncated():
-            yield ValueChange(ChangeKind.ROWS, 0, "was truncated")
+        if self.state.is_replaced or self._is_replaced():
+            yield ValueChange(ChangeKind.ROWS, 0, REPLACED)
+        elif (ChangeKind.ROWS, 0) in known or self._is_truncated():
+            yield ValueChange(ChangeKind.ROWS, 0, TRUNCATED)
         for column in self.stored:
             field_id = column.field_id
             if field_id in self.facts.columns and before.columns:
@@ -118,6 +129,18 @@ class TableComparison:
             old, new = self.state.facts.columns.get(column.field_id), self.facts.columns.get(column.field_id)
             if new and new.is_not_null and not (old.is_not_null if old else new.has_default):
                 yield column
+
+    def _is_replaced(self) -> bool:
+        """Return whether another table has the name, and the sample does not show that it is a copy.
+
+        pg_repack keeps a table's identity. A restore from a dump and pg_upgrade change that of our tables too.
+        """
+        before = self.state.facts
+        if before.identity in ("", self.facts.identity) or len(self.pairs) > self.sample_size / 2:
+            return False
+        if not before.sealed_identity:  # release 0.4.0 did not record it
+            return self.sample_size > 0
+        return before.sealed_identity == self.facts.sealed_identity
 
     def _is_truncated(self) -> bool:
         """Return whether the table has a new file without the sampled rows, of which a few may have been inserted anew.

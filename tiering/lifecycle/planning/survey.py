@@ -30,6 +30,7 @@ from tiering.lifecycle.planning.row_survey import (
     without_tied_rows,
 )
 from tiering.lifecycle.planning.table_search import confirm_time_reached, read_estimate
+from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_relative, is_dropped
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
 from tiering.model.text import plural
@@ -82,6 +83,12 @@ def survey_dataset(
     return surveyor_of(stores, dataset).locate_units(is_routine)
 
 
+def list_remaining_units(stores: Stores, dataset: Dataset) -> list[Residence]:
+    """List the units that have rows outside the trash."""
+    residences, _ = survey_dataset(stores, dataset)
+    return [residence for residence in residences if residence.tier is not Tier.EXPIRED or residence.late_count]
+
+
 def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
     """Return the surveyor for a dataset's kind."""
     surveyors = {Form.TABLE: _TableSurveyor, Form.DOCUMENTS: _DocumentSurveyor, Form.FILES: DatasetSurveyor}
@@ -116,7 +123,10 @@ class _TableSurveyor(DatasetSurveyor):
     def locate_units(self, is_routine: bool) -> tuple[list[Residence], datetime | None]:
         require_definition(self.stores, self.dataset)
         hot_survey = survey_hot_table(self.stores, self.dataset, is_routine=is_routine)
-        return _join_ledger(self.stores, self.dataset, hot_survey, finds_doubled=True)
+        residences, newest = _join_ledger(self.stores, self.dataset, hot_survey, finds_doubled=True)
+        if dropped := find_dropped_relative(self.stores, self.dataset):
+            return [replace(residence, dropped_table=dropped.hot_table) for residence in residences], None
+        return residences, newest
 
     def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
         with self.stores.hot.transaction("survey", self.dataset.name, read_only=True) as connection:
@@ -137,6 +147,8 @@ class _TableSurveyor(DatasetSurveyor):
         ]
 
     def explain_undated(self) -> tuple[Reason, ...]:
+        if is_dropped(self.stores, self.dataset):
+            return ()
         with self.stores.hot.transaction("count", self.dataset.name, read_only=True) as connection:
             if estimate := read_estimate(self.stores, connection, self.dataset):
                 count = estimate.record.undated_count if estimate.record else 0
@@ -148,6 +160,8 @@ class _TableSurveyor(DatasetSurveyor):
         return (Reason("undated", text + _STAYS_HOT),) if count else ()
 
     def explain_unmovable(self) -> tuple[Reason, ...]:
+        if dropped := find_dropped_relative(self.stores, self.dataset):
+            return (Reason("dropped", ". ".join(describe_drop(dropped))),)
         with self.stores.hot.transaction("count", self.dataset.name, read_only=True) as connection:
             return table_layout_of(connection, self.dataset).explain_unmovable(connection)
 
@@ -259,6 +273,8 @@ def _first_overlap(unit: Unit, taken_units: Sequence[Unit]) -> str:
 
 def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> HotSurvey:
     """Return the hot units, the late row count per unit, and the time of the newest row."""
+    if is_dropped(stores, dataset):
+        return _survey_dropped_table(stores, dataset)
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
         is_by_rows = moves_by_rows(connection, dataset)
@@ -293,6 +309,17 @@ def survey_hot_table(stores: Stores, dataset: Dataset, *, is_routine: bool) -> H
             newest = max(newest or last_time, last_time)
             break
     return add_unsealed_rows(stores, dataset, hot, waiting_counts) if is_by_rows else hot, waiting_counts, newest
+
+
+def _survey_dropped_table(stores: Stores, dataset: Dataset) -> HotSurvey:
+    """Find the rows that had left the table, but not yet the hot database."""
+    grid = read_grid(stores, dataset)
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
+        waiting_counts = count_late_rows(connection, dataset, grid) if dataset.parent else []
+    sealed_units = _list_hot_units(stores, dataset, parts)
+    waiting_counts += [(residence.unit, residence.row_count) for residence in sealed_units]  # late, if it had moved
+    return sealed_units, waiting_counts, None
 
 
 def _count_waiting_rows(

@@ -60,7 +60,7 @@ class UnitExpiry(TransitionEffects):
         with context.commit() as connection:
             unit = context.unit_record()
             relative_expiries = []
-            if unit.tier is not Tier.EXPIRED:
+            if unit.tier is not Tier.EXPIRED and not context.record.details.is_discard:
                 for relative in list_relatives(context.stores, context.dataset.name):
                     if expiry := _join_expiry(context, connection, relative):
                         relative_expiries.append(expiry)

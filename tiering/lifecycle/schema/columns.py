@@ -29,11 +29,13 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.plan.columns import ColumnLineage, plan_columns, trace_columns
 from tiering.lifecycle.schema.defaults import resolve_initial_defaults
+from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
 from tiering.policy.inventory import COLUMNS_MAX
 from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import (
     WantedColumn,
+    find_missing_types,
     known_columns,
     put_columns,
     table_identity,
@@ -44,7 +46,7 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import take_advisory_lock
-from tiering.stores.postgres.rows.children import hot_columns
+from tiering.stores.postgres.rows.children import has_ancestors, hot_columns
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,8 @@ class ColumnLayout:
         stored: the columns of the warm and cold copies: the live ones with their stored types, then the retired ones.
         problems: type changes that the stored data cannot follow.
         identifying: the names of the key, time and subject columns.
+        is_dropped: the table is gone, and `live` has its last recorded columns.
+        untyped: the columns of a dropped table whose types were dropped too. They are text now.
     """
 
     dataset: str
@@ -63,6 +67,8 @@ class ColumnLayout:
     stored: tuple[Column, ...]
     problems: tuple[str, ...]
     identifying: frozenset[str] = frozenset()
+    is_dropped: bool = False
+    untyped: tuple[str, ...] = ()
 
     @property
     def retired(self) -> tuple[Column, ...]:
@@ -94,10 +100,12 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
     """Read a dataset's columns without recording changes.
 
     Raises:
-        NotFound: the hot table does not exist.
+        NotFound: the hot table was renamed, or has never been installed.
         SchemaMismatch: the hot table was recreated and lacks columns that the ledger knows.
     """
     table_columns, source = _describe_hot_table(stores, dataset)
+    if not table_columns:
+        return _read_dropped_layout(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
         ledger_entry = (
             known_columns(connection, dataset.name)
@@ -110,6 +118,8 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
 def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> ColumnLayout:
     """Read a dataset's columns and record changes. New columns get their field ids here. Raises as `read_layout`."""
     table_columns, source = _describe_hot_table(stores, dataset)
+    if not table_columns:
+        return _read_dropped_layout(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
         ledger_entry = known_columns(connection, dataset.name)
     lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
@@ -141,10 +151,31 @@ def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> C
 def _describe_hot_table(stores: Stores, dataset: Dataset) -> tuple[list[tuple[int, str, str, bool]], str]:
     parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        table_columns = hot_columns(connection, dataset)
-        if not table_columns:
-            raise errors.NotFound("describe", parent, "no such table", "Create it, then run `tiering install`.")
-        return table_columns, table_identity(connection, parent)
+        if dataset.parent and not has_ancestors(connection, dataset):
+            return [], ""
+        return hot_columns(connection, dataset), table_identity(connection, parent)
+
+
+def _read_dropped_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
+    if not is_dropped(stores, dataset):
+        hint = "If it was renamed, correct `table` in the policy file. Otherwise create it, then run `tiering install`."
+        subject = f"{dataset.hot_table} or its parent" if dataset.parent else dataset.hot_table
+        raise errors.NotFound("describe", subject, "no such table", hint)
+    with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
+        _, columns = known_columns(connection, dataset.name)
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        sealed_columns = partitions.described_columns(connection, partitions.sealed_parent(dataset.name))
+        lost_types = find_missing_types(connection, [column.pg_type for column in columns])
+    untyped = tuple(column.name for column in columns if column.pg_type in lost_types)
+    for position, column in enumerate(columns):
+        if column.name in untyped:  # a default would pass for the values that the warm rows have lost
+            columns[position] = replace(column, pg_type="text", initial_default=None)
+    live = sorted((column for column in columns if column.is_live), key=lambda column: column.attnum)
+    retired = [column for column in columns if not column.is_live]
+    not_null = {name for name, _, is_not_null in sealed_columns if is_not_null}
+    table_columns = [(column.attnum, column.name, column.pg_type, column.name in not_null) for column in live]
+    layout = _build_layout(dataset, table_columns, ColumnLineage((*live, *retired), ()))
+    return replace(layout, is_dropped=True, untyped=untyped)
 
 
 def _has_same_columns(lineage: ColumnLineage, lake_columns: Sequence[LakeColumn]) -> bool:

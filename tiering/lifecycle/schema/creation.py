@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from tiering import errors
+from tiering.lifecycle.schema.dropped_tables import find_dropped
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.model.buckets import IF_NONE_MATCH
@@ -26,7 +27,7 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
     Raises:
         PolicyError: a script is unreadable.
         SettingsError: there are datasets of documents, and no MongoDB server.
-        NotFound: a hot table is missing; the hint has the statement to start from.
+        NotFound: a hot table is missing, and was not dropped; the hint has the statement to start from.
     """
     scripted_names = {dataset.name for dataset in stores.policies.datasets if read_schema(stores.policies, dataset)}
     if not stores.hot_documents.is_configured and (
@@ -34,7 +35,9 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
     ):
         raise missing_url_error(", ".join(names))
     unscripted_tables = [
-        dataset for dataset in datasets if dataset.form is Form.TABLE and dataset.name not in scripted_names
+        dataset
+        for dataset in datasets
+        if dataset.form is Form.TABLE and dataset.name not in scripted_names and not find_dropped(stores, [dataset])
     ]
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
         if missing := [

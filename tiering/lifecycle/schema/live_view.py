@@ -142,6 +142,13 @@ def release_tables(connection: Connection, dataset: Dataset) -> None:
     _disable_views(connection, dataset, "is out of date", "Run `tiering install`.", keeps_types=True)
 
 
+def close_views(connection: Connection, dataset: Dataset) -> None:
+    """Like `release_tables`, while it is unknown to which table the moved rows belong."""
+    cause = f"cannot be read, because {dataset.hot_table} was dropped or replaced"
+    _disable_views(connection, dataset, cause, "Run `tiering doctor`.", keeps_types=True)
+    execute_format(connection, "DROP FUNCTION IF EXISTS {}", f"live.{dataset.name}_within")
+
+
 def suspend_view(connection: Connection, dataset: Dataset) -> None:
     """Like `release_tables`, and nothing of the views depends on a type either."""
     _disable_views(connection, dataset, "cannot be read during a migration", END_HINT, keeps_types=False)

@@ -223,7 +223,7 @@ def find_family_obstacles(connection: Connection, dataset: Dataset) -> list[Obst
     obstacles = table_layout_of(connection, dataset).find_obstacles(connection)
     for child in dataset.children:
         if not partitions.relation_exists(connection, child.table):
-            remedy = f"Correct the dataset {child.name} in the policy file."
+            remedy = f"Correct the dataset {child.name} in the policy file, or see docs/guides/dropped-tables.md."
             obstacles.append(Obstacle(f"there is no table {child.table}", remedy))
         obstacles += find_family_obstacles(connection, child)
     return obstacles

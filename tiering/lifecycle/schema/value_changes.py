@@ -24,7 +24,7 @@ from tiering.lifecycle.plan.value_changes import (
 )
 from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_layout, record_layout, warm_columns
 from tiering.model import Column, Dataset, Tier
-from tiering.model.migration import ChangeKind, MigrationState, SampledRow, ValueChange
+from tiering.model.migration import REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
 from tiering.stores.ledger import table_evidence as ledger
 from tiering.stores.ledger.columns import relabel_initial_default, table_identity, without_timeline
 from tiering.stores.opening import Stores
@@ -72,7 +72,7 @@ def inspect_table(
         version, state = ledger.read_state(connection, dataset.name)
         sample = ledger.read_sample(connection, dataset.name) if version else []
         has_policy_columns = {c.name for c in layout.live}.issuperset(dataset.key)
-        if sample is None or not state.conversion.is_finished or not has_policy_columns:
+        if sample is None or layout.is_dropped or not state.conversion.is_finished or not has_policy_columns:
             return TableEvidence(version, state, sample or [])
         horizon, tiers = (
             ledger.read_horizon(connection, dataset.root.name),
@@ -84,6 +84,8 @@ def inspect_table(
             raise errors.CommitConflict("sample", dataset.hot_table, "it was altered meanwhile", "Run it again.")
         identity = without_timeline(table_identity(connection, dataset.hot_table))
         facts = table_facts.read_facts(connection, dataset, identity, layout.stored)
+        sealed_identity = without_timeline(table_identity(connection, partitions.sealed_parent(dataset.name)))
+        facts = replace(facts, sealed_identity=sealed_identity)
         columns = [column for column in layout.live if column.field_id in facts.columns]
         was_retyped = any(change.kind is ChangeKind.TYPE for change in state.changes)
         uses_time = all(column.name != dataset.time_column for column in layout.retyped)
@@ -257,6 +259,8 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
         if column is None:
             causes.append(f"{dataset.hot_table} {change.cause}")
             command.append("--keep-rows")
+            if change.cause == REPLACED:
+                notes.append("The new table then inherits the former one's moved rows.")
             notes.append("To delete the moved rows too, give --discard-rows instead.")
             continue
         causes.append(f"column {column.name} of {dataset.name} {change.cause}")

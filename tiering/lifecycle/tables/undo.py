@@ -11,6 +11,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wanted_columns, wanted_compressed_columns
+from tiering.lifecycle.schema.dropped_tables import require_table_for_return
 from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Tier, Unit
@@ -37,12 +38,14 @@ def open_hot_transaction(context: MoveContext, connection: Connection) -> Iterat
 
 
 def _return_rows(context: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
+    require_table_for_return(hot, context.dataset)
     return_rows(
         hot,
         table,
         context.dataset,
         map_trashed_columns(context, hot, table, field_ids),
         initial_defaults(context.columns()),
+        context.unit,
     )
 
 

@@ -18,6 +18,7 @@ from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
 from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
+from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.policy.spans import add_span, subtract_span
@@ -121,6 +122,8 @@ def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_he
                 f"its retention of {policy.dataset.policy.retention} is over, so the next run would expire it again; "
                 "extend `retention` in the policy file, or place a hold with `tiering hold place`"
             )
+    elif move.details.is_discard and not is_dropped(stores, policy.dataset):
+        warning = f"{policy.dataset.hot_table} was created after the discard, and inherits these rows"
     elif move.transition is Transition.MERGE:
         warning = "the next run merges the late rows again; correct or delete them in the hot tier first"
     elif move.transition is not Transition.EXPIRE and policy.would_repeat_move(plan):

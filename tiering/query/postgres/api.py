@@ -83,7 +83,7 @@ def _open_statement(
             execute(snapshot.hot, "SET LOCAL lock_timeout = '1min'")
             snapshot_id = fetch_value(snapshot.hot, "SELECT pg_export_snapshot()")
             session = stack.enter_context(open_session(stores.hot, list_tiered_tables(stores), snapshot_id))
-            bound = bind_statement(session, statement, define_tables(session, statement, aliases, options.warn))
+            bound = bind_statement(session, statement, define_tables(stores, session, statement, aliases, options.warn))
             sources = {
                 need.name: stack.enter_context(open_source(stores, snapshot, need, options)) for need in bound.needs
             }

@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.model import Dataset
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import EPOCH
@@ -16,7 +18,9 @@ from tiering.query.engine import BoundFilter
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.postgres.plan import Bounds, Comparison, PlannedScan, enclose_bounds, find_scans, narrow_bounds
 from tiering.query.postgres.stores.session import NeedsPrimaryKey, QuerySession, ResultColumn
-from tiering.query.postgres.stores.temp_table import TempTable, describe_columns, resolve_table
+from tiering.query.postgres.stores.temp_table import TempColumn, TempTable, describe_columns, resolve_table
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.partitions import column_template, sealed_parent
 
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -40,7 +44,7 @@ class BoundStatement:
 
 
 def define_tables(
-    session: QuerySession, statement: str, aliases: Mapping[str, Dataset], warn: Callable[[str], None]
+    stores: Stores, session: QuerySession, statement: str, aliases: Mapping[str, Dataset], warn: Callable[[str], None]
 ) -> list[TempTable]:
     """Define a table for each word of a statement that is an alias, or the name of a dataset or of its table."""
     by_name = {}
@@ -55,13 +59,23 @@ def define_tables(
     tables = []
     for name, dataset in {**by_name, **aliases}.items():
         columns = describe_columns(session.connection, dataset.hot_table)
+        if not columns and is_dropped(stores, dataset):
+            columns = _describe_dropped_table(stores, session, dataset)
         for inherited, source in dataset.inherited.items():
             if _has_word(statement, inherited):
-                root_columns = describe_columns(session.connection, dataset.root.hot_table)
+                root_columns = describe_columns(session.connection, column_template(session.connection, dataset.root))
                 columns += [replace(column, name=inherited) for column in root_columns if column.name == source]
         if columns:
             tables.append(TempTable(session.connection, dataset, name, columns))
     return tables
+
+
+def _describe_dropped_table(stores: Stores, session: QuerySession, dataset: Dataset) -> list[TempColumn]:
+    """Return a dropped table's last columns."""
+    names = [column.name for column in read_layout(stores, dataset).live if column.name not in dataset.inherited]
+    by_name = {column.name: column for column in describe_columns(session.connection, sealed_parent(dataset.name))}
+    # A column is gone from our table too if its type was dropped.
+    return [by_name.get(name, TempColumn(name, "text", "", is_bytewise=False)) for name in names]
 
 
 def _has_word(statement: str, word: str) -> bool:

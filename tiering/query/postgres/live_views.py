@@ -30,7 +30,7 @@ def query_live_views(
     if not any(dataset.cold_rows is ColdRows.READ for dataset in datasets):
         return None
     with open_session(stores.hot, datasets) as session:
-        tables = define_tables(session, statement, {}, options.warn)
+        tables = define_tables(stores, session, statement, {}, options.warn)
         with session.savepoint():
             needs = bind_statement(session, statement, tables).needs
             # The views lock the tiered tables themselves, so a function that reads one would go unnoticed.
@@ -62,7 +62,7 @@ def _is_view_suitable(stores: Stores, need: TableNeed, options: QueryOptions) ->
         return False
     require_definition(stores, dataset)
     scan, layout = plan_scan(stores, need, options), read_layout(stores, dataset)
-    if any(column.unknown_until for column in scan.columns):
+    if layout.is_dropped or any(column.unknown_until for column in scan.columns):
         return False
     with report_value_changes(stores, scan), stores.hot.transaction("query", dataset.name) as connection:
         return is_view_current(stores, connection, dataset, layout, in_warm=True)

@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.model import Dataset
 from tiering.query.plan.text_types import TextType, classify_type
 from tiering.stores.postgres.connection import Postgres, fetch
-from tiering.stores.postgres.partitions import hot_parent, regclass
+from tiering.stores.postgres.partitions import column_template, regclass
 
 _DESCENDANTS = """down (oid) AS (SELECT {} UNION SELECT inhrelid FROM pg_inherits JOIN down ON inhparent = down.oid)"""
 _RELATIONS = f"""
@@ -82,7 +82,7 @@ def text_types(database: Postgres, dataset: Dataset, columns: Sequence[str]) -> 
                SELECT name, format_type(t.oid, -1), t.typname, t.typtype = 'e', e.typname
                FROM based JOIN pg_type t ON t.oid = type AND t.typtype <> 'd'
                LEFT JOIN pg_type e ON e.oid = t.typelem AND t.typcategory = 'A'""",
-            (regclass(hot_parent(dataset)), list(columns)),
+            (regclass(column_template(connection, dataset)), list(columns)),
         )
     return {name: kind for name, *entry in rows if (kind := classify_type(*entry))}
 

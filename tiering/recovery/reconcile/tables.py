@@ -20,6 +20,7 @@ from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
 from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.schema.columns import initial_defaults, read_layout, record_layout
+from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.schema.table_layout import read_table_layout, table_layout_of
 from tiering.lifecycle.tables.stored_rows import copy_rows
 from tiering.lifecycle.tables.undo import TableUndo
@@ -53,7 +54,9 @@ class TableReconcileRun(ReconcileRun):
 
     @staticmethod
     def exists(stores: Stores, dataset: Dataset) -> bool:
-        """Return whether the hot table exists; NotFound if only its lake objects do."""
+        """Return whether the hot table exists or was dropped; NotFound if only its lake objects exist."""
+        if is_dropped(stores, dataset):
+            return True
         table = partitions.hot_parent(dataset)
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
             has_table = partitions.relation_exists(connection, table)
@@ -100,7 +103,7 @@ class TableReconcileRun(ReconcileRun):
                 self.correct_trash(store, ledger.trash_tables(connection).__contains__)
         if unsettled and not self.dry_run:
             install_dataset(self.stores, self.dataset)  # an object may have brought a column
-        if not self.dry_run:
+        if not self.dry_run and not is_dropped(self.stores, self.dataset):
             has_unseen_rows = bool(unsettled) or not self.stores.is_one_database
             layout = read_table_layout(self.stores, self.dataset)
             layout.reconcile_late_guard(self.stores, has_unseen_rows=has_unseen_rows)
@@ -223,6 +226,8 @@ def _count_rows(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
     with run.stores.hot.transaction("count", table, read_only=True) as connection:
         where = partitions.unit_condition(unit, run.dataset) if unit else None
         if run.dataset.parent and table == run.dataset.table:
+            if is_dropped(run.stores, run.dataset):
+                return ledger.count_rows(connection, partitions.late_partition(connection, run.dataset), where)
             return count_child_rows(connection, run.dataset, where)
         return ledger.count_rows(connection, table, where) if partitions.relation_exists(connection, table) else 0
 

@@ -79,6 +79,12 @@ def find_table_by_identity(connection: Connection, identity: str) -> str:
     return table if table and without_timeline(table_identity(connection, table)) == without_timeline(identity) else ""
 
 
+def find_missing_types(connection: Connection, pg_types: Sequence[str]) -> set[str]:
+    """Return those of the recorded types that this database does not have."""
+    statement = "SELECT name FROM unnest(%s::text[]) name WHERE to_regtype(name) IS NULL"
+    return {name for (name,) in fetch(connection, statement, (list(pg_types),))}
+
+
 def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeColumn]]:
     """Return the recorded identity of the hot table, and every column that it has ever had."""
     # Through JSON, so that a reader that may not migrate can use a ledger from before version 3.
@@ -211,7 +217,10 @@ def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColu
         else:
             kind, not_null = current_columns[column.name]
             if kind != column.pg_type:
-                _alter_table(connection, table, "ALTER COLUMN {} TYPE {}", column.name, sql.SQL(column.pg_type))
+                new_type: sql.Composable = sql.SQL(column.pg_type)
+                if kind in ("text", "text[]"):  # it stood in for a type that was dropped with the hot table
+                    new_type = sql.SQL("{0} USING {1}::{0}").format(new_type, sql.Identifier(column.name))
+                _alter_table(connection, table, "ALTER COLUMN {} TYPE {}", column.name, new_type)
             if not_null and column.is_nullable and not _is_in_primary_key(connection, table, column.name):
                 _alter_table(connection, table, "ALTER COLUMN {} DROP NOT NULL", column.name)
         if tagged_names.get(column.field_id) != column.name:

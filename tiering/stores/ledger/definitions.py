@@ -91,3 +91,12 @@ def count_stored_units(connection: Connection) -> list[tuple[str, int, int]]:
     statement = """SELECT dataset, count(*), sum(row_count)::bigint FROM tiering.unit
                    WHERE tier <> 'expired' GROUP BY 1 ORDER BY 1"""
     return fetch(connection, statement)
+
+
+def list_unswept_discards(connection: Connection) -> list[str]:
+    """List the datasets whose trash has rows from `tiering discard`."""
+    if not existing_relations(connection, ["tiering.trash"]):
+        return []
+    statement = """SELECT DISTINCT t.dataset FROM tiering.trash t JOIN tiering.move USING (move_id)
+                   WHERE reclaimed_at IS NULL AND details ? 'is_discard' ORDER BY 1"""
+    return [name for (name,) in fetch(connection, statement)]

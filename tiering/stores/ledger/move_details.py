@@ -138,6 +138,8 @@ class MoveDetails(BaseModel):
     """Until when the trash of an unusual expiry is kept."""
     is_accepted: bool = False
     """An operator has declared the expiry as intended."""
+    is_discard: bool = False
+    """It belongs to `tiering discard`, which expires each table of a family by itself."""
 
     # Delete
     delete_number: int = 0

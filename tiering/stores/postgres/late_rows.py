@@ -69,16 +69,24 @@ def extract_late_rows(connection: Connection, table: str, unit: Unit, dataset: D
 
 
 def return_rows(
-    connection: Connection, table: str, dataset: Dataset, sources: Mapping[str, str], initial: Mapping[str, str | None]
+    connection: Connection,
+    table: str,
+    dataset: Dataset,
+    sources: Mapping[str, str],
+    initial: Mapping[str, str | None],
+    unit: Unit | None = None,
 ) -> int:
     """Copy a table's rows to the late partition, except for keys that it already has; return how many.
 
     `sources` maps each column to fill to the table's column. The rows are older than the other columns, so those get
-    their value's text from `initial`, or else their current default.
+    their value's text from `initial`, or else their current default. If the owner has created the partition of their
+    `unit` again, they go there.
     """
     if moves_by_rows(connection, dataset):
         return copy_rows_back(connection, identifier(table), dataset, sources, initial)
     late_table = partitions.late_partition(connection, dataset)
+    if unit and dataset.table and (own := partitions.find_partition(connection, dataset, dataset.table, unit)):
+        late_table = own.name
     generation = partitions.generated_kinds(connection, late_table)
     values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
     values |= {name: sql.Identifier("t", source) for name, source in sources.items()}

@@ -69,6 +69,11 @@ def hot_parent(dataset: Dataset) -> str:
     return dataset.hot_table
 
 
+def column_template(connection: Connection, dataset: Dataset) -> str:
+    """Return the hot table or, if that was dropped, the sealed parent, which has its columns and collations."""
+    return dataset.hot_table if relation_exists(connection, dataset.hot_table) else sealed_parent(dataset.name)
+
+
 def late_partition(connection: Connection, dataset: Dataset) -> str:
     """Return the table with the hot rows whose range has no partition: the default one, or an ordinary table itself."""
     if dataset.table and not dataset.parent and partition_column(connection, dataset.table) != dataset.time_column:

@@ -72,6 +72,13 @@ def join_ancestors(
     return joins
 
 
+def has_ancestors(connection: Connection, dataset: Dataset) -> bool:
+    """Return whether the tables of all datasets above this one exist."""
+    if dataset.parent is None:
+        return True
+    return partitions.relation_exists(connection, dataset.parent.table) and has_ancestors(connection, dataset.parent)
+
+
 def hot_columns(connection: Connection, dataset: Dataset) -> list[tuple[int, str, str, bool]]:
     """Like `numbered_columns` of any dataset's hot table, followed by the columns that a child inherits."""
     columns = partitions.numbered_columns(connection, dataset.hot_table)

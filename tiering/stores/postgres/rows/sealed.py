@@ -67,6 +67,16 @@ def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     return table
 
 
+def seal_late_table(connection: Connection, child: Dataset, unit: Unit) -> str:
+    """Move a unit's rows from a child's late table to a new sealed table, without the owner's tables. Return it."""
+    table = create_sealed(connection, child, unit)
+    late_table = partitions.late_partition(connection, child)
+    columns = column_list([name for name, _, _ in partitions.described_columns(connection, late_table)])
+    statement = "WITH taken AS (DELETE FROM {} WHERE {} RETURNING *) INSERT INTO {} ({}) TABLE taken"
+    execute_format(connection, statement, late_table, partitions.unit_condition(unit, child), table, columns)
+    return table
+
+
 def allow_writes(connection: Connection, table: str) -> None:
     """Allow writes to a sealed table again."""
     execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {}", table)

@@ -133,11 +133,17 @@ def move_rows_out(
 
 def delete_with_children(connection: Connection, dataset: Dataset, where: sql.Composable) -> int:
     """Delete rows of a parent table and their children, whatever the foreign keys' actions. Count the former."""
-    taken_cte, (_, *children) = _cte_name("taken", dataset), read_members(connection, dataset, "")
+    taken_cte = _cte_name("taken", dataset)
+    _, *children = read_members(connection, _without_dropped_children(connection, dataset), "")
     steps = [sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *)").format(taken_cte, identifier(dataset.table), where)]
     steps += [_delete_children_cte(member, member.table, sql.SQL("c.*")) for member in children]
     statement = sql.SQL("WITH {} SELECT count(*) FROM {}").format(sql.SQL(", ").join(steps), taken_cte)
     return int(fetch_value(connection, statement))
+
+
+def _without_dropped_children(connection: Connection, dataset: Dataset) -> Dataset:
+    children = [child for child in dataset.children if partitions.relation_exists(connection, child.table)]
+    return replace(dataset, children=tuple(_without_dropped_children(connection, child) for child in children))
 
 
 def _cte_name(kind: str, dataset: Dataset) -> sql.Identifier:

@@ -1,0 +1,137 @@
+"""Discard the moved rows of a dropped table: expire all of its units now, whatever their age.
+
+These are ordinary expiries, so a hold stops them, `tiering undo --expired` reverses them, and only the sweep destroys.
+Rows that were between two tiers when the table was dropped expire as the late rows of their unit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import datetime
+
+from tiering import errors
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.maintenance.convert_unit import retry_while_moving
+from tiering.lifecycle.move_context import MoveContext, require_no_hold
+from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.planning.survey import count_late_rows, list_remaining_units, read_grid
+from tiering.lifecycle.schema.dropped_tables import GUIDE, is_dropped
+from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
+from tiering.stores.ledger import takeover
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.units import append_audit, read_unit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+from tiering.stores.postgres.rows import sealed
+
+
+def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Residence]:
+    """List the units of a dataset and of its children that `discard` would take. Read-only.
+
+    Raises:
+        BadArgument: the dataset's table was not dropped.
+        HeldError, ObjectLocked: a unit is protected.
+    """
+    if not is_dropped(stores, dataset):
+        hint = f"Drop the table first, or choose the rows with `tiering delete {dataset.name}`. {GUIDE}"
+        raise errors.BadArgument("discard", dataset.name, "it is not the dataset of a dropped table", hint)
+    residences = []
+    for member in dataset.family:
+        _require_unprotected(stores, member, now)
+        residences += list_remaining_units(stores, member)
+    return residences
+
+
+def _require_unprotected(stores: Stores, dataset: Dataset, now: datetime) -> None:
+    for hold in stores.ledger.holds(dataset.name):
+        hint = "Nothing was discarded. When the hold has ended, run `tiering hold lift`."
+        raise errors.HeldError("discard", dataset.name, f"rows are under legal hold: {hold.reason}", hint)
+    records = [record for record in stores.ledger.units(dataset.name, fingerprints=False) if record.tier is Tier.COLD]
+    if not records or not stores.objects.is_lockable():
+        return
+    for record in records:
+        until = stores.objects.locked_until(stores.key(record.location))
+        if until and until > now:
+            cause = f"{record.unit.name} is under object lock until {until:%Y-%m-%d %H:%M}Z"
+            hint = "Nothing was discarded. Run it again when the lock has ended."
+            raise errors.ObjectLocked("discard", dataset.name, cause, hint, until=until)
+
+
+def discard(
+    stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str, progress: Callable[[str], None]
+) -> list[Residence]:
+    """Trash every row of a dataset and of its children. Can be killed and repeated. Raises as `plan_discard`."""
+    marks.require_reconciled(stores, "discard", marks.stores_of(stores, dataset))
+    with stores.warm.lock_operation(f"discard {dataset.root.name}", "in the ledger", "Wait until it has finished."):
+        residences = plan_discard(stores, dataset, now)
+        with stores.warm.transaction("discard", dataset.name) as connection:
+            append_audit(connection, actor, "discard", dataset.name, None, {"units": len(residences), "reason": reason})
+        try:
+            for member in reversed(dataset.family):
+                lifecycle.finish_interrupted_moves(stores, member, now, actor)
+                retry_while_moving(_cancel_open_moves, stores, member)
+                for unit, sealed_table in _iter_copies(stores, member):
+                    move_id = retry_while_moving(_open_expiry, stores, member, unit, sealed_table, now, actor)
+                    lifecycle.run_moves(stores, [move_id], now, actor, [MoveStep.COMMIT])
+                    progress(unit.name)
+        finally:
+            invalidate_cache(stores)
+    return residences
+
+
+def _cancel_open_moves(stores: Stores, dataset: Dataset) -> None:
+    """Their sealed tables stay, and the sweep finds their unfinished copies as leftovers."""
+    for move in stores.ledger.moves(dataset.name, OPEN_STATES):
+        with stores.warm.transaction("discard", move.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            if move_id := takeover.take_unit(connection, move.unit, "discard"):
+                record = read_unit(connection, move.unit) or move
+                takeover.mark_undone(connection, [move_id], record.unit.generation)
+
+
+def _iter_copies(stores: Stores, dataset: Dataset) -> Iterator[tuple[Unit, str]]:
+    """Yield each warm or cold unit, and then each unit with a sealed table. Each must have expired before the next."""
+    for record in stores.ledger.units(dataset.name, fingerprints=False):
+        if record.tier is not Tier.EXPIRED:
+            yield record.unit, ""
+    grid = read_grid(stores, dataset)
+    with stores.hot.transaction("discard", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        parts = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
+        late_counts = count_late_rows(connection, dataset, grid) if dataset.parent else []
+        filled_parts = [part for part in parts if not sealed.drop_if_empty(connection, dataset, part.name)]
+    for part in filled_parts:
+        if part.begin and part.end:
+            yield Unit(dataset.name, part.begin, part.end), part.name
+    for unit, _ in late_counts:
+        # The next generation's name, or a run could retire the table as the source of an earlier move.
+        expired = stores.ledger.unit(dataset.name, unit.begin)
+        successor = replace(unit, generation=expired.unit.generation + 1) if expired else unit
+        with stores.hot.transaction("discard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            table = sealed.seal_late_table(connection, dataset, successor)
+        yield unit, table
+
+
+def _open_expiry(stores: Stores, dataset: Dataset, unit: Unit, sealed_table: str, now: datetime, actor: str) -> int:
+    """Record the expiry of a unit's copy, or else of its sealed table, as ready to commit. Return its id."""
+    row_count = sealed.count_rows(stores.hot, dataset, sealed_table) if sealed_table else 0
+    with stores.warm.transaction("discard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        if takeover.block_moves(connection, unit, "discard"):
+            raise errors.LeaseHeld("discard", unit.name, "another command is changing it", "Run it again.")
+        record = read_unit(connection, unit)
+        if record is None:
+            record = UnitRecord(unit, Tier.EXPIRED, "", False, 0, 0)
+            stores.ledger.put_unit(connection, record)
+        unit = record.unit
+        if sealed_table:
+            unit = replace(unit, generation=unit.generation + 1)
+        details = MoveDetails(is_discard=True, is_accepted=True)
+        source = sealed_table or record.location
+        move = takeover.insert_move(connection, unit, Transition.EXPIRE, State.SEALED, source, details)
+        context = MoveContext(stores, dataset, move, now, actor)
+        require_no_hold(context, connection, "discard")
+        context.advance(connection, State.VERIFIED, row_count=row_count or record.row_count)
+        return move.move_id

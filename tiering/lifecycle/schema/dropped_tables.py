@@ -1,0 +1,85 @@
+"""Notice that the table of an installed dataset was dropped. Read-only.
+
+Nothing is recorded or destroyed for it, because the table may be on its way back from a dump. Its family stops moving,
+and its moved rows keep the columns that the ledger has. maintenance/discard.py ends them on request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.context import select_families
+from tiering.model import Dataset, Form
+from tiering.schemas import is_shipped_table
+from tiering.stores.ledger.columns import find_table_by_identity, known_columns
+from tiering.stores.ledger.definitions import read_definitions
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+
+GUIDE = "See docs/guides/dropped-tables.md."
+
+
+def find_dropped(stores: Stores, datasets: Iterable[Dataset]) -> Dataset | None:
+    """Return the first dataset whose table was dropped. One that has a script is left to `tiering install`."""
+    by_table = {dataset.hot_table: dataset for dataset in datasets if _is_created_by_owner(dataset)}
+    if not by_table:
+        return None
+    with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
+        existing_tables = partitions.existing_relations(connection, list(by_table))
+    for table, dataset in by_table.items():
+        if table not in existing_tables and _was_dropped(stores, dataset):
+            return dataset
+    return None
+
+
+def find_dropped_relative(stores: Stores, dataset: Dataset) -> Dataset | None:
+    """Like `find_dropped`, among all members of a dataset's family."""
+    return find_dropped(stores, select_families(stores.policies, [dataset.name]))
+
+
+def is_dropped(stores: Stores, dataset: Dataset) -> bool:
+    """Return whether a dataset's table was dropped, or that of an ancestor, which gave its rows their time."""
+    if find_dropped(stores, [dataset]):
+        return True
+    return dataset.parent is not None and is_dropped(stores, dataset.parent)
+
+
+def _is_created_by_owner(dataset: Dataset) -> bool:
+    if dataset.form is not Form.TABLE or dataset.schema:
+        return False
+    return bool(dataset.table) or not is_shipped_table(dataset)
+
+
+def _was_dropped(stores: Stores, dataset: Dataset) -> bool:
+    """Tell a dropped table from one that is renamed, misspelled in the policy, not installed or in another database."""
+    with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
+        definitions, unpinned = read_definitions(connection)
+        definition = definitions.get(dataset.name)
+        if dataset.name not in unpinned and (definition is None or definition.source != dataset.hot_table):
+            return False
+        identity, _ = known_columns(connection, dataset.name)
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        is_installed_here = partitions.relation_exists(connection, partitions.sealed_parent(dataset.name))
+        return is_installed_here and not find_table_by_identity(connection, identity)
+
+
+def describe_drop(dataset: Dataset) -> tuple[str, str]:
+    """Return the cause and the remedy for a dropped table."""
+    cause = f"{dataset.hot_table} was dropped, so {dataset.name} has only the rows that had moved"
+    return cause, f"Restore the table, or delete those rows too with `tiering discard {dataset.name}`. {GUIDE}"
+
+
+def require_no_drop(stores: Stores, dataset: Dataset, operation: str) -> None:
+    """Raise NotFound if a table of the dataset's family was dropped."""
+    if dropped := find_dropped_relative(stores, dataset):
+        raise errors.NotFound(operation, dataset.name, *describe_drop(dropped))
+
+
+def require_table_for_return(hot: Connection, dataset: Dataset) -> None:
+    """Raise NotFound if rows that wait in the trash or in a sealed table have no table to return to."""
+    if not partitions.relation_exists(hot, dataset.hot_table):
+        hint = f"Restore or create the table first. {GUIDE}"
+        raise errors.NotFound("return rows of", dataset.name, f"{dataset.hot_table} does not exist", hint)
