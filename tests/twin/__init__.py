@@ -19,5 +19,7 @@ Collections also get default collations, `_id`s of changing number types, and a 
 a conflict is open, a read may differ only with a warning.
 
 An existing table also loses a row that it refers to, under `CASCADE`, `SET NULL` or `NO ACTION`. Every history ends
-with `tiering untier`, after which the application's table or collection must equal its twin.
+with `tiering untier`, after which the application's table or collection must equal its twin. The `pg_dump` of an
+existing table must equal that of one which was never tiered (schemas.py). Such a table is also dropped and created
+again. Except in the form `views`, a table's databases have four unusual settings.
 """

@@ -12,6 +12,7 @@ from tests.twin import operations as op
 from tests.twin.columns import KEY_TYPES, TYPES
 from tests.twin.fields import TIME_FORMATS
 from tests.twin.migrations import MIGRATIONS
+from tests.twin.world import SETTINGS
 
 FORMS = ("tables", "documents", *existing.LAYOUTS, "views")
 """The form `views` has `cold_rows: read`, on each of the three forms of tables in turn."""
@@ -36,11 +37,14 @@ def draw_history(form, seed, reads):
         setup, readers = replace(setup, layout=form, time=time, late=late, on_delete=on_delete), existing.READERS
     if has_views:
         setup, readers = replace(setup, databases=1, cold_rows="read"), view_reads.READERS
+    elif form != "documents":  # the readers of views have sessions of their own
+        setup = replace(setup, settings=tuple(Random(f"settings {form} {seed}").sample(list(SETTINGS), 4)))
     changes = [_draw_change(random, form, writes) for _ in range(reads // READS_PER_CHANGE)]
     changes = _interleave(random, changes, _draw_moves(random, form))
     if form != "documents":
         _insert_migrations(random, changes, reads // READS_PER_MIGRATION)
     if form in existing.LAYOUTS:
+        _insert_drop(Random(f"drop {form} {seed}"), changes)
         changes.append([op.DeleteReferenced(random.choice(op.MARKETS)), op.Move("hot-to-warm", 1)])
     if has_views:
         reads *= VIEW_READS_FACTOR
@@ -72,6 +76,13 @@ def _insert_migrations(random, groups, count):
         if change == "truncate":
             group += [*_draw_first_rows(random), op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0)]
         groups.insert(random.randint(len(groups) // 8, len(groups)), group)
+
+
+def _insert_drop(random, groups):
+    """Drop the table in the second half of a history, and fill its successor."""
+    drop = op.DropTable(random.random() < 0.5, random.choice(("--keep-rows", "--discard-rows")), _draw_seed(random))
+    group = [drop, *_draw_first_rows(random), op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0)]
+    groups.insert(random.randint(len(groups) // 2, len(groups)), group)
 
 
 def _days_made_cold(operation):

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from random import Random
 from zoneinfo import ZoneInfo
 
+from tests.history.model import require
 from tests.history.world import time_of
 from tests.twin import table_reads
 from tests.twin.compare import require_same
 from tests.twin.migrations import REMEDY, follow_remedy
-from tests.twin.operations import DAYS, MARKETS, OLD_DAYS
+from tests.twin.operations import DAYS, MARKETS, OLD_DAYS, Delete, Migrate
 from tests.twin.pair import Failed, place_of
+from tests.twin.queries import compare_all_rows
+from tests.twin.schemas import PARTITION_SETTINGS, compare_dumps, to_plain
 from tests.twin.tables import TWIN, Tables, _has_key
 
 LAYOUTS = ("partitions", "rows")
@@ -40,22 +44,85 @@ class ExistingTables(Tables):
         super().create()
 
     def create_hot(self, body):
-        run = self.world.execute
-        run('CREATE SCHEMA "Shop"')
-        if self.setup.layout == "rows":
-            run(f"CREATE TABLE {self.hot} {body}; CREATE INDEX ON {self.hot} (ts)")
-        else:
-            run(f"CREATE TABLE {self.hot} {body} PARTITION BY RANGE (ts)")
-            run(f'CREATE TABLE "The Rest" PARTITION OF {self.hot} DEFAULT')
-            for day in sorted({*DAYS} - {DAY_WITHOUT_PARTITION}):
-                bounds = f"FROM ({self._bound(time_of(day))}) TO ({self._bound(time_of(day + 1))})"
-                run(f'CREATE TABLE "Shop"."Day {day}" PARTITION OF {self.hot} FOR VALUES {bounds}')
         if self.setup.on_delete:
-            run("CREATE TABLE markets (name text PRIMARY KEY)")
-            run("INSERT INTO markets SELECT unnest($1::text[])", MARKETS)
-            for table in (self.hot, TWIN):
-                run(f"ALTER TABLE {table} ADD FOREIGN KEY (market) REFERENCES markets ON DELETE {self.setup.on_delete}")
+            self.world.execute("CREATE TABLE markets (name text PRIMARY KEY)")
+            self.world.execute("INSERT INTO markets SELECT unnest($1::text[])", MARKETS)
+            self.world.execute(self._foreign_key(TWIN))
+        self._create_table(body)
         return {"table": self.hot.replace('"', "")} | self.keys
+
+    def _create_table(self, body):
+        self._define('CREATE SCHEMA "Shop"')
+        if self.setup.layout == "rows":
+            self._define(f"CREATE TABLE {self.hot} {body}; CREATE INDEX ON {self.hot} (ts)")
+        else:
+            self._define(f"CREATE TABLE {self.hot} {body} PARTITION BY RANGE (ts)")
+            self._define(f'CREATE TABLE "The Rest" PARTITION OF {self.hot} DEFAULT')
+            for day in sorted({*DAYS} - {DAY_WITHOUT_PARTITION}):
+                partition = f'"Shop"."Day {day}"'
+                bounds = f"FROM ({self._bound(time_of(day))}) TO ({self._bound(time_of(day + 1))})"
+                self._define(f"CREATE TABLE {partition} PARTITION OF {self.hot} FOR VALUES {bounds}")
+                for statement in Random(f"{self.setup.types} {day}").sample(PARTITION_SETTINGS, 2):
+                    self._define(statement.format(partition))
+        if self.setup.on_delete:
+            self._define(self._foreign_key(self.hot))
+
+    def _foreign_key(self, table):
+        return f"ALTER TABLE {table} ADD FOREIGN KEY (market) REFERENCES markets ON DELETE {self.setup.on_delete}"
+
+    def _define(self, statements):
+        """Run DDL on the owner's table, and on the plain one of schemas.py."""
+        self.world.execute(f"{statements}; {to_plain(statements)}")
+
+    def change_both(self, statements, *, drops_view):
+        super().change_both(statements, drops_view=drops_view)
+        self.world.execute(to_plain(statements.replace("<table>", self.hot)))
+
+    def step(self, operation):
+        """A unit that loses all of its rows leaves the ledger, and its partition does not return."""
+        moved_days = set(self.units)
+        super().step(operation)
+        if isinstance(operation, Delete | Migrate):
+            for day in moved_days.difference(self.units):
+                partition = f'"Shop"."Day {day}"'
+                if self.world.fetch("SELECT WHERE to_regclass($1) IS NULL", partition):
+                    self.world.execute(f"DROP TABLE IF EXISTS {to_plain(partition)}")
+
+    def untierall(self):
+        super().untierall()
+        compare_dumps(self.world)
+        self.counts["compared: schema dump, hot"] += 1
+
+    def droptable(self, stays_dropped, answer, seed):
+        self.move("merge", OLD_DAYS[-1])  # or a moved row's older version would outlive its correction
+        self._read_ledger()
+        self.world.execute(f"DELETE FROM {TWIN} WHERE (symbol, ts, n) IN (SELECT symbol, ts, n FROM {self.hot})")
+        self._define('DROP SCHEMA "Shop" CASCADE')
+        if stays_dropped:
+            self._work_without_table(seed)
+        self._create_table(f"(LIKE {TWIN} INCLUDING DEFAULTS, PRIMARY KEY (symbol, ts, n))")
+        self.command("install", "--at", time_of(0))
+        self.command("query", f"SELECT count(*) FROM {self.name}")
+        require((answer in self.stderr) == bool(self.units), "a replacement is misjudged", self.stderr)
+        if self.units:
+            self.command("convert", self.name, answer)
+            self.counts["noticed: replaced table"] += 1
+        if answer == "--discard-rows":
+            self.world.execute(f"TRUNCATE {TWIN}")
+        self.world.clear_cache()
+        compare_all_rows(self, "the replaced table")
+
+    def _work_without_table(self, seed):
+        compare_all_rows(self, "the dropped table")
+        self.move("warm-to-cold", OLD_DAYS[-1])
+        self.delete("command", OLD_DAYS[0], OLD_DAYS[-1], seed)
+        self.command("discard", self.name)
+        rows = self.command("query", f"SELECT symbol FROM {self.name}")["rows"]
+        require(not rows, "a discard leaves rows", rows)
+        self.command("undo", self.name, "--expired")
+        compare_all_rows(self, "the table after an undone discard")
+        self.counts["compared: dropped table, all"] += 1
+        self._read_ledger()
 
     def _value(self, at):
         """Return the latest value that rows can have at a time."""

@@ -34,6 +34,7 @@ class Table:
         time: the kind of its time column, a key of `TIMES` there.
         on_delete: the action of its foreign key, if it has one.
         long_bytes: the size of a quarter of the `text`, `bytea` and `jsonb` values.
+        settings: of its databases, as names in `SETTINGS` of world.py.
     """
 
     databases: int
@@ -46,6 +47,7 @@ class Table:
     time: str = "timestamptz"
     on_delete: str = ""
     long_bytes: int = 0
+    settings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,18 @@ class Migrate:
     """Change values, and apply the remedy that the product names. `change` is a key of `MIGRATIONS`."""
 
     change: str
+    seed: int
+
+
+@dataclass(frozen=True)
+class DropTable:
+    """Drop an owner's table, create an empty one, and give `answer` to the question about the moved rows.
+
+    With `stays_dropped`, those rows are first read, deleted from, discarded and brought back without a table.
+    """
+
+    stays_dropped: bool
+    answer: str
     seed: int
 
 

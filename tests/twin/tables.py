@@ -63,6 +63,7 @@ class Tables(Pair):
         body = f"({listed}, PRIMARY KEY (symbol, ts, n))"
         world.execute(f"CREATE TABLE {TWIN} {body}")
         entry = {"time_column": "ts", "key": KEY, "late": setup.late, "cold_rows": setup.cold_rows}
+        world.alter_databases(setup.settings)
         world.install(self.name, entry | self.create_hot(body), time_of(0))
 
     def create_hot(self, body):

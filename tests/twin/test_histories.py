@@ -9,7 +9,7 @@ from tests.twin.columns import TYPES
 from tests.twin.draw import FORMS, draw_history
 from tests.twin.kept import KEPT
 from tests.twin.run import open_pair, run_history
-from tests.twin.world import open_world
+from tests.twin.world import SETTINGS, open_world
 
 
 def check(history, servers):
@@ -68,6 +68,21 @@ def test_a_buffered_write_invalidates_a_cached_row_whatever_its_time(time, serve
     reads = [op.Read("read_row", 0, 0, seed) for seed in range(6)]
     steps = [step for seed in (1, 2) for step in (op.Write("analytical", 0, tuple(op.SLOTS), seed), *reads)]
     check(op.History(op.Table(1, "text", ("text", "integer"), layout="partitions", time=time), tuple(steps)), servers)
+
+
+@pytest.mark.slow
+def test_a_dropped_table_returns_under_every_setting_and_a_changed_partition_is_noticed(servers):
+    types = ("enum", "double", "interval", "bytea")
+    with open_world(servers, 2) as world:
+        pair = open_pair(world, op.Table(2, "text", types, layout="partitions", settings=tuple(SETTINGS)))
+        steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=day) for day in (0, 2, op.YOUNG_DAY)]
+        steps += [op.Move("hot-to-warm", 2), op.Move("warm-to-cold", 0)]
+        for operation in (*steps, op.DropTable(True, "--keep-rows", 1), op.UntierAll()):
+            pair.step(operation)
+        assert pair.counts["noticed: replaced table"] == 1
+        world.execute('ALTER TABLE "Shop"."Day 0" SET (fillfactor = 50)')
+        with pytest.raises(Violation, match="schema dump differs"):
+            pair.step(op.UntierAll())
 
 
 def lose_rows(pair):

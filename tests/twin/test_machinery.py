@@ -14,6 +14,7 @@ from tests.twin.columns import TYPES
 from tests.twin.compare import require_same
 from tests.twin.draw import FORMS, draw_history
 from tests.twin.migrations import MIGRATIONS
+from tests.twin.world import SETTINGS
 
 
 @pytest.mark.parametrize(
@@ -79,3 +80,10 @@ def test_both_the_flow_and_the_command_are_drawn(form):
 
 def test_every_column_type_is_drawn():
     assert {name for seed in range(12) for name in draw_history("tables", seed, 10).world.types} == TYPES.keys()
+
+
+def test_every_setting_and_every_end_of_a_table_is_drawn():
+    histories = [draw_history("rows", seed, 10) for seed in range(30)]
+    assert {name for history in histories for name in history.world.settings} == SETTINGS.keys()
+    drops = [step for history in histories for step in history.operations if isinstance(step, op.DropTable)]
+    assert len({(drop.stays_dropped, drop.answer) for drop in drops}) == 4

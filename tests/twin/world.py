@@ -27,6 +27,25 @@ market_data: {hot_to_warm: 1d, compression: 2d, warm_to_cold: 3d, retention: 100
 sweep: {undo_window: 1d, grace: 0h}
 datasets:
 """
+SETTINGS = {
+    "DateStyle": "German, DMY",
+    "IntervalStyle": "sql_standard",
+    "TimeZone": "Asia/Kathmandu",
+    "timezone_abbreviations": "Australia",
+    "extra_float_digits": "-5",
+    "bytea_output": "escape",
+    "array_nulls": "off",
+    "xmloption": "document",
+    "standard_conforming_strings": "off",
+    "backslash_quote": "off",
+    "transform_null_equals": "on",
+    "quote_all_identifiers": "on",
+    "search_path": "",
+    "default_transaction_isolation": "serializable",
+    "client_encoding": "LATIN1",
+}
+"""What an owner may have set on a database. None of it may change an answer."""
+
 PATIENT = Budgets(hot=120.0, warm=120.0, cold=120.0, write=120.0)
 
 
@@ -61,6 +80,12 @@ class TwinEnvironment(SharedServerEnvironment):
             self.postgres[side] = self.call(_connect, self.site.setting(f"{side}_pg_url"))
             self._open.callback(self.call, self.postgres[side].close)
         self.postgres.setdefault("warm", self.postgres["hot"])
+
+    def alter_databases(self, names):
+        """Apply some of SETTINGS to all later sessions. The twin's are open already, and keep the defaults."""
+        for database in self.databases.values():
+            for name in names:
+                self._administer(f"ALTER DATABASE {{}} SET {name} = '{SETTINGS[name]}'", database)
 
     def write_settings(self, region, settings):
         more = {"redis_url": self._redis_url, "journal_dir": self.directory / "journal"}
