@@ -32,7 +32,8 @@ x-app: &app
   read_only: true
   logging: *logging
   volumes:
-    - /tmp # scratch space: the lake files being exported, and test restores
+    - /tmp
+    - ${TIERING_SCRATCH_DIR:-scratch}:/var/tmp # test restores, and the lake files being exported
     - ../deployments/policies.yaml:/app/deployments/policies.yaml:ro
     - ../prefect.yaml:/app/prefect.yaml:ro
     - redis:/data:ro # for AOF backups, at the same path as in the Redis containers
@@ -62,6 +63,7 @@ x-app: &app
     TIERING_BACKUP_S3_REGION:
     TIERING_BACKUP_DIR:
     TIERING_BACKUP_KEY:
+    TIERING_SCRATCH_DIR: /var/tmp
     TIERING_SCRATCH_PG_URL:
     TIERING_FILES_BUCKET:
     TIERING_NOTIFY_URLS:
@@ -320,5 +322,6 @@ volumes:
   redis:
   mongo:
   s3:
+  scratch:
   prometheus:
   grafana:

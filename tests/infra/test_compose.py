@@ -29,7 +29,7 @@ STORES = {
     *(f"redis-{n}" for n in range(1, 7)),
 }
 OURS = sorted(name for name, service in SERVICES.items() if service["image"].startswith("tiering:"))
-OF_THE_IMAGE = {"policies", "scratch_dir", "journal_dir", "app_data_dir"}
+OF_THE_IMAGE = {"policies", "journal_dir", "app_data_dir"}
 """Settings that are paths, which the image defines for its containers."""
 FAULTS = {
     "a misspelt key": ("depends_on:", "depend_on:"),
@@ -79,7 +79,8 @@ def test_our_containers_get_every_setting_and_can_write_nowhere_else(name: str) 
     wanted = {f"TIERING_{field.upper()}" for field in Settings.model_fields.keys() - OF_THE_IMAGE}
     assert {variable for variable in service["environment"] if variable.startswith("TIERING_")} == wanted
     assert service["read_only"]
-    assert [volume for volume in service["volumes"] if not volume.endswith(":ro")] == ["/tmp"]
+    scratch = "${TIERING_SCRATCH_DIR:-scratch}:" + service["environment"]["TIERING_SCRATCH_DIR"]
+    assert [volume for volume in service["volumes"] if not volume.endswith(":ro")] == ["/tmp", scratch]
 
 
 def test_our_image_has_the_servers_that_test_restores_need() -> None:

@@ -40,7 +40,7 @@ FAULTS = {
     "monitoring/monitor.yaml": ("containerPort: 9464", "containerPort: monitor"),
     "monitoring/server.yaml": ("persistentVolumeClaim:", "persistentVolume:"),
     "exports/kustomization.yaml": ("start.py", "begin.py"),
-    "exports/export.yaml": ("sizeLimit", "size"),
+    "exports/export.yaml": ("accessModes", "modes"),
     "exports/worker.yaml": ("fieldRef", "fieldreference"),
     "exports/rights.yaml": ("verbs: [get]", "verbs: get"),
     "regions/kustomization.yaml": ("files.yaml", "file.yaml"),
@@ -275,3 +275,11 @@ def test_generated_env_has_the_services_and_secrets_that_pods_need(tmp_path: Pat
     )
     assert len(wanted) == 7
     assert wanted <= names
+
+
+@pytest.mark.parametrize("name", ["base/worker.yaml", "exports/export.yaml"])
+def test_flow_runs_have_a_writable_volume_claim_as_scratch_space(name: str) -> None:
+    resource = next(yaml.safe_load_all((INFRA / "kubernetes" / name).read_text()))
+    pod = resource.get("spec", resource)["template"]["spec"]
+    assert [volume.keys() for volume in pod["volumes"]] == [{"name", "ephemeral"}]
+    assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]

@@ -15,6 +15,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
+        fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: worker
@@ -31,8 +32,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts: [{name: scratch, mountPath: /tmp}]
       volumes:
-        # Must exceed the size of a unit times the number of concurrent runs times TIERING_FAN_OUT.
-        - {name: scratch, emptyDir: {sizeLimit: 20Gi}}
+        # Must hold the largest database twice, and a unit times the concurrent runs times TIERING_FAN_OUT.
+        - name: scratch
+          ephemeral: # the check for disk space cannot see an emptyDir's limit, at which the pod is evicted
+            volumeClaimTemplate:
+              spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 50Gi}}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -12,6 +12,7 @@ template:
       runAsNonRoot: true
       runAsUser: 10001
       runAsGroup: 10001
+      fsGroup: 10001
       seccompProfile: {type: RuntimeDefault}
     containers:
       - name: prefect-job # Prefect requires this name
@@ -24,4 +25,7 @@ template:
           capabilities: {drop: [ALL]}
         volumeMounts: [{name: scratch, mountPath: /tmp}]
     volumes:
-      - {name: scratch, emptyDir: {sizeLimit: 50Gi}}
+      - name: scratch
+        ephemeral: # the check for disk space cannot see an emptyDir's limit, at which the pod is evicted
+          volumeClaimTemplate:
+            spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 50Gi}}}
