@@ -19,7 +19,7 @@ from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
 from tiering.backup.plan.dumps import FORMAT_VERSION, manifest_to_json
 from tiering.backup.sources import MAIN
 from tiering.backup.stores.postgres.dump_programs import open_dump
-from tiering.backup.stores.postgres.dump_snapshot import describe_database, hold_snapshots
+from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash_in_background, hold_snapshots
 from tiering.backup.stores.postgres.programs import PgTools, find_programs, major_version
 from tiering.backup.vault.encrypted import ReadableStream
 from tiering.context import load_policies
@@ -69,9 +69,12 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
             manifest = [describe_database(snapshot, tables) for snapshot in snapshots]
             parts: list[StoredObject] = []
             for number, (url, snapshot, dumped) in enumerate(zip(urls, snapshots, manifest, strict=True)):
-                with open_dump(tools, url, snapshot, dumped) as archive:
-                    stream = cast(ReadableStream, archive)
-                    parts += catalogue.vault.put_stream(f"{prefix}dump-{number}.", stream, report_block)
+                with ExitStack() as hashing:
+                    with open_dump(tools, url, snapshot, dumped) as archive:
+                        await_hashes = hashing.enter_context(hash_in_background(snapshot, dumped))
+                        stream = cast(ReadableStream, archive)
+                        parts += catalogue.vault.put_stream(f"{prefix}dump-{number}.", stream, report_block)
+                    manifest[number] = await_hashes()
         omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
         facts = {
             "format_version": FORMAT_VERSION,

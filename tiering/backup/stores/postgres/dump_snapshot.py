@@ -8,11 +8,14 @@ Source: https://www.postgresql.org/docs/18/mvcc-caveats.html
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 
+import psycopg2
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
@@ -149,7 +152,7 @@ def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict
 
 
 def describe_database(connection: Connection, tiered_tables: Collection[str]) -> DumpedDatabase:
-    """Describe a database in the connection's snapshot. This reads every row. Raises as `find_omitted`."""
+    """Describe a database in the connection's snapshot, without the hashes yet. Raises as `find_omitted`."""
     omitted = find_omitted(connection, tiered_tables)
     relations = [relation for relation in list_relations(connection) if relation.oid not in omitted]
     [(name, encoding, collation, ctype)] = fetch(connection, _DATABASE)
@@ -162,7 +165,7 @@ def describe_database(connection: Connection, tiered_tables: Collection[str]) ->
         collation=collation,
         ctype=ctype,
         extensions=[DumpedExtension(*row) for row in fetch(connection, _EXTENSIONS)],
-        tables=hash_tables(connection, [relation.name for relation in relations if relation.kind == "r"]),
+        tables={relation.name: (0, "") for relation in relations if relation.kind == "r"},
         omitted=sorted(omitted_names),
         omitted_keys=fetch(connection, keys_query, (list(omitted),)),
         roles=[role for (role,) in fetch(connection, _ROLES)],
@@ -171,14 +174,37 @@ def describe_database(connection: Connection, tiered_tables: Collection[str]) ->
     )
 
 
-def hash_tables(connection: Connection, tables: Collection[str]) -> dict[str, tuple[int, str]]:
+@contextmanager
+def hash_in_background(connection: Connection, dumped: DumpedDatabase) -> Iterator[Callable[[], DumpedDatabase]]:
+    """Hash a snapshot's tables during the block. Yield a function that waits for the description with the hashes."""
+    stop = threading.Event()
+    with ThreadPoolExecutor(1, "hash") as pool:
+        hashes = pool.submit(hash_tables, connection, dumped.tables, stop)
+        try:
+            yield lambda: replace(dumped, tables=hashes.result())
+        finally:
+            stop.set()
+            if not hashes.done():
+                with suppress(psycopg2.Error):
+                    connection.cancel()
+
+
+def hash_tables(
+    connection: Connection, tables: Collection[str], stop: threading.Event | None = None
+) -> dict[str, tuple[int, str]]:
     """Return the row count, and a hash that ignores the order of the rows, of each of these tables that exists."""
     execute(connection, "SET search_path = pg_catalog; SET lc_monetary = 'C'; SET statement_timeout = 0")
+    if not connection.autocommit:
+        execute(connection, "SAVEPOINT hashes")
     hashes = {}
     for table, columns in fetch(connection, _COLUMNS, (list(tables),)):  # the server has quoted both
+        if stop and stop.is_set():
+            break
         query = f'SELECT count(*), sum(hashtextextended(ROW({columns})::text COLLATE "C", 0)) FROM ONLY {table}'
         [(row_count, digest)] = fetch(connection, query)
         hashes[table] = row_count, str(digest or 0)
+        if not connection.autocommit:  # the planner has locked every index, which would fill the server's lock table
+            execute(connection, "ROLLBACK TO hashes")
     return hashes
 
 

@@ -3,13 +3,18 @@
 Indexes are checked with amcheck. Some packaged servers lack it; there, an ordered index scan must return as many rows
 as a sequential scan, in the right order. What needs a library or locale that this machine lacks is no damage: it is
 listed as unchecked.
+
+The checks of a database run on one connection per core, and a large table is read in block ranges.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
+from queue import SimpleQueue
 from typing import Any
 
 import psycopg2
@@ -19,10 +24,18 @@ from pydantic import SecretStr
 from tiering.errors import SettingsError
 from tiering.model.backup import lsn_number
 from tiering.model.text import plural
+from tiering.stores.machine import count_cores, measure_memory_bytes
 from tiering.stores.postgres.connection import execute, fetch, map_errors
 from tiering.stores.servers.scratch import SESSION_OPTIONS
 
 UNCHECKED_MAX = 20
+PIECE_BLOCKS = 1 << 17
+"""1 GB."""
+
+_CONNECTIONS_MIN = 2
+_CONNECTIONS_MAX = 16
+_BLOOM_BYTES_MAX = 512 << 20
+"""amcheck finds missing entries with a Bloom filter of 2 bytes per entry, up to this or `maintenance_work_mem`."""
 
 _HOST_ERROR_SOURCES = ("dfmgr.c", "pg_locale")
 """The server's source files that load libraries and locales. A missing library has the SQLSTATE of a lost data file."""
@@ -40,6 +53,7 @@ _DATABASES = """
 # A virtual generated column is not stored, and its expression may fail.
 _RELATIONS = """
     SELECT format('%I.%I', n.nspname, c.relname), c.relkind,
+           CASE c.relam WHEN (SELECT oid FROM pg_am WHERE amname = 'heap') THEN c.relpages ELSE 0 END,
            array(SELECT quote_ident(attname) FROM pg_attribute
                  WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v')
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -63,7 +77,8 @@ _INDEX_SCAN = """
 _BTREES = """
     SELECT i.oid, i.oid::regclass::text
     FROM pg_index x JOIN pg_class i ON i.oid = x.indexrelid JOIN pg_am m ON m.oid = i.relam
-    WHERE m.amname = 'btree' AND x.indisvalid AND i.relpersistence = 'p' AND i.relkind = 'i' ORDER BY 1"""
+    WHERE m.amname = 'btree' AND x.indisvalid AND i.relpersistence = 'p' AND i.relkind = 'i'
+    ORDER BY i.relpages DESC, 1"""
 
 _AMCHECK_SCHEMA = (
     "SELECT nspname FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace WHERE extname = 'amcheck'"
@@ -98,6 +113,14 @@ class InspectionFindings:
             is_of_machine = (exc.diag.source_file or "").startswith(_HOST_ERROR_SOURCES)
             (self.unchecked if is_of_machine else self.problems).append(f"{subject}: {' '.join(str(exc).split())}")
 
+    def add(self, other: InspectionFindings) -> None:
+        """Add the findings of one parallel check."""
+        self.relations += other.relations
+        self.rows += other.rows
+        self.indexes += other.indexes
+        self.problems += other.problems
+        self.unchecked += other.unchecked
+
     def facts(self) -> dict[str, object]:
         """Return the counts in the form that the catalogue stores."""
         return {
@@ -106,7 +129,10 @@ class InspectionFindings:
         }  # fmt: skip
 
 
-def inspect_server(url: SecretStr) -> InspectionFindings:
+_Check = Callable[[Any, InspectionFindings], None]
+
+
+def inspect_server(url: SecretStr, piece_blocks: int = PIECE_BLOCKS) -> InspectionFindings:
     """Check every database that accepts connections, on the scratch server of this superuser's URL.
 
     Raises:
@@ -114,14 +140,17 @@ def inspect_server(url: SecretStr) -> InspectionFindings:
         StoreUnavailable, StoreFull: a check was interrupted, which says nothing about the backup.
     """
     findings = InspectionFindings()
+    connection_count = min(max(_CONNECTIONS_MIN, count_cores()), _CONNECTIONS_MAX)
     with map_errors("prove", "restored server"):
         with _connect(url) as connection:
             databases = fetch(connection, _DATABASES)
         for name, encoding in databases:
             # Names in SQL_ASCII are any bytes, which LATIN1 passes through in both directions.
             client_encoding = "LATIN1" if encoding == "SQL_ASCII" else encoding
-            with _connect(url, dbname=name, client_encoding=client_encoding) as connection:
-                _inspect_database(connection, name, findings)
+            with ExitStack() as cleanup:
+                connect = partial(_connect, url, dbname=name, client_encoding=client_encoding)
+                connections = [cleanup.enter_context(connect()) for _ in range(connection_count)]
+                _inspect_database(connections, name, piece_blocks, findings)
     return findings
 
 
@@ -150,65 +179,110 @@ def _connect(url: SecretStr, **options: Any) -> closing[Any]:
     return closing(connection)
 
 
-def _inspect_database(connection: Any, name: str, findings: InspectionFindings) -> None:
+def _inspect_database(connections: list[Any], name: str, piece_blocks: int, findings: InspectionFindings) -> None:
     findings.databases += 1
-    execute(connection, "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'")
+    bloom_bytes = min(_BLOOM_BYTES_MAX, measure_memory_bytes() // 4 // len(connections))
+    for connection in connections:
+        execute(connection, "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'")
+        execute(connection, "SET enable_tidscan = on; SET maintenance_work_mem = %s", (bloom_bytes >> 10,))
+    connection = connections[0]
     for (gid,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
         execute(connection, "ROLLBACK PREPARED %s", (gid,))  # nobody else would release its locks
-    for relation, kind, columns in fetch(connection, _RELATIONS):
-        with findings.record_errors(f"{name}: {relation}"):
-            rows = _read_relation(connection, relation, columns if kind in "rm" else [])
-            findings.rows += rows if kind in "rm" else 0
-            findings.relations += 1
+    checks: list[_Check] = []  # the indexes first, because their checks cannot be split
     if fetch(connection, "SELECT FROM pg_available_extensions WHERE name = 'amcheck'"):
+        findings.has_amcheck = True
         with findings.record_errors(name):
-            _check_with_amcheck(connection, name, findings)
+            function = _install_amcheck(connection)
+            for oid, index in fetch(connection, _BTREES):
+                checks.append(partial(_check_with_amcheck, function, oid, f"{name}: index {index}"))
     else:
-        _check_indexes(connection, name, findings)
+        checks.append(partial(_check_indexes, name))
+    for relation, kind, block_count, columns in fetch(connection, _RELATIONS):
+        # The count is an estimate, so the last range has no end.
+        edges = list(range(piece_blocks, block_count, piece_blocks))
+        for blocks in zip([0, *edges], [*edges, None], strict=True):
+            checks.append(partial(_read_blocks, name, relation, columns if kind in "rm" else None, blocks))
+    _run_checks(connections, checks, findings)
     for schema, table in fetch(connection, _LEDGER_TABLES):
         with findings.record_errors(f"{name}: {schema}.{table}"):
             count_query = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, table))
             findings.ours[f"{name}.{schema}.{table}"] = int(fetch(connection, count_query)[0][0])
 
 
-def _read_relation(connection: Any, name: str, columns: list[str]) -> int:
-    """Read and count the rows. COPY has to output the TOAST values too. ONLY: a child may be a foreign table."""
-    column_list = sql.SQL(", ").join(map(sql.SQL, columns))
-    copy = sql.SQL("COPY (SELECT {} FROM ONLY {}) TO '/dev/null'").format(column_list, sql.SQL(name))
-    with connection.cursor() as cursor:
+def _run_checks(connections: list[Any], checks: list[_Check], findings: InspectionFindings) -> None:
+    idle_connections: SimpleQueue[Any] = SimpleQueue()
+    for connection in connections:
+        idle_connections.put(connection)
+
+    def run_check(check: _Check) -> InspectionFindings:
+        own_findings = InspectionFindings()
+        connection = idle_connections.get()
         try:
-            cursor.execute(copy + sql.SQL(" (FORMAT binary)"))
+            check(connection, own_findings)
+        finally:
+            idle_connections.put(connection)
+        return own_findings
+
+    with ThreadPoolExecutor(len(connections), "inspect") as pool:
+        try:
+            for future in as_completed([pool.submit(run_check, check) for check in checks]):
+                findings.add(future.result())
+        except BaseException:  # the other checks could take hours
+            pool.shutdown(wait=False, cancel_futures=True)
+            for connection in connections:
+                with suppress(psycopg2.Error):
+                    connection.cancel()
+            raise
+
+
+def _read_blocks(
+    database: str, relation: str, columns: list[str] | None, blocks: tuple[int, int | None], connection: Any,
+    findings: InspectionFindings,
+) -> None:  # fmt: skip
+    """Read and count the rows. COPY has to output the TOAST values too. ONLY: a child may be a foreign table."""
+    begin, end = blocks
+    condition = f"ctid >= '({begin},0)'" if begin else "true"
+    if end:
+        condition += f" AND ctid < '({end},0)'"
+    copy = f"COPY (SELECT {', '.join(columns or ())} FROM ONLY {relation} WHERE {condition}) TO '/dev/null'"
+    with findings.record_errors(f"{database}: {relation}"):
+        try:
+            row_count = execute(connection, f"{copy} (FORMAT binary)")
         except psycopg2.Error as exc:
             if exc.pgcode not in _NO_BINARY_OUTPUT:
                 raise
-            cursor.execute(copy)
-        return max(0, int(cursor.rowcount))
+            row_count = execute(connection, copy)
+        if columns is not None:
+            findings.rows += max(0, row_count)
+        if end is None:
+            findings.relations += 1
 
 
-def _check_with_amcheck(connection: Any, database: str, findings: InspectionFindings) -> None:
-    findings.has_amcheck = True
+def _install_amcheck(connection: Any) -> sql.Identifier:
+    """Return the name of its function for B-trees."""
     for (trigger,) in fetch(connection, "SELECT evtname FROM pg_event_trigger"):  # it may forbid or record DDL
         execute(connection, sql.SQL("ALTER EVENT TRIGGER {} DISABLE").format(sql.Identifier(trigger)))
     execute(connection, "CREATE EXTENSION IF NOT EXISTS amcheck SCHEMA pg_catalog")
-    function = sql.Identifier(fetch(connection, _AMCHECK_SCHEMA)[0][0], "bt_index_check")
-    for oid, index in fetch(connection, _BTREES):
-        call, subject = (
-            sql.SQL("SELECT {}({}::regclass").format(function, sql.Literal(oid)),
-            f"{database}: index {index}",
-        )
-        with findings.record_errors(subject):
-            try:
-                execute(connection, call + sql.SQL(", true)"))
-            except psycopg2.Error as exc:
-                if _is_interruption(exc) or str(exc.pgcode).startswith(_DAMAGE_SQLSTATES):
-                    raise
-                # The comparison with the table evaluates the index's expressions, which may depend on the session.
-                execute(connection, call + sql.SQL(")"))
-                findings.unchecked.append(f"{subject} was not compared with its table: {exc.diag.message_primary}")
-            findings.indexes += 1
+    return sql.Identifier(fetch(connection, _AMCHECK_SCHEMA)[0][0], "bt_index_check")
 
 
-def _check_indexes(connection: Any, database: str, findings: InspectionFindings) -> None:
+def _check_with_amcheck(
+    function: sql.Identifier, oid: int, subject: str, connection: Any, findings: InspectionFindings
+) -> None:
+    call = sql.SQL("SELECT {}({}::regclass").format(function, sql.Literal(oid))
+    with findings.record_errors(subject):
+        try:
+            execute(connection, call + sql.SQL(", true)"))
+        except psycopg2.Error as exc:
+            if _is_interruption(exc) or str(exc.pgcode).startswith(_DAMAGE_SQLSTATES):
+                raise
+            # The comparison with the table evaluates the index's expressions, which may depend on the session.
+            execute(connection, call + sql.SQL(")"))
+            findings.unchecked.append(f"{subject} was not compared with its table: {exc.diag.message_primary}")
+        findings.indexes += 1
+
+
+def _check_indexes(database: str, connection: Any, findings: InspectionFindings) -> None:
     """Scan each index in order, and compare the row count with that of a sequential scan."""
     counts: dict[tuple[str, str], int] = {}
     for schema, table, index, column in fetch(connection, _INDEXES):
@@ -239,3 +313,4 @@ def _check_indexes(connection: Any, database: str, findings: InspectionFindings)
             table_rows = counts[schema, table]
             cause = f"returns {plural(scanned, 'row')}, {misordered} out of order, and the table has {table_rows}"
             findings.problems.append(f"{database}: index {schema}.{index} {cause}")
+    execute(connection, "SET enable_seqscan = on")  # later checks on this connection must read the tables
