@@ -70,6 +70,7 @@ class RebuildPlan:
         notes: what will not be restored, and why.
         cluster: the PostgreSQL cluster's system identifier, if the vault has several.
         cutoff: later backups of the other stores belong to another cluster; None if there are none.
+        is_logical: PostgreSQL is restored from a logical backup, into a new cluster.
     """
 
     target: datetime | None
@@ -80,6 +81,7 @@ class RebuildPlan:
     notes: tuple[str, ...]
     cluster: str = ""
     cutoff: datetime | None = None
+    is_logical: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,10 +31,12 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
 from tiering.recovery import return_to_service
-from tiering.recovery.rebuild import configuration, lake
+from tiering.recovery.rebuild import configuration, dump, lake
 from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, format_point
 from tiering.recovery.rebuild.survey import RebuildMachine, make_plan, require_no_installation
 from tiering.settings import ENV_FILE, Settings, load_recovery_settings, load_settings
+from tiering.stores.owner.guard import open_ownership
+from tiering.stores.owner.take_over import take_over_for_rebuild
 from tiering.stores.postgres.restore_settings import mark_as_replacement
 
 log = logging.getLogger(__name__)
@@ -171,11 +173,14 @@ class _RebuildRun:
             has_backups = {name for name, store in OPTIONAL_SERVICES.items() if any(s.store == store for s in steps)}
             self.stack = _open_stack(machine, find_unused_services(machine.directory) - has_backups)
             self.stack.prepare_programs()
-            self._restore_postgres(next(step for step in steps if step.store is StoreName.POSTGRESQL))
+            if not self.journal.plan.is_logical:
+                self._restore_postgres(next(step for step in steps if step.store is StoreName.POSTGRESQL))
         self.stack.up()
         self.stack.write_env(ENV_FILE, given=machine.given)
         settings = load_settings()
         if not self.journal.is_restored:
+            if self.journal.plan.is_logical:
+                self._restore_dump(settings)
             buckets = lake.create_buckets(settings)
             for step in (step for step in steps if step.name not in self.journal.details):
                 machine.report(step.name, f"restoring to {format_point(step.at)}")
@@ -204,6 +209,18 @@ class _RebuildRun:
             report(step.name, "replaying the WAL")
             self._record_step(step, text)
         report(step.name, f"restored {self.journal.details[step.name]}")
+
+    def _restore_dump(self, settings: Settings) -> None:
+        """This precedes the other stores, to which only their owner may write."""
+        plan = self.journal.plan
+        step = next(step for step in plan.steps if step.store is StoreName.POSTGRESQL)
+        if step.name not in self.journal.details:
+            self.machine.report(step.name, f"restoring to {format_point(step.at)}")
+            request = self._restore_request(step, "")
+            self._record_step(step, dump.restore_databases(self.stack, self.machine.backups(step.store), plan, request))
+            self.machine.report(step.name, f"restored {self.journal.details[step.name]}")
+        with open_ownership(settings) as ownership:
+            take_over_for_rebuild(ownership)
 
     def _restore_step(self, step: RebuildStep, settings: Settings) -> str:
         backups = self.machine.backups(step.store, step.source)
@@ -255,12 +272,20 @@ class _RebuildRun:
                     "lake", f"locked {plural(lock_count, 'object')} by the policy: the backup records no locks"
                 )
             self.journal.reconciled = reconciled = return_to_service.resume_service(stores, now, actor, erase_again)
+            if self.journal.plan.is_logical:
+                self.journal.warnings += return_to_service.reinstall_tables(stores)
         self.journal.save(machine.directory)
         return reconciled
 
     @contextmanager
     def archive_wal(self, settings: Settings) -> Iterator[None]:
         """Archive the WAL during the block, so that the new timeline is in the archive from its start."""
+        if self.journal.plan.is_logical:  # a new cluster, whose archive begins with its first physical backup
+            backups = backup.backups_to_take(settings, self.machine.catalogue, StoreName.POSTGRESQL, "main")
+            backups.make_primary(settings.hot_pg_url)
+            if StoreName.POSTGRESQL not in backup.read_strategy(settings).streamed:
+                yield
+                return
         stop = threading.Event()
         receiver = WalReceiver(self.machine.catalogue, settings.hot_pg_url, "main", report=log.info)
         with ThreadPoolExecutor(1, "wal") as pool:

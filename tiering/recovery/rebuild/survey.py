@@ -30,7 +30,7 @@ from tiering.embedded.stack import REGIONS, SERVICES, Report
 from tiering.embedded.state import StackState
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.policy.usage import MONGODB, used_stores
-from tiering.recovery.rebuild import configuration
+from tiering.recovery.rebuild import configuration, dump
 from tiering.recovery.rebuild.plan import (
     RebuildPlan,
     RebuildStep,
@@ -100,7 +100,7 @@ def require_no_installation(directory: Path, external: Collection[str]) -> None:
     if any(any((directory / name).glob("*")) for name in (*SERVICES, REGIONS)):
         raise errors.AlreadyExists("rebuild in", str(directory), "it has the data of an installation", hint)
     if "postgres" in external:
-        cause = "the environment names an external PostgreSQL, and a base backup cannot be restored into a server"
+        cause = "the environment names an external PostgreSQL, and a rebuild restores only the embedded one"
         raise errors.SettingsError("rebuild", "PostgreSQL", cause, f"Unset TIERING_*_PG_URL. {_OWN_SERVERS}")
     variables = configuration.read_variables(ENV_FILE)
     is_lost = any(login.secret_name == "postgres" and is_port_free(login.port) for login in find_logins(variables))  # noqa: S105
@@ -151,11 +151,23 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     if not find_logins(saved.variables):
         notes.append("the backups have no passwords, so applications need the new URLs from .env")
     names = _find_store_names(machine, saved, has_lake=any(step.store is StoreName.LAKE for step in steps))
+    postgres = machine.backups(StoreName.POSTGRESQL)
+    if postgres.is_logical:
+        names |= dump.choose_names(dump.read_databases(postgres, target))
+        notes.append(dump.NOTE)
     lost_roles = _lost_buckets(machine, names, steps)
     kept_buckets = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost_roles]
     notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept_buckets]
     return RebuildPlan(
-        target, machine.timeline, sort_steps(steps), names, lost_roles, tuple(notes), machine.cluster, machine.cutoff
+        target,
+        machine.timeline,
+        sort_steps(steps),
+        names,
+        lost_roles,
+        tuple(notes),
+        machine.cluster,
+        machine.cutoff,
+        postgres.is_logical,
     )
 
 
@@ -182,12 +194,12 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     if machine.backups(StoreName.POSTGRESQL).is_pgbackrest:
         cause = "its backups are pgBackRest's, which the embedded stack cannot continue"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
-    if machine.backups(StoreName.POSTGRESQL).is_logical:
-        hint = "Restore into an empty database with `tiering recover` (docs/runbooks/managed-postgresql.md)."
-        raise errors.Unsupported("rebuild", "PostgreSQL", "its backups are logical", hint)
     state = StackState(machine.directory)  # the other programs are downloaded once it is known that they are needed
     program = choose_program(state, "postgres", machine.report, may_download=True, unused=OPTIONAL_SERVICES)
     backups = machine.backups(StoreName.POSTGRESQL)
+    if backups.is_logical:
+        dump.require_restorable(dump.read_databases(backups, target), program.version[0])
+        return machine
     cluster = backups.choose_cluster(target)
     if clusters := backups.clusters():
         machine = replace(machine, cluster=cluster, cutoff=find_cutoff(clusters, cluster))

@@ -81,7 +81,7 @@ class Ownership:
         refusal = plan.find_refusal(facts, claim, named_stores)
         needs_take_over = refusal or (is_recovered and plan.find_refusal(facts, claim, stores))
         source = plan.find_recovered_claim(facts, stores) if needs_take_over else None
-        if source and not (self._shares_a_store(source) and _is_owner_alive(source, facts)):
+        if source and not (self.shares_a_store(source) and _is_owner_alive(source, facts)):
             foreign_stores = [store for store in named_stores if plan.has_foreign_owner(store, source.installation_id)]
             refusal = plan.find_refusal(facts, replace(source, database=facts.database), foreign_stores)
             return OwnerSurvey(facts, stores, claim, refusal, source)
@@ -149,7 +149,7 @@ class Ownership:
         original = replace(claim.database, recovery_id=facts.database.recovery_id)
         ledger.record_claim(self.warm, replace(claim, database=original), facts.claim)
 
-    def _shares_a_store(self, claim: OwnerClaim) -> bool:
+    def shares_a_store(self, claim: OwnerClaim) -> bool:
         """Return whether a claim's database uses one of the configured stores, and not only their originals."""
         return any(plan.store_label(name, holder.location) in claim.locations for name, holder in self.holders.items())
 

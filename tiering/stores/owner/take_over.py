@@ -86,6 +86,24 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
     return take_over_plan
 
 
+def take_over_for_rebuild(ownership: Ownership) -> None:
+    """Make a database that was rebuilt from a dump the owner, before the other stores are restored. Idempotent.
+
+    Raises:
+        NotOwner: the previous owner uses one of these very stores, and its server still answers.
+    """
+    ownership.accepts_new_lake = True
+    survey = ownership.survey(ownership.holders, [plan.VAULT])
+    if survey.refusal is None:
+        return
+    claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
+    if any(map(ownership.shares_a_store, claims)) and not is_owner_gone(ownership, survey):
+        hint = "That server still answers. Stop it and run again, or rebuild from a copy of the backups."
+        raise errors.NotOwner("rebuild", "refused", survey.refusal.cause, hint)
+    if not ownership.replace_claim(survey, _plan_from_survey(ownership, survey).installation_id, "a rebuild"):
+        raise errors.CommitConflict(OPERATION, "the stores", "another take-over was first", "Run it again.")
+
+
 def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
     """Return whether no database that the claims name can be in use: not on this server, nor on one that answers."""
     claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
-from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.plan.dumps import DumpedDatabase, DumpUse, parse_dump_manifest
 from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, take_dump
@@ -53,7 +53,7 @@ class LogicalBackups(StoreBackups):
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore into scratch databases, which builds every index and constraint, and compare every table."""
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
-            manifest = self._read_manifest(backup)
+            manifest = read_manifest(self.catalogue, backup)
             with self._open_scratch(manifest) as urls:
                 remarks = self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
             row_counts = _row_counts(manifest)
@@ -63,7 +63,7 @@ class LogicalBackups(StoreBackups):
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
         backup = self._choose_backup(request)
-        manifest = self._read_manifest(backup)
+        manifest = read_manifest(self.catalogue, backup)
         urls = self._require_destinations(request.into, manifest)
         use = DumpUse.SIDE_COPY if request.is_side_copy else DumpUse.PRIMARY
         remarks, row_counts = self._restore_databases(backup, manifest, urls, use), _row_counts(manifest)
@@ -75,7 +75,7 @@ class LogicalBackups(StoreBackups):
     @override
     def describe_contents(self, place: str) -> str:
         """A destination with data is refused here already, because no approval lets a dump overwrite it."""
-        self._require_destinations(place, self._read_manifest(self.newest_entry().backup))
+        self._require_destinations(place, read_manifest(self.catalogue, self.newest_entry().backup))
         return ""
 
     @override
@@ -92,7 +92,7 @@ class LogicalBackups(StoreBackups):
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         backup = self.newest_entry(at).backup
-        manifest = self._read_manifest(backup)
+        manifest = read_manifest(self.catalogue, backup)
         with self._open_scratch(manifest) as urls:
             self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
             databases = {"hot_pg": urls[0], "warm_pg": urls[-1]}
@@ -139,10 +139,6 @@ class LogicalBackups(StoreBackups):
             cause = f"it is not a logical backup of {self.subject} from before the target"
             raise errors.BadArgument("restore", backup.backup_id, cause, _LIST_HINT)
         return backup
-
-    def _read_manifest(self, backup: Backup) -> list[DumpedDatabase]:
-        data = self.catalogue.vault.fetch(backup.objects[0])
-        return parse_dump_manifest(data, backup.facts.get("format_version"), backup.backup_id)
 
     def _require_destinations(self, place: str, manifest: Sequence[DumpedDatabase]) -> list[SecretStr]:
         """Return an empty database for each dumped one. The configured hot URL stands for the warm one too."""
@@ -191,6 +187,12 @@ class LogicalBackups(StoreBackups):
             ).url()
         except (StackError, errors.VerificationError) as exc:  # no fault of the backup
             raise errors.SettingsError("start", "a scratch server", exc.cause, SCRATCH_HINT) from exc
+
+
+def read_manifest(catalogue: Catalogue, backup: Backup) -> list[DumpedDatabase]:
+    """Describe the databases of a logical backup, the hot one first."""
+    data = catalogue.vault.fetch(backup.objects[0])
+    return parse_dump_manifest(data, backup.facts.get("format_version"), backup.backup_id)
 
 
 def _row_counts(manifest: Sequence[DumpedDatabase]) -> list[int]:

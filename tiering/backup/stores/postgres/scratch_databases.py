@@ -1,4 +1,4 @@
-"""Temporary databases for test restores and drills, on a server that may have other uses."""
+"""Create databases for dumps. Those of test restores and drills are temporary, on a server with other uses."""
 
 from __future__ import annotations
 
@@ -51,18 +51,33 @@ def create_scratch_database(server_url: SecretStr, dumped: DumpedDatabase) -> It
         execute(connection, "SET application_name = %s", (name,))
         for (abandoned,) in fetch(connection, _ABANDONED):
             _drop_database(connection, abandoned)
-        template = "CREATE DATABASE {} TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {}"
-        template += " LOCALE_PROVIDER libc" if connection.server_version >= 150_000 else ""
-        for locales in ((dumped.collation, dumped.ctype), ("C", "C")):
-            if not (
-                reason := try_statement(connection, template, name, *map(sql.Literal, (dumped.encoding, *locales)))
-            ):
-                break
-        else:
+        if reason := _create_database(connection, name, dumped, uses_libc=connection.server_version >= 150_000):
             raise errors.SettingsError("create a database on", _SERVER, reason, _HINT)
         cleanup.callback(_drop_database, connection, name)
         execute(connection, sql.SQL("REVOKE ALL ON DATABASE {} FROM PUBLIC").format(sql.Identifier(name)))
         yield url_of_database(server_url, name)
+
+
+def recreate_database(server_url: SecretStr, name: str, dumped: DumpedDatabase) -> None:
+    """Give a new embedded server an empty database for a dump. One of that name is dropped."""
+    with connect_autocommit(server_url, name) as connection:
+        execute(connection, sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
+        # An embedded database has these values, with the built-in locale provider.
+        uses_libc = (dumped.encoding, dumped.collation, dumped.ctype) != ("UTF8", "C", "C")
+        if reason := _create_database(connection, name, dumped, uses_libc=uses_libc):
+            raise errors.PermanentError("create the database", name, reason, "Remove that cause, and run again.")
+
+
+def _create_database(connection: Connection, name: str, dumped: DumpedDatabase, *, uses_libc: bool) -> str:
+    """Use the dump's locale, or else C. Return the server's reason if it refuses both."""
+    template = "CREATE DATABASE {} TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {}"
+    if uses_libc:
+        template += " LOCALE_PROVIDER libc"
+    for locales in ((dumped.collation, dumped.ctype), ("C", "C")):
+        reason = try_statement(connection, template, name, *map(sql.Literal, (dumped.encoding, *locales)))
+        if not reason:
+            break
+    return reason
 
 
 def require_scratch_server(server_url: SecretStr, major: int, timescale_version: str | None) -> None:

@@ -1,0 +1,44 @@
+"""`tiering rebuild` when the newest backup of PostgreSQL is logical."""
+
+import json
+
+import pytest
+
+from tests.runbooks.lost import new_directory
+from tests.support.setups.installation import days_ago
+from tests.support.setups.rented_postgres import RentedShop, rented_server
+
+pytestmark = pytest.mark.slow
+
+
+def test_two_databases_return_with_every_tier_once_their_server_is_gone(fresh_settings, tmp_path):
+    with new_directory() as directory:
+        rebuilt = RentedShop(directory / "new")
+        rebuilt.directory.mkdir()
+        with rented_server() as server:
+            shop = RentedShop.create(server, fresh_settings, tmp_path, databases=2)
+            for site in (shop, rebuilt):
+                site.set("backup_dir", str(directory / "backups"))
+                site.set("backup_key", shop.setting("backup_key"))
+            shop.ok("backups", "init")
+            orders = shop.tier()
+            for store in ("configuration", "lake", "postgresql"):
+                shop.ok("backup", store, "--no-prove")
+            assert "no logical backup from" in rebuilt.tiering("rebuild", "--to", "2020-01-01T00:00Z", "--json").out
+            assert "still answers" in rebuilt.tiering("rebuild", "--no-start", "--json").out
+        # As a kill before the step is recorded leaves it.
+        journal_file = rebuilt.directory / ".stack/rebuild.json"
+        journal = json.loads(journal_file.read_text())
+        del journal["details"]["postgresql"]
+        journal_file.write_text(json.dumps(journal))
+
+        result = rebuilt.ok("rebuild", "--no-start", "--json").json
+
+        assert result["backups"].keys() == {"postgresql", "lake"}
+        assert rebuilt.orders() == orders
+        assert rebuilt.sql("SELECT FROM pg_replication_slots WHERE NOT temporary") == []
+        insert = "INSERT INTO orders (placed_at, buyer, state, amount) VALUES (%s, 'late', 'open', 1)"
+        rebuilt.sql(insert, (days_ago(210),))
+        rebuilt.move("orders", "hot-to-warm", "merge")
+        assert rebuilt.orders() == [*orders, [31, "late", "open", 1]]
+        rebuilt.ok("fsck", "--deep")

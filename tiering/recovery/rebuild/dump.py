@@ -1,0 +1,52 @@
+"""Rebuild PostgreSQL from a logical backup: new databases on a new embedded server, which take over the stores."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from datetime import datetime
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.interface import RestoreRequest, StoreBackups
+from tiering.backup.plan.dumps import DumpedDatabase
+from tiering.backup.postgres.logical.backups import read_manifest
+from tiering.backup.stores.postgres.scratch_databases import recreate_database
+from tiering.embedded import Stack
+from tiering.embedded.postgres import DATABASES, PREFECT
+from tiering.recovery.rebuild.plan import RebuildPlan
+
+NOTE = "the backup is logical, so later writes, other databases, Prefect's history and other roles' logins are lost"
+
+_USABLE_NAME = re.compile(rf"(?!(postgres|template[01]|{PREFECT})$)[\w-]+", re.ASCII)
+
+
+def read_databases(backups: StoreBackups, at: datetime | None) -> list[DumpedDatabase]:
+    """Describe the databases of the last logical backup by a time; raise NotFound if there is none."""
+    return read_manifest(backups.catalogue, backups.newest_entry(at).backup)
+
+
+def require_restorable(databases: list[DumpedDatabase], embedded_major: int) -> None:
+    """Raise Unsupported if the embedded server cannot take these databases."""
+    for dumped in databases:
+        if dumped.has_timescale or dumped.major_version > embedded_major:
+            need = "TimescaleDB" if dumped.has_timescale else f"PostgreSQL {dumped.major_version}"
+            hint = "Restore into an empty database with `tiering recover` (docs/runbooks/managed-postgresql.md)."
+            raise errors.Unsupported("rebuild", "PostgreSQL", f"the database {dumped.name} needs {need}", hint)
+
+
+def choose_names(databases: list[DumpedDatabase]) -> dict[str, str]:
+    """Keep the databases' names, unless the embedded server needs one itself, or its URLs cannot have it."""
+    names = [dumped.name for dumped in databases]
+    if not all(map(_USABLE_NAME.fullmatch, names)):
+        names = list(DATABASES[: len(names)])
+    return {"hot_pg": names[0], "warm_pg": names[-1]}
+
+
+def restore_databases(stack: Stack, backups: StoreBackups, plan: RebuildPlan, request: RestoreRequest) -> str:
+    """Restore into the stack's running server, in place of what an interrupted run has left. Return a summary."""
+    names = dict.fromkeys((plan.names["hot_pg"], plan.names["warm_pg"]))
+    for name, dumped in zip(names, read_databases(backups, plan.target), strict=True):
+        recreate_database(SecretStr(stack.postgres.url("postgres")), name, dumped)
+    return backups.restore(replace(request, into=stack.postgres.url(",".join(names)))).contents
