@@ -114,7 +114,7 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(
     assert world.rows() == rows
 
 
-def test_failed_commit_leaves_the_chunk_frozen_in_place(world: InstalledTable) -> None:
+def test_failed_commit_leaves_the_chunk_sealed_in_place(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -134,8 +134,8 @@ def test_failed_commit_leaves_the_chunk_frozen_in_place(world: InstalledTable) -
     assert chunks(world) == before
     assert world.rows() == rows
     with (
-        pytest.raises(errors.TieringError, match="frozen"),
-        world.stores.warm.transaction("write", "a frozen chunk") as connection,
+        pytest.raises(errors.TieringError, match="is sealed"),
+        world.stores.warm.transaction("write", "a sealed chunk") as connection,
     ):
         execute(connection, f"INSERT INTO {before[0][0]} SELECT * FROM {before[0][0]} LIMIT 1")
 

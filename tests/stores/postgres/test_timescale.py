@@ -235,6 +235,8 @@ def test_warm_unit_rejects_writes(connection: Connection, compressed: bool) -> N
         "DELETE FROM warm.market_bars",
         "TRUNCATE warm.market_bars",
         f"TRUNCATE {record.location}",
+        f"UPDATE {record.location} SET volume = 0",
+        f"DELETE FROM {record.location}",
     ):
         with pytest.raises(psycopg2.Error, match=r"frozen|is sealed"):
             execute(connection, statement)
@@ -414,3 +416,19 @@ def test_chunks_are_no_obstacle_of_an_owners_hypertable(connection: Connection) 
     assert layout.take_inventory(connection) == []
     execute(connection, "ALTER TABLE hot.readings ADD source regclass")
     assert [obstacle.name for obstacle in layout.take_inventory(connection)] == ["source"]
+
+
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_a_compressed_chunk_can_be_dumped_but_not_dropped(connection: Connection, is_of_earlier_release: bool) -> None:
+    install(connection)
+    record = put(connection, rows=100)
+    compress(connection, record)
+    if is_of_earlier_release:
+        execute(connection, "DROP FUNCTION IF EXISTS warm.keep_chunk")
+        execute(connection, "SELECT _timescaledb_functions.freeze_chunk(%s)", (record.location,))
+        install(connection)
+    tables = "SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relnamespace::regnamespace::text = ANY(%s)"
+    for (table,) in fetch(connection, tables, (["warm", "_timescaledb_internal"],)):
+        connection.cursor().copy_expert(f"COPY {table} TO STDOUT", io.BytesIO())  # as pg_dump does
+    with pytest.raises(psycopg2.Error, match="depend on it"):
+        execute(connection, "SELECT drop_chunks('warm.market_bars', older_than => %s)", (DAY.end,))

@@ -1,8 +1,8 @@
 """The warm tier on TimescaleDB: `warm.<dataset>` is a hypertable, and each unit is exactly one chunk.
 
 Chunks are attached with the unit's own bounds, so months and years are single chunks too. Compression uses the
-columnstore in place, so a chunk keeps its name. Triggers block writes to the hypertable and to each chunk, and chunks
-are also frozen.
+columnstore in place, so a chunk keeps its name. Triggers block writes to the hypertable and to each chunk. A chunk is
+also frozen until it is compressed: TimescaleDB refuses pg_dump's COPY from one that is both.
 
 Functions join the caller's transaction. Requires TimescaleDB 2.23 or later under the Timescale licence.
 """
@@ -27,6 +27,7 @@ from tiering.stores.postgres.connection import (
     Postgres,
     execute,
     execute_format,
+    fetch,
     fetch_one,
     fetch_value,
     identifier,
@@ -37,6 +38,8 @@ from tiering.stores.warm.native import NativeWarm, WarmTables, select_all, table
 from tiering.stores.warm.segments import SEGMENT_ROWS
 
 _BATCH_BYTES = 64 << 20
+_COLUMNSTORE_CHUNKS = """SELECT chunk_schema || '.' || chunk_name FROM timescaledb_information.chunks
+                         WHERE hypertable_schema = %s AND hypertable_name = %s AND is_compressed"""
 
 
 class TimescaleWarm:
@@ -48,6 +51,8 @@ class TimescaleWarm:
         execute_format(connection, "CREATE TABLE IF NOT EXISTS {} ({})", parent, table_definition(dataset, columns))
         if not _is_hypertable(connection, parent):
             _create_hypertable(connection, parent, dataset)
+        for (location,) in fetch(connection, _COLUMNSTORE_CHUNKS, tuple(parent.split(".", 1))):
+            _protect_columnstore(connection, location)  # releases up to 0.4.0 froze them
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
         """Return nothing: units are compressed in place."""
@@ -92,6 +97,7 @@ class TimescaleWarm:
         """
         location = record.location
         _unfreeze_chunk(connection, location)
+        execute_format(connection, "DROP FUNCTION IF EXISTS warm.keep_chunk({})", location)
         if _is_columnstore(connection, location):
             execute_format(connection, "CREATE TABLE {} AS TABLE {}", trash, location)
             partitions.drop(connection, location)
@@ -112,7 +118,7 @@ class TimescaleWarm:
         execute(
             connection, "SELECT compress_chunk(%s::regclass, if_not_compressed => true)", (regclass(record.location),)
         )
-        _freeze_chunk(connection, record.location)
+        _protect_columnstore(connection, record.location)
         execute_format(connection, "ANALYZE {}", record.location)
         return record.location
 
@@ -274,6 +280,13 @@ def _limit_batch_rows(connection: Connection, location: str, columns: Sequence[C
         statement = """SELECT set_config(name, %s, true) FROM pg_settings
                        WHERE name = 'timescaledb.compression_batch_size_limit' AND context = 'user'"""
         execute(connection, statement, (str(max(1, _BATCH_BYTES // row_bytes)),))
+
+
+def _protect_columnstore(connection: Connection, location: str) -> None:
+    """Make `drop_chunks` and retention policies fail on a chunk that is not frozen, by an object that depends on it."""
+    if not fetch_value(connection, "SELECT to_regprocedure(%s)", (f"warm.keep_chunk({regclass(location)})",)):
+        execute_format(connection, "CREATE FUNCTION warm.keep_chunk({}) RETURNS void LANGUAGE sql AS ''", location)
+        _unfreeze_chunk(connection, location)
 
 
 def _freeze_chunk(connection: Connection, location: str) -> None:

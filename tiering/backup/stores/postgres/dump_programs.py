@@ -59,7 +59,8 @@ def open_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: Dump
     options = ["--format=custom", "--compress=0", "--no-subscriptions", f"--lock-wait-timeout={LOCK_WAIT_SECONDS}s"]
     options.append(f"--snapshot={fetch_value(snapshot, 'SELECT pg_export_snapshot()')}")
     options += [f"--exclude-table={relation}" for relation in dumped.omitted]
-    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen. Only a superuser can turn that off.
+    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen, as ours were up to 0.4.0.
+    # Only a superuser can turn that off.
     startup_options = ""
     if dumped.has_timescale and fetch_value(snapshot, "SHOW is_superuser") == "on" and not is_behind_pooler(snapshot):
         startup_options = "-c timescaledb.restoring=on"
