@@ -311,7 +311,7 @@ class PostgresBackups(StoreBackups):
             backup = restored.moment.links[-1]
             version = int(str(backup.facts["server_version"])) // 10_000
             remarks.append(f"this is cluster {backup.incarnation}, of PostgreSQL {version}")
-        return RestoreResult("; ".join([str(restored.moment), *remarks]), restored.directory)
+        return RestoreResult("; ".join([str(restored.moment), *remarks, *restored.remarks]), restored.directory)
 
     def _scratch_postgres(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)

@@ -23,6 +23,7 @@ from tiering.backup.postgres.pgbackrest.records import RepositoryCatalogue, reco
 from tiering.backup.postgres.restore import RestoredDirectory
 from tiering.backup.postgres.wal.archive import LogArchive, newest_backup, segment_bytes_of
 from tiering.backup.stores.postgres.archiving import read_archiving_status
+from tiering.backup.stores.postgres.external_configuration import read_external_configuration
 from tiering.backup.stores.postgres.pgbackrest import GUIDE_HINT, PgBackRest
 from tiering.backup.stores.postgres.wal import WalServer, parse_segment_name
 from tiering.model.backup import Backup, BackupKind, BackupState, PgBackRestRules, StoreName, lsn_number, lsn_text
@@ -64,10 +65,11 @@ class PgBackRestBackups(PostgresBackups):
         """With `follow`, only record the owner's backups, and return the newest."""
         assert self.rules is not None
         repository, server_facts = admit_server(url, self.source, self.rules)
+        configuration = read_external_configuration(url)
         with self.records.lease(self.store, self.source, f"{kind} backup", now):
             if not self.rules.follows:
                 repository.back_up(kind)
-            return record_backups(self.records, self.source, repository, server_facts, now)[-1]
+            return record_backups(self.records, self.source, repository, server_facts, configuration, now)[-1]
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

@@ -24,6 +24,7 @@ from tiering.backup.plan import wal
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.clusters import choose_cluster, open_wal_scan
 from tiering.backup.postgres.disk_space import find_space_shortage
+from tiering.backup.postgres.external_configuration import list_left_out, restore_configuration
 from tiering.backup.postgres.pgbackrest.files import restore_files
 from tiering.backup.postgres.timelines import read_timelines, reserve_timeline
 from tiering.backup.postgres.wal.scan import CommitRecord, WalScan
@@ -32,6 +33,7 @@ from tiering.backup.stores.postgres.inspect import read_replay_position
 from tiering.backup.stores.postgres.manifest import verify_directory
 from tiering.backup.stores.postgres.programs import PgTools, configure_libraries, remove_visibility_maps
 from tiering.backup.stores.postgres.tablespaces import redirect_tablespaces
+from tiering.backup.stores.postgres.wal import UNLOGGED_ROWS
 from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
 from tiering.stores.postgres.restore_settings import allow_in_place_tablespaces, configure_recovery
@@ -81,11 +83,13 @@ class RestoredDirectory:
 
     Attributes:
         tablespaces: the original locations of the tablespaces that recovery creates inside the directory instead.
+        remarks: what else the server will lack, or have otherwise than the original.
     """
 
     directory: Path
     moment: ResolvedTarget
     tablespaces: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
 
 
 def restore_directory(
@@ -143,13 +147,24 @@ def restore_directory(
         is_reserved = purpose is not RestorePurpose.SCRATCH and not stop_point.links[-1].is_pgbackrest
         scan.archive.put_histories(into / "pg_wal", reserve_timeline(scan.archive) if is_reserved else 0)
         _mark_archived(into / "pg_wal")
+        remarks = _describe_omissions(stop_point.links[-1], into)
+        if purpose is not RestorePurpose.SCRATCH:  # which has settings and logins of its own
+            remarks += restore_configuration(catalogue.vault, stop_point.links[-1], into)
         configure_recovery(
             into, lsn_text(stop_point.stop), stop_point.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
         )
         configure_libraries(into, str(stop_point.links[-1].facts.get("preload", "")), scan.tools)
         if tablespaces:
             allow_in_place_tablespaces(into)
-    return RestoredDirectory(into, stop_point, tuple(tablespaces))
+    return RestoredDirectory(into, stop_point, tuple(tablespaces), tuple(remarks))
+
+
+def _describe_omissions(backup: Backup, directory: Path) -> list[str]:
+    omissions = list_left_out(backup)
+    # Earlier releases recorded no names, and our role may not see every database. `_init` marks them.
+    if UNLOGGED_ROWS not in "".join(omissions) and any(directory.glob("base/*/*_init")):
+        omissions = [*omissions, UNLOGGED_ROWS]
+    return [f"not in the backup: {omission}" for omission in omissions]
 
 
 def _choose_timeline(scan: WalScan, target: RecoveryTarget, backup_id: str | None) -> int:

@@ -17,10 +17,12 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.plan.incremental import select_parent
 from tiering.backup.plan.wal import WalRange
+from tiering.backup.postgres.external_configuration import save_configuration
 from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.keeper import WalKeeper, server_changed_error
 from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.backup.stores.postgres.base_tar import HashedTar, parse_start_lsn
+from tiering.backup.stores.postgres.external_configuration import read_external_configuration
 from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
@@ -81,6 +83,7 @@ def _stream_base_backup(
     started_at = time.monotonic()
     kind = BackupKind.INCREMENTAL if parent else BackupKind.FULL
     server = WalServer(url)
+    configuration = read_external_configuration(url)
     backup_id = new_backup_id(kind, now)
     prefix = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/"
     parent_manifest = catalogue.vault.fetch(parent.objects[0]) if parent else None
@@ -116,6 +119,7 @@ def _stream_base_backup(
         backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, position.system_id, now,
         ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (manifest_object, *parts), facts,
     )  # fmt: skip
+    new_backup = save_configuration(catalogue.vault, new_backup, configuration)
     catalogue.publish(new_backup)
     return new_backup
 

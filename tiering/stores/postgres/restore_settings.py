@@ -70,7 +70,8 @@ _LEGACY_SETTINGS = {_LEGACY_MARK, ("hot_standby", "off"), ("primary_conninfo", "
 
 _IN_PLACE = "allow_in_place_tablespaces = 'on'"
 _PATH_SETTING = re.compile(
-    r"\s*(?P<name>data_directory|include|include_if_exists|include_dir)\b[\s=]*('(?P<quoted>(''|[^'])*)'|(?P<bare>\S+))",
+    r"\s*(?P<name>data_directory|hba_file|ident_file|include|include_if_exists|include_dir)\b"
+    r"[\s=]*('(?P<quoted>(''|[^'])*)'|(?P<bare>\S+))",
     re.IGNORECASE,
 )
 _INCLUDE_DEPTH_MAX = 10
@@ -79,7 +80,7 @@ _INCLUDE_DEPTH_MAX = 10
 def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_copy: bool) -> None:
     """Make a data directory recover to the LSN `stop` at startup, and then open as a primary.
 
-    Configuration files that the original server kept elsewhere are not in the backup, so empty ones are created.
+    Missing configuration files are created empty.
     """
     for name in ("postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf", _SIGNAL):
         (directory / name).touch(mode=0o600)
@@ -91,7 +92,8 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
         lines.append(f"{_COMMENT}: this is a side copy, isolated from the primary.")
         lines += [f"{name} = '{value}'" for name, value in SIDE_COPY_SETTINGS.items()]
     _write_lines(file, [*lines, _INCLUDE])
-    _disable_data_directory(directory / "postgresql.conf", directory.resolve())
+    for name in ("postgresql.conf", "postgresql.auto.conf"):
+        _disable_foreign_paths(directory / name, directory.resolve())
     (directory / _SIGNAL).write_text(_RECOVERY.format(stop=stop, timeline=timeline))
     (directory / "standby.signal").unlink(missing_ok=True)
 
@@ -120,22 +122,26 @@ def allow_in_place_tablespaces(directory: Path) -> None:
     _write_lines(file, [*_read_lines(file), _IN_PLACE])
 
 
-def _disable_data_directory(file: Path, directory: Path, depth: int = 0) -> bool:
+def _disable_foreign_paths(file: Path, directory: Path, depth: int = 0) -> bool:
     """Comment out `data_directory` in a file and its includes: the server would start on the original's data.
 
     postgresql.auto.conf cannot override that setting. A file outside `directory` is never changed. If it has the
-    setting, the result is True, and the line that includes it is commented out instead.
+    setting, the result is True, and the line that includes it is commented out instead. So is any path
+    that this machine lacks, with which the server would not start.
     """
     if depth > _INCLUDE_DEPTH_MAX or not os.path.isfile(file) or not os.access(file, os.R_OK):
         return False
     lines, is_set = _read_lines(file), False
-    disable_in = partial(_disable_data_directory, directory=directory, depth=depth + 1)
+    disable_in = partial(_disable_foreign_paths, directory=directory, depth=depth + 1)
     for number, line in enumerate(lines):
         if match := _PATH_SETTING.match(line):
             name, path = match["name"].lower(), file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
             included_files = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
-            if name == "data_directory" or any(map(disable_in, included_files)):
+            if name == "data_directory" or (name.startswith("include") and any(map(disable_in, included_files))):
                 lines[number], is_set = f"# {line}  # disabled by `tiering restore`: it sets data_directory", True
+            elif name != "include_if_exists" and not os.access(path, os.R_OK):
+                lines[number] = f"# {line}  # disabled by `tiering restore`: it is missing here"
+                is_set = True
     if is_set and file.resolve().is_relative_to(directory):
         _write_lines(file, lines)
         return False

@@ -10,7 +10,9 @@ from functools import cached_property
 from typing_extensions import override
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.plan.external_configuration import ExternalConfiguration
 from tiering.backup.plan.pgbackrest import parse_backups
+from tiering.backup.postgres.external_configuration import save_configuration
 from tiering.backup.stores.postgres.pgbackrest import PgBackRest
 from tiering.errors import NotFound
 from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoreName
@@ -25,7 +27,12 @@ def repository_of(backup: Backup) -> PgBackRest:
 
 
 def record_backups(
-    catalogue: Catalogue, source: str, repository: PgBackRest, server_facts: Mapping[str, object], now: datetime
+    catalogue: Catalogue,
+    source: str,
+    repository: PgBackRest,
+    server_facts: Mapping[str, object],
+    configuration: ExternalConfiguration,
+    now: datetime,
 ) -> list[Backup]:
     """Record new backups, remove the records of those that pgBackRest has expired, and return all, oldest first.
 
@@ -37,9 +44,10 @@ def record_backups(
     if not backups:
         raise NotFound("follow", str(repository), "it has no online backup of this cluster", "Run `pgbackrest backup`.")
     listed_by_id = {listed.backup_id: listed for listed in catalogue.list_backups(STORE, source)}
-    for backup in backups:
+    for index, backup in enumerate(backups):
         if backup.backup_id not in listed_by_id:
-            catalogue.publish(backup)
+            backups[index] = save_configuration(catalogue.vault, backup, configuration)
+            catalogue.publish(backups[index])
     labels = {item["label"] for item in info["backup"]}
     for entry in _read_records(catalogue, source):
         if repository_of(entry.backup) == repository and entry.backup.facts["label"] not in labels:

@@ -23,6 +23,7 @@ from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
+from tiering.model.text import abbreviate
 from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, map_errors, translate_error
 from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track_session
@@ -37,6 +38,11 @@ _LONG = 0x0002
 DEFAULT_PORT = "5432"
 _RELOAD_SECONDS = 10.0
 _SETTINGS = {"statement_timeout": "0", "TimeZone": "UTC"}
+
+UNLOGGED_ROWS = "the rows of unlogged tables"
+_UNLOGGED_NAMES_MAX = 20
+_UNLOGGED = """SELECT format('%I.%s.%I', current_database(), relnamespace::regnamespace, relname) FROM pg_class
+               WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,19 +278,24 @@ class WalServer:
         keys = ("server_version", "wal_segment_bytes", "data_checksums", "summarize_wal", "superuser", "preload")
         facts = dict(zip(keys, row, strict=True)) | {"databases": [name for (name,) in databases]}
         facts["extensions"] = {}
+        unlogged_tables = []
         for (name,) in databases:
             with suppress(TieringError):  # a base backup also has the databases that our role may not connect to
-                facts["extensions"][name] = self._extensions(name)
+                facts["extensions"][name], tables = self._inspect_database(name)
+                unlogged_tables += tables
+        if unlogged_tables:
+            facts["left_out"] = [f"{UNLOGGED_ROWS} ({abbreviate(unlogged_tables, _UNLOGGED_NAMES_MAX)})"]
         return facts
 
     def _connect(self, parameters: dict[str, Any]) -> Any:
         return open_session(parameters, _SETTINGS, lambda connection: track_session(connection, self._url))
 
-    def _extensions(self, database: str) -> dict[str, str]:
-        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10}
-        with map_errors("list extensions of", database), closing(self._connect(dsn)) as connection:
+    def _inspect_database(self, database: str) -> tuple[dict[str, str], list[str]]:
+        """Return the versions of its extensions, and its unlogged tables."""
+        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "client_encoding": "UTF8"}
+        with map_errors("inspect", database), closing(self._connect(dsn)) as connection:
             rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")
-        return {str(name): str(version) for name, version in rows}
+            return dict(rows), [name for (name,) in fetch(connection, _UNLOGGED)]
 
 
 def connect_replication(url: SecretStr, application_name: str, startup_options: str = "") -> Any:

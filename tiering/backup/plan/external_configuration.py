@@ -1,0 +1,52 @@
+"""PostgreSQL's configuration from outside its data directory, and which of it a restored server may use."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+
+SETTINGS_FILE = "postgresql.conf"
+
+_PORTABLE_TEXT = re.compile(
+    r"(log_)?timezone|datestyle|lc_\w+|search_path|default_text_search_config|log_line_prefix|cluster_name"
+)
+"""Any other text may be a path, a command, a library or an address."""
+_MACHINE_SWITCH = re.compile(r"ssl|huge_pages|logging_collector|archive_mode|recovery_\w+")
+_SET_BY_RESTORE = ("data_directory", "config_file", "hba_file", "ident_file")
+
+
+@dataclass(frozen=True, slots=True)
+class ServerSetting:
+    """A setting's value. `is_text` says that PostgreSQL or a loaded extension defines it as a string."""
+
+    value: str = field(repr=False)
+    is_text: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ExternalConfiguration:
+    """What a base backup lacks. Both parts may contain passwords.
+
+    Attributes:
+        files: the text of each file that is elsewhere, by its usual name; None if it could not be saved.
+            That of postgresql.conf is empty, because `settings` has its contents.
+    """
+
+    files: dict[str, str | None] = field(default_factory=dict, repr=False)
+    settings: dict[str, ServerSetting] = field(default_factory=dict)
+
+
+def format_settings(settings: dict[str, ServerSetting]) -> tuple[list[str], list[str]]:
+    """Return lines for postgresql.conf, and the names of those that are comments because they depend on the machine."""
+    lines = []
+    disabled_names = []
+    for name, setting in settings.items():
+        if name in _SET_BY_RESTORE:
+            continue
+        value = setting.value.replace("\\", "\\\\").replace("'", "''").replace("\n", "\\n")
+        line = f"{name} = '{value}'"
+        if _MACHINE_SWITCH.fullmatch(name) or (setting.is_text and not _PORTABLE_TEXT.fullmatch(name)):
+            disabled_names.append(name)
+            line = f"# {line}"
+        lines.append(line)
+    return lines, disabled_names

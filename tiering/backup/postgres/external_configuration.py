@@ -1,0 +1,88 @@
+"""Save the configuration from outside the data directory beside a physical backup, and put it into a restored one.
+
+It is an object of its own, because it may contain passwords, and a backup's facts are copied to `tiering.backup`.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import cast
+
+from tiering import errors
+from tiering.backup.plan.external_configuration import (
+    SETTINGS_FILE,
+    ExternalConfiguration,
+    ServerSetting,
+    format_settings,
+)
+from tiering.backup.vault.encrypted import Vault
+from tiering.model.backup import Backup
+
+_FACT = "configuration_v1"
+_LOOPBACK_RULES = """\
+# Written by `tiering restore`: the backup does not have the original's rules.
+local all all peer
+host all all 127.0.0.1/32 scram-sha-256
+"""
+
+
+def save_configuration(vault: Vault, backup: Backup, configuration: ExternalConfiguration) -> Backup:
+    """Store the configuration, if there is any, and return the backup to publish."""
+    if not (configuration.files or configuration.settings):
+        return backup
+    name = f"{backup.prefix}configuration"
+    with suppress(errors.AlreadyExists):  # a run was killed before it had recorded this backup of pgBackRest
+        vault.put(name, json.dumps(asdict(configuration)).encode())
+    facts = {**backup.facts, _FACT: name}
+    if unsaved := [file for file, text in configuration.files.items() if text is None]:
+        facts["left_out"] = [*list_left_out(backup), f"{' and '.join(unsaved)} from outside the data directory"]
+    return replace(backup, facts=facts)
+
+
+def list_left_out(backup: Backup) -> list[str]:
+    """Say what a physical backup is known to lack."""
+    return cast(list[str], backup.facts.get("left_out", []))
+
+
+def restore_configuration(vault: Vault, backup: Backup, directory: Path) -> list[str]:
+    """Complete the configuration files of a restored directory, and say how they differ from the original's."""
+    remarks = []
+    try:
+        configuration = _read_configuration(vault, backup)
+    except (errors.CorruptCopy, errors.NotFound, errors.KeyMissing) as exc:  # the data is still worth restoring
+        configuration = ExternalConfiguration()
+        remarks.append(f"the configuration from outside the data directory is lost: {exc.cause}")
+    for name, text in configuration.files.items():
+        if text is not None:
+            (directory / name).unlink(missing_ok=True)  # a file that the original did not use
+            _append(directory / name, text)
+    if not (directory / SETTINGS_FILE).exists():
+        remarks.append(f"the backup has no {SETTINGS_FILE}, so its settings have their defaults")
+    lines, disabled_names = format_settings(configuration.settings)
+    if lines:
+        heading = "# Written by `tiering restore`: the settings from outside the data directory."
+        _append(directory / SETTINGS_FILE, "\n".join(["", heading, *lines, ""]))
+    if disabled_names:
+        remarks.append(f"review these settings, which are comments in {SETTINGS_FILE}: {', '.join(disabled_names)}")
+    rules = directory / "pg_hba.conf"
+    if not rules.exists() or not rules.stat().st_size:
+        _append(rules, _LOOPBACK_RULES)
+        remarks.append("pg_hba.conf is new, and allows only peer logins and passwords from 127.0.0.1")
+    return remarks
+
+
+def _read_configuration(vault: Vault, backup: Backup) -> ExternalConfiguration:
+    if _FACT not in backup.facts:
+        return ExternalConfiguration()
+    document = json.loads(vault.read(str(backup.facts[_FACT])))
+    files = {Path(name).name: text for name, text in document["files"].items()}
+    return ExternalConfiguration(files, {name: ServerSetting(**item) for name, item in document["settings"].items()})
+
+
+def _append(path: Path, text: str) -> None:
+    path.touch(mode=0o600)
+    with path.open("a", encoding="utf-8", errors="surrogateescape") as file:
+        file.write(text)
