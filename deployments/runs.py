@@ -12,7 +12,7 @@ from tiering.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer
 
 RETRY = "AwaitingRetry"
 WORKER_LABEL = "prefect.worker.name"
-BACKUP_FLOW = "flows.backup.backup"
+REPEATED_FLOWS = ("flows.backup.backup", "flows.verification.test_restore")
 IS_UNFINISHED = {"state": {"type": {"any_": UNFINISHED}}}
 IS_OPEN_TASK = {"state": {"type": {"any_": [*UNFINISHED, "SCHEDULED"]}}}
 """A task run that waits for a retry is Scheduled."""
@@ -59,11 +59,11 @@ def reconcile_worker(server: PrefectServer, worker: str) -> int:
 
 
 def _end_abandoned(server: PrefectServer, deployments: Collection[Entry], runs: list[Entry]) -> int:
-    """Mark the runs of dead workers as Crashed, and repeat the scheduled backups: the next may be a day away."""
+    """Mark the runs of dead workers as Crashed, and repeat backups and test restores: the next may be days away."""
     # A paused run waits in its process, so nothing would act on its approval. A suspended one gets a new process.
     runs = [run for run in runs if not run["state"]["state_details"].get("pause_reschedule")]
     count = mark_crashed(server, runs, "The worker exited before the run finished; detected at startup.")
-    backup_ids = {entry["id"] for entry in deployments if entry["entrypoint"] == BACKUP_FLOW and not entry["paused"]}
+    backup_ids = {entry["id"] for entry in deployments if entry["entrypoint"] in REPEATED_FLOWS and not entry["paused"]}
     for run in runs:
         # The new run is not `auto_scheduled`, so a backup that kills its worker is repeated only once.
         if run["deployment_id"] in backup_ids and run["auto_scheduled"] and run["state_type"] != "CANCELLING":

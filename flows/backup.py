@@ -55,7 +55,7 @@ def backup(
     if not sources:
         return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
-    backups = tasks.backup.take_backup.map(sources, store, kind, now, if_changed)
+    backups = tasks.backup.take_backup.map(sources, store, kind, now, if_changed, proof)
     verified = tasks.backup.verify.map(sources, backups, now)
     # One test restore at a time: each needs a scratch server, and disk space for all of its data.
     restored = [
@@ -68,7 +68,7 @@ def backup(
     proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
     tasks.backup.show_backups(proven)
     remarks = tasks.backup.list_remarks([*states_of(backups), *states_of(verified), *restored])
-    remarks += _mirror_catalogue()
+    remarks += mirror_catalogue()
     backup_ids = [backup_id for state in states_of(backups) if state.is_completed() and (backup_id := state.result())]
     if backup_ids or problems:
         summary = f"{plural(len(backup_ids), 'backup')} of {store} taken, {len(proven)} verified by a test restore"
@@ -92,7 +92,7 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
     """
     outcomes = tasks.backup.apply_retention(run_now(at), owner(), dry_run)
     tasks.backup.show_retention(outcomes, dry_run)
-    remarks = [] if dry_run else _mirror_catalogue()
+    remarks = [] if dry_run else mirror_catalogue()
     expired = sum(len(result.plan.removed) for result in outcomes)
     summary = f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}"
     summary = "; ".join([summary, *remarks])
@@ -127,7 +127,7 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     return conclude_run(FlowResult("no gap in the WAL or oplog archive of any server that has a backup"))
 
 
-def _mirror_catalogue() -> list[str]:
+def mirror_catalogue() -> list[str]:
     """Update the catalogue's copy in PostgreSQL. The bucket is authoritative, so a failure is only a remark."""
     state = tasks.backup.mirror_catalogue(return_state=True)
     return [] if state.is_completed() else [f"could not update the table tiering.backup: {error_of(state)}"]

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 NO_BACKUP = "no backup was taken"
 ALREADY_PROVEN = "a backup has passed a test restore already"
+NOTHING_TO_TEST = "no new backup needs a test restore"
 UNCHANGED = "nothing has changed since the newest backup"
 
 
@@ -50,7 +51,9 @@ def list_sources(store: StoreName, source: str | None) -> list[str]:
 
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
 @watch_progress()
-def take_backup(source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool) -> str | None:
+def take_backup(
+    source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool, proof: bool
+) -> str | None:
     """Take a backup and return its id.
 
     A full backup waits while another run holds the lease, and other kinds are skipped.
@@ -65,7 +68,7 @@ def take_backup(source: str, store: StoreName, kind: BackupKind, now: datetime, 
         if is_first:
             backup = steps.take_first(store, source)
         elif if_changed:
-            backup = steps.take_if_changed(store, source)
+            backup = steps.take_if_changed(store, source, proof=proof)
         else:
             backup = steps.take(store, kind, source)
     except (LeaseHeld, Unsupported) as exc:
@@ -101,6 +104,22 @@ def test_restore(source: str, backup_id: str | None, now: datetime) -> Catalogue
     except (LeaseHeld, Unsupported) as exc:
         return mark_skipped(_log_skip_reason(exc), None)
     return steps.catalogue.entry(backup_id)
+
+
+def list_kinds(store: StoreName) -> tuple[BackupKind, ...]:
+    """Return a store's kinds of backup, the full ones first."""
+    from tiering.policy.backups import KINDS
+
+    return KINDS[store]
+
+
+@task(name="test-restore newest backup", task_run_name="test-restore {store}/{source} {kind}", **EFFECT)
+@watch_progress()
+def test_restore_newest(source: str, store: StoreName, kind: BackupKind, now: datetime) -> CatalogueEntry | None:
+    """Test-restore the newest backup of a kind. An outage is retried, because the next run may be a week away."""
+    steps = _open_steps(now)
+    backup = steps.prove_newest(store, kind, source)
+    return steps.catalogue.entry(backup.backup_id) if backup else mark_skipped(NOTHING_TO_TEST, None)
 
 
 def list_remarks(states: Iterable[State[Any]]) -> list[str]:

@@ -115,5 +115,5 @@ def _find_scheduled(server: PrefectServer, store: StoreName) -> Entry | None:
 
 def _create_run(server: PrefectServer, deployment: Entry, start_at: datetime) -> None:
     state = {"type": "SCHEDULED", "state_details": {"scheduled_time": start_at.isoformat()}}
-    run = {"state": state, "tags": [FIRST_BACKUP_TAG]}
+    run = {"state": state, "tags": [FIRST_BACKUP_TAG], "parameters": {"proof": True}}
     server.request("POST", f"/deployments/{deployment['id']}/create_flow_run", run)

@@ -158,6 +158,16 @@ groups:
       description: Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the
         gap.
       runbook: docs/runbooks/alerts.md#archivegap
+  - alert: TestRestoreOverdue
+    expr: tiering_test_restore_overdue > 0
+    for: 1800s
+    labels:
+      severity: warning
+    annotations:
+      summary: No recent backup has passed a test restore.
+      description: Check the runs of the flow `test-restore` in Prefect, and that its schedule is on. `tiering verify --store
+        {{ reReplaceAll "/.*" "" $labels.store }} --prove` runs one now.
+      runbook: docs/runbooks/alerts.md#testrestoreoverdue
   - alert: RunCrashed
     expr: tiering_run_crashed > 0
     for: 60s

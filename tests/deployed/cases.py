@@ -125,7 +125,7 @@ disaster_recovery:
 """
 LOGICAL_BACKUPS = """\
 backup_strategy:
-  postgresql: {method: logical, full: every 4h, retention: 1d}
+  postgresql: {method: logical, full: every 4h, test_restore: every 12h, retention: 1d}
   lake: {full: every 1h, retention: 1h}
 disaster_recovery:
   tiers:

@@ -91,10 +91,21 @@ def repair_lake(project, name):
 def backup(project, name):
     store, _, kind = name.removeprefix("backup/").rpartition("-")
     project.wait_until_idle()  # an archiver starts the first backup of its server
+    if f"test-restore/{store}" in project.deployments():
+        project.wait_until(lambda: _proven_backups(project, store), "the first backup's test restore")
+        project.run_deployment(name)
+        assert project.catalogue().entries(StoreName(store))[-1].state is BackupState.VERIFIED
+        return
     before = _proven_backups(project, store)
     project.run_deployment(name)
     after = _proven_backups(project, store)
     assert {after[backup_id] for backup_id in after.keys() - before.keys()} == {kind}
+
+
+def restore_newest(project, name):
+    project.run_deployment(name)
+    newest = "SELECT state FROM tiering.backup WHERE store = %s ORDER BY began_at DESC LIMIT 1"
+    assert project.ledger(newest, (name.partition("/")[2],)) == [("PROVEN",)]
 
 
 def log_gaps(project, name):
@@ -186,6 +197,7 @@ STEPS = {
     "archive": archive,
     "rehydrate": rehydrate,
     "backup": backup,
+    "test-restore": restore_newest,
     "log-gaps": log_gaps,
     "dr-drill": drill,
     "recover": recover,

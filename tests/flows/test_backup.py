@@ -13,6 +13,7 @@ from prefect import get_client, tags
 from pydantic import SecretStr
 
 import tiering.sql
+from flows import verification
 from flows.backup import backup, backup_retention, log_gaps
 from flows.drill import dr_drill
 from tests.support.servers.faulty_proxy import FaultyProxy
@@ -185,3 +186,14 @@ def test_a_run_of_an_old_schedule_does_nothing_but_a_manual_one_backs_up(
     assert len(catalogue.entries()) == 2
     monkeypatch.delenv("TIERING_BACKUP_KEY")
     assert log_gaps(return_state=True).is_completed()
+
+
+@pytest.mark.slow
+def test_a_scheduled_test_restore_takes_the_newest_backup_and_fails_on_damage(catalogue: Catalogue) -> None:
+    assert verification.test_restore(FILES, return_state=True).name == "Skipped"
+    for hours in (1, 2, 3):
+        backup(FILES, FULL, proof=False, at=datetime.now(UTC) + timedelta(hours=hours))
+    catalogue.vault.discard([catalogue.entries()[-1].backup.objects[0].name])
+    names = [verification.test_restore(FILES, return_state=True).name for _ in range(3)]
+    assert names == ["Failed", "Completed", "Skipped"]
+    assert [entry.state for entry in catalogue.entries()] == ["VERIFIED", "PROVEN", "FAILED"]

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from flows import verification
 from flows.backup import backup
 from flows.drill import dr_drill
 from tests.support.servers.pgbackrest import PASSPHRASE, ArchivedServer, installed_programs
@@ -174,6 +175,8 @@ def test_the_owners_backups_are_followed_and_only_the_owner_expires_them(prefect
     built_in = shop.back_up("--no-prove")["backup_id"]
     shop.write_policy(FOLLOWED)
     with shop.entered():
+        assert backup("postgresql", if_changed=True, proof=False).backup_ids  # like a test restore without a verdict
+        assert backup("postgresql", if_changed=True, proof=False, return_state=True).name == "Skipped"
         assert backup("postgresql", if_changed=True).proven
         assert backup("postgresql", if_changed=True, return_state=True).name == "Skipped"
     assert len(server.backups()) == 1
@@ -237,3 +240,24 @@ def test_gaps_and_damage_are_reported_and_an_unreadable_repository_condemns_no_b
         server.configuration.write_text(other.configuration.read_text())
         assert "the server is cluster" in shop.tiering("backup", "postgresql", "--json").out
         assert not other.backups()
+
+
+def test_scheduled_test_restores_and_saved_configuration_cover_the_owners_backups(prefect, server, shop):
+    shop.write_policy(FOLLOWED.replace("follow: true", "follow: true, test_restore: weekly sat 06:00 UTC"))
+    shop.ok("install")
+    shop.sql("CREATE UNLOGGED TABLE sessions ()")
+    server.admin("ALTER ROLE owner SUPERUSER")
+    server.stop()
+    rules = (server.data / "pg_hba.conf").rename(server.directory / "rules.conf")
+    with (server.data / "postgresql.conf").open("a") as file:
+        file.write(f"hba_file = '{rules}'\n")
+    server.start()
+    for kind in ("full", "incr", "incr"):
+        server.pgbackrest("backup", f"--type={kind}")
+    with shop.entered():
+        verification.test_restore("postgresql")
+    assert states(shop) == ["PROVEN", "UPLOADED", "PROVEN"]
+    assert "shop.public.sessions" in shop.tiering("doctor", "--json").out
+    rules.unlink()
+    assert "shop.public.sessions" in restore(shop, server.directory / "copy").out
+    server.start_on(server.directory / "copy", choose_port(set()))

@@ -258,11 +258,12 @@ def has_proven_backup(catalogue: Catalogue, store: StoreName, source: str) -> bo
 
 
 def take_if_changed(
-    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime
+    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime, *, proof: bool = False
 ) -> Backup | None:
     """Take a snapshot of the application data or the configuration; return None if it would equal the newest one.
 
-    For a pgBackRest stanza that is followed, return its newest backup if that was not recorded yet.
+    For a pgBackRest stanza that is followed, return its newest backup if that was not recorded yet. With `proof`, also
+    if no test restore has given it a verdict, as after an outage or a kill.
 
     Raises:
         PermanentError: the source does not exist, or changes to this store cannot be detected without a backup.
@@ -271,7 +272,8 @@ def take_if_changed(
     from tiering.backup.files.take import backup_if_changed
 
     if store is StoreName.POSTGRESQL and (rules := read_strategy(settings).of(store)) and rules.is_followed:
-        known_ids = {listed.backup_id for listed in catalogue.list_backups(store, source)}
+        listing = catalogue.list_backups(store, source)
+        known_ids = {listed.backup_id for listed in listing if listed.records or not proof}
         newest = take_backup(settings, catalogue, store, BackupKind.FULL, source, now)
         return None if newest.backup_id in known_ids else newest
     backups = backups_of(catalogue, store, source)

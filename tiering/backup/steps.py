@@ -6,21 +6,32 @@ retried must not carry the time for which it was scheduled: it has the writes si
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.catalogue import Catalogue, ListedBackup, Progress, no_progress, parse_start_time
 from tiering.backup.interface import StoreBackups
 from tiering.backup.primary import is_of_another_cluster
 from tiering.backup.sources import sources_to_back_up
-from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.model.backup import CLOCK_AHEAD_MAX, Backup, BackupKind, BackupState, StoreName
 from tiering.settings import Settings
 
 
 def choose_sources(settings: Settings, store: StoreName, source: str | None) -> list[str]:
     """List the servers that a run backs up: the named one, or all that the settings have for the store."""
     return [source] if source else list(sources_to_back_up(settings, store))
+
+
+def newest_by_kind(listing: Iterable[ListedBackup]) -> dict[BackupKind, ListedBackup]:
+    """Return the newest backup of each kind that is neither FAILED nor dated in the future."""
+    date_max = datetime.now(UTC) + CLOCK_AHEAD_MAX
+    newest = {}
+    for listed in sorted(listing, key=lambda listed: listed.backup_id):
+        if listed.exists and listed.state is not BackupState.FAILED and parse_start_time(listed.backup_id) <= date_max:
+            newest[BackupKind(listed.backup_id.split("-")[1])] = listed
+    return newest
 
 
 @dataclass(frozen=True)
@@ -45,9 +56,9 @@ class BackupSteps:
 
         return self.catalogue.run_when_free(store, source, take_now) if kind is BackupKind.FULL else take_now()
 
-    def take_if_changed(self, store: StoreName, source: str) -> Backup | None:
+    def take_if_changed(self, store: StoreName, source: str, *, proof: bool = False) -> Backup | None:
         """Take a snapshot of files; return None if it would equal the newest one."""
-        return api.take_if_changed(self.settings, self.catalogue, store, source, self._now())
+        return api.take_if_changed(self.settings, self.catalogue, store, source, self._now(), proof=proof)
 
     def take_first(self, store: StoreName, source: str) -> Backup | None:
         """Find or take the backup for a source's first test restore; return None if it has had one."""
@@ -60,6 +71,23 @@ class BackupSteps:
     def prove(self, backup: Backup, progress: Progress = no_progress) -> None:
         """Verify a backup by a test restore."""
         self._backups_with(backup).prove(backup, self._now(), progress)
+
+    def prove_newest(self, store: StoreName, kind: BackupKind, source: str) -> Backup | None:
+        """Test-restore the newest backup of a kind; return None if it has passed already, or is superseded."""
+        rules = api.read_strategy(self.settings).of(store)
+        if rules and rules.is_followed:  # pgBackRest may have expired the newest backup on record
+            self.take(store, BackupKind.FULL, source)
+        newest = newest_by_kind(self.catalogue.list_backups(store, source))
+        listed = newest.get(kind)
+        if listed is None or listed.state is BackupState.PROVEN:
+            return None
+        if kind is BackupKind.INCREMENTAL and listed.backup_id < newest.get(BackupKind.FULL, listed).backup_id:
+            return None
+        backup = self.catalogue.read_entry(listed).backup
+        if listed.state is BackupState.UPLOADED:
+            self.verify(backup)
+        self.prove(backup)
+        return backup
 
     def list_caveats(self, backup: Backup) -> list[str]:
         """Say what a new backup lacks or cannot guarantee, in one sentence each."""

@@ -238,6 +238,14 @@ class BackupSchedule:
 
 
 @dataclass(frozen=True, slots=True)
+class RestoreSchedule:
+    """When a store's newest backups get a test restore: a cron expression in UTC, and the time between its runs."""
+
+    cron: str
+    interval: timedelta
+
+
+@dataclass(frozen=True, slots=True)
 class PgBackRestRules:
     """The keys of `method: pgbackrest`.
 
@@ -259,6 +267,7 @@ class StoreStrategy:
     Attributes:
         schedules: one per kind, in the order of the policy file.
         log_window: the PITR window; None without continuous archiving.
+        test_restore: None if every backup gets one at once.
     """
 
     store: StoreName
@@ -267,6 +276,7 @@ class StoreStrategy:
     log_window: timedelta | None = None
     method: BackupMethod = BackupMethod.AUTO
     pgbackrest: PgBackRestRules | None = field(default=None, kw_only=True)
+    test_restore: RestoreSchedule | None = field(default=None, kw_only=True)
 
     @property
     def is_followed(self) -> bool:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, parse_start_time
+from tiering.backup.catalogue import Catalogue, ListedBackup, parse_start_time
 from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
 from tiering.monitor.plan.coverage import backup_age_max
+from tiering.policy.backups import longest_backup_gap
 from tiering.settings import Settings
 
 ARCHIVE_LAG_MAX = timedelta(seconds=15)
@@ -17,17 +18,19 @@ CLOCK_SKEW_MAX = timedelta(minutes=5)
 
 
 def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
-    """Compare each source's newest backup with its schedule. Only the names of the catalogue's records are read."""
+    """Compare each source's newest backup and test restore with their schedules, by the names of the records."""
     now = datetime.now(UTC)
     values, details = {}, {}
     for strategy in api.read_strategy(settings).stores:
         age_max = backup_age_max(strategy)
         for source in sources_to_back_up(settings, strategy.store):
-            times = [
-                parse_start_time(item.backup_id)
-                for item in catalogue.list_backups(strategy.store, source)
-                if item.exists and item.state is not BackupState.FAILED
-            ]
+            listing = catalogue.list_backups(strategy.store, source)
+            usable = [listed for listed in listing if listed.exists and listed.state is not BackupState.FAILED]
+            times = [parse_start_time(listed.backup_id) for listed in usable]
+            if strategy.test_restore:
+                interval = max(strategy.test_restore.interval, longest_backup_gap(strategy))
+                series = Series("test_restore_overdue", f"{strategy.store}/{source}")
+                values[series] = float(now - _untested_since(listing, now) > 2 * interval)
             newest = max((at for at in times if at <= now + CLOCK_SKEW_MAX), default=None)
             series = Series("backup_overdue", f"{strategy.store}/{source}")
             if newest is None:
@@ -50,3 +53,10 @@ def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
     values = {series: float(len(texts)) for series, texts in problems.items()}
     details = {series: f"Found: {'; '.join(texts)}" for series, texts in problems.items() if texts}
     return Sample(values, details=details)
+
+
+def _untested_since(listing: list[ListedBackup], now: datetime) -> datetime:
+    """Return when the last test restore passed, or else when the first backup began."""
+    passed = [listed.proven_at for listed in listing if listed.proven_at and listed.proven_at <= now + CLOCK_SKEW_MAX]
+    first_at = min((parse_start_time(listed.backup_id) for listed in listing if listed.exists), default=now)
+    return max(passed, default=first_at)

@@ -55,6 +55,7 @@ from tiering.monitor.postgres_server import check_postgres_server
 from tiering.monitor.readers import check_readers
 from tiering.monitor.recovery import check_aof, check_mongo_recovery, check_probes, check_slots
 from tiering.monitor.replication import check_replication
+from tiering.monitor.restores import check_restores
 from tiering.monitor.schedules import check_schedules
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.policy.lint import LintSeverity
@@ -119,6 +120,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("regions", partial(check_replication, settings))
         yield from _run_check("policy", partial(check_aof, settings))
         yield from _run_check("policy", partial(check_mongo_recovery, settings))
+        yield from _run_check("policy", partial(check_restores, settings))
         yield from check_schedules(stores, settings.policies)
 
 

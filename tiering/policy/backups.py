@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -13,11 +14,12 @@ from tiering.model.backup import (
     BackupSchedule,
     BackupStrategy,
     PgBackRestRules,
+    RestoreSchedule,
     StoreName,
     StoreStrategy,
 )
 from tiering.policy.reader import PolicyKey, read_sections
-from tiering.policy.schedules import read_interval_minutes
+from tiering.policy.schedules import cron_every_minutes, read_interval_minutes
 
 SECTION = "backup_strategy"
 LOG = "log"
@@ -26,6 +28,8 @@ PGBACKREST_KEYS = ("stanza", "repo", "follow")
 CONTINUOUS = "continuous"
 ON_CHANGE = "on change"
 RETENTION = "retention"
+TEST_RESTORE = "test_restore"
+EVERY_BACKUP = "every backup"
 KINDS = {
     StoreName.POSTGRESQL: (BackupKind.FULL, BackupKind.INCREMENTAL),
     StoreName.MONGODB: (BackupKind.FULL,),
@@ -38,6 +42,8 @@ KINDS = {
 
 LOG_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 _DAILY = re.compile(r"daily (?:at )?([01]\d|2[0-3]):([0-5]\d)(?: ([A-Za-z]+))?")
+_WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+_WEEKLY = re.compile(rf"weekly ({'|'.join(_WEEKDAYS)}) ([01]\d|2[0-3]):([0-5]\d) UTC")
 _STANZA = re.compile(r"\w[\w.-]*")
 _SCHEDULE_HINT = "Write `daily 02:00 UTC`, `every 4h` or `every 15min` (from midnight UTC), or a list of these."
 
@@ -98,7 +104,7 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
 
 def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
     kinds = KINDS[store]
-    keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else [])]
+    keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else []), TEST_RESTORE]
     fields = at.read_mapping(body, [*keys, METHOD, *PGBACKREST_KEYS] if store is StoreName.POSTGRESQL else keys)
     method = _read_method(fields, at)
     if BackupKind.FULL not in fields:
@@ -110,6 +116,9 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
     used_kinds = [str(schedule.kind) for schedule in schedules] + ([LOG] if LOG in fields else [])
     retention = _read_retention(fields.get(RETENTION), used_kinds, at / RETENTION)
     _check_retention(schedules, retention, at / RETENTION)
+    test_restore = _read_test_restore(fields.get(TEST_RESTORE, EVERY_BACKUP), at / TEST_RESTORE)
+    if test_restore and method is not BackupMethod.PGBACKREST and test_restore.interval > longest_pause(schedules[0]):
+        _check_proven_retention(test_restore.interval, retention, at / RETENTION)
     return StoreStrategy(
         store,
         schedules,
@@ -117,7 +126,33 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
         retention.get(LOG),
         method,
         pgbackrest=_read_pgbackrest(fields, method, at),
+        test_restore=test_restore,
     )
+
+
+def _read_test_restore(text: object, at: PolicyKey) -> RestoreSchedule | None:
+    words = " ".join(str(text).split())
+    if words == EVERY_BACKUP:
+        return None
+    if match := _WEEKLY.fullmatch(words):
+        return RestoreSchedule(f"{int(match[3])} {int(match[2])} * * {_WEEKDAYS.index(match[1])}", timedelta(days=7))
+    if _DAILY.fullmatch(words):
+        [start] = _read_times(words, at)
+        return RestoreSchedule(f"{start.minute} {start.hour} * * *", timedelta(days=1))
+    if minutes := read_interval_minutes(words, at):
+        return RestoreSchedule(cron_every_minutes(minutes), timedelta(minutes=minutes))
+    hint = f"Write `{EVERY_BACKUP}`, `every 12h`, `daily 06:00 UTC` or `weekly sat 06:00 UTC`."
+    raise at.error(f"{text!r} is not a schedule", hint)
+
+
+def _check_proven_retention(interval: timedelta, retention: dict[str, timedelta], at: PolicyKey) -> None:
+    """Two PROVEN backups and one before the PITR window always stay. Erasures and the sweep rely on the stated age."""
+    kept_for = interval + max(interval, retention.get(LOG, timedelta()))
+    if retention[BackupKind.FULL] < kept_for:
+        days = math.ceil(kept_for / timedelta(days=1))
+        cause = f"with this {TEST_RESTORE}, the full backups that have passed one must stay for up to {days}d"
+        hint = f"Raise only the retention of full backups to {days}d, or test more often."
+        raise (at / BackupKind.FULL).error(cause, hint)
 
 
 def _read_method(fields: Mapping[str, object], at: PolicyKey) -> BackupMethod:
@@ -230,15 +265,24 @@ def _read_period(value: object, at: PolicyKey) -> timedelta:
 
 def longest_pause(schedule: BackupSchedule) -> timedelta:
     """Return the longest interval between two scheduled backups."""
-    moments = [timedelta(hours=start.hour, minutes=start.minute) for start in schedule.times]
-    next_moments = [*moments[1:], moments[0] + timedelta(days=1)]
-    return max(after - before for before, after in zip(moments, next_moments, strict=True))
+    return max(_list_pauses([schedule]))
 
 
 def longest_backup_gap(strategy: StoreStrategy) -> timedelta:
     """Return the longest interval between two scheduled backups of any kind."""
-    times = sorted({start for schedule in strategy.schedules for start in schedule.times})
-    return longest_pause(BackupSchedule(BackupKind.FULL, tuple(times)))
+    return max(_list_pauses(strategy.schedules))
+
+
+def shortest_backup_gap(strategy: StoreStrategy) -> timedelta:
+    """Return the shortest interval between two scheduled backups of any kind."""
+    return min(_list_pauses(strategy.schedules))
+
+
+def _list_pauses(schedules: Iterable[BackupSchedule]) -> list[timedelta]:
+    times = sorted({start for schedule in schedules for start in schedule.times})
+    moments = [timedelta(hours=start.hour, minutes=start.minute) for start in times]
+    next_moments = [*moments[1:], moments[0] + timedelta(days=1)]
+    return [after - before for before, after in zip(moments, next_moments, strict=True)]
 
 
 def list_due_backups(

@@ -308,20 +308,28 @@ def _needs_to_restore(stores: Collection[StoreName]) -> frozenset[str]:
 
 
 def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
-    """Yield a deployment for each kind of backup of a store, at the times of `backup_strategy`."""
+    """Yield a deployment for each kind of backup of a store, and for its test restores if they have a schedule."""
     store, needs = str(strategy.store), _needs_to_restore([strategy.store])
+    tags = ("backup", store)
+    proof = strategy.test_restore is None
+    check = " by a test restore" if proof else ""
+    if strategy.test_restore:
+        name = _to_kebab_case(store)
+        text = f"Verifies the newest backup of each kind of {store} by a test restore."
+        times = _cron_schedule(strategy.test_restore.cron, f"test-restore-{name}")
+        yield Deployment("verification.test_restore", name, text, tags, {"store": store, "source": None}, times, needs)
     for schedule in strategy.schedules:
-        name, tags = _to_kebab_case(f"{store}-{schedule.kind}"), ("backup", store)
+        name = _to_kebab_case(f"{store}-{schedule.kind}")
         frequency, content = _BACKUPS[name]
-        values = {"store": store, "kind": str(schedule.kind), "source": None, "proof": True, "if_changed": False}
+        values = {"store": store, "kind": str(schedule.kind), "source": None, "proof": proof, "if_changed": False}
         crons = zip(_cron_expressions(schedule), _numbered_slugs(f"backup-{name}-{frequency}"), strict=False)
         times = tuple(Schedule(cron, slug=slug) for cron, slug in crons)
         if strategy.is_followed:  # one deployment finds backups of every kind, whenever they end
-            text = "Records the backups that pgBackRest has taken, and verifies the newest by a test restore."
+            text = f"Records the backups that pgBackRest has taken, and verifies the newest{check}."
             times = _cron_schedule("7-59/15 * * * *", f"backup-{store}-follow")
             yield Deployment("backup.backup", name, text, tags, values | {"if_changed": True, "at": None}, times, needs)
             return
-        text = f"Takes {content}, and verifies it by a test restore."
+        text = f"Takes {content}, and verifies it{check}."
         yield Deployment("backup.backup", name, text, tags, values | {"at": None}, times, needs)
         can_compare = strategy.store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
         if schedule.on_change and schedule.kind is BackupKind.FULL and can_compare:

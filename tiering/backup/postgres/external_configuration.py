@@ -57,19 +57,18 @@ def restore_configuration(vault: Vault, backup: Backup, directory: Path) -> list
         remarks.append(f"the configuration from outside the data directory is lost: {exc.cause}")
     for name, text in configuration.files.items():
         if text is not None:
-            (directory / name).unlink(missing_ok=True)  # a file that the original did not use
-            _append(directory / name, text)
+            _write(directory / name, "w", text)  # the original did not use the file that may be there
     if not (directory / SETTINGS_FILE).exists():
         remarks.append(f"the backup has no {SETTINGS_FILE}, so its settings have their defaults")
     lines, disabled_names = format_settings(configuration.settings)
     if lines:
         heading = "# Written by `tiering restore`: the settings from outside the data directory."
-        _append(directory / SETTINGS_FILE, "\n".join(["", heading, *lines, ""]))
+        _write(directory / SETTINGS_FILE, "a", "\n".join(["", heading, *lines, ""]))
     if disabled_names:
         remarks.append(f"review these settings, which are comments in {SETTINGS_FILE}: {', '.join(disabled_names)}")
     rules = directory / "pg_hba.conf"
     if not rules.exists() or not rules.stat().st_size:
-        _append(rules, _LOOPBACK_RULES)
+        _write(rules, "w", _LOOPBACK_RULES)
         remarks.append("pg_hba.conf is new, and allows only peer logins and passwords from 127.0.0.1")
     return remarks
 
@@ -82,7 +81,7 @@ def _read_configuration(vault: Vault, backup: Backup) -> ExternalConfiguration:
     return ExternalConfiguration(files, {name: ServerSetting(**item) for name, item in document["settings"].items()})
 
 
-def _append(path: Path, text: str) -> None:
+def _write(path: Path, mode: str, text: str) -> None:
     path.touch(mode=0o600)
-    with path.open("a", encoding="utf-8", errors="surrogateescape") as file:
+    with path.open(mode, encoding="utf-8", errors="surrogateescape") as file:
         file.write(text)

@@ -117,6 +117,10 @@ ALERTS = (
           "The WAL or oplog archive has a gap or lags, so some times cannot be recovered.",
           "Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the "
           "gap.", repeat_seconds=WEEK),
+    AlertRule("TestRestoreOverdue", "test_restore_overdue", 0.0, 1800, AlertSeverity.WARNING,
+          "No recent backup has passed a test restore.",
+          "Check the runs of the flow `test-restore` in Prefect, and that its schedule is on. "
+          "`tiering verify --store {store} --prove` runs one now.", repeat_seconds=WEEK),
     AlertRule("RunCrashed", "run_crashed", 0.0, 60, AlertSeverity.WARNING,
           "The process of a flow run has died.",
           "`prefect deployment run {subject}` repeats it now. Unless its worker was stopped, check in `dmesg` whether "

@@ -34,6 +34,7 @@ _DEPENDENCIES = {
     "RunCrashed": (*_STORES, "prefect"),
     "RunsLate": (*_STORES, "prefect"),
     "BackupOverdue": _BACKUP_LOCATIONS,
+    "TestRestoreOverdue": _BACKUP_LOCATIONS,
     "ErrorRateHigh": (*_DATABASES, "s3", "redis"),
     "GatewayRecallsFail": (*_DATABASES, "s3"),
     "FollowLags": _DATABASES,

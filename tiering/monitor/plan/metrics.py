@@ -93,6 +93,7 @@ METRICS = (
         "repaired_objects", "count", "dataset", "Lake objects restored from another copy in the last day."
     ),
     MetricDefinition("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
+    MetricDefinition("test_restore_overdue", "count", "store", "1 if two scheduled test restores have not passed."),
     MetricDefinition("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
     MetricDefinition("gateway_connections", "count", "", "Client connections of the gateway."),
     MetricDefinition(

@@ -1,0 +1,64 @@
+"""The checks of `tiering doctor` for what a restore would take and lack. They read a few records of each source."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import cast
+
+from tiering import errors
+from tiering.backup.api import read_strategy
+from tiering.backup.catalogue import Catalogue, ListedBackup, open_catalogue
+from tiering.backup.postgres.external_configuration import list_left_out
+from tiering.backup.sources import sources_of
+from tiering.backup.steps import newest_by_kind
+from tiering.model.backup import BackupKind, BackupState, StoreName, StoreStrategy
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.monitor.plan.restore_times import TimedRestore, check_interval, check_rto, check_snapshot
+from tiering.policy.recovery import find_objectives
+from tiering.settings import Settings, read_policies
+
+_LEFT_OUT_REMEDY = "See docs/guides/backups.md#what-a-physical-backup-lacks."
+
+
+def check_restores(settings: Settings) -> Iterator[DoctorRemark]:
+    """Evaluate the newest backups and test restores of every source."""
+    objectives = find_objectives(read_policies(settings.policies), str(settings.policies))
+    tiers = objectives.tiers if objectives else ()
+    with suppress(errors.TieringError):  # other checks report the policy, the key and the backup location
+        catalogue = open_catalogue(settings)
+        for rules in read_strategy(settings).stores:
+            rto = min((tier.rto for tier in tiers if rules.store in tier.stores), default=None)
+            for source in sources_of(settings, rules.store):
+                with suppress(errors.KeyMissing, errors.CorruptCopy):  # `tiering backups` shows those
+                    yield from _check_source(catalogue, rules, source, rto)
+
+
+def _check_source(
+    catalogue: Catalogue, rules: StoreStrategy, source: str, rto: timedelta | None
+) -> Iterator[DoctorRemark]:
+    server = f"{rules.store}/{source}"
+    listing = catalogue.list_backups(rules.store, source)
+    newest = newest_by_kind(listing).get(BackupKind.FULL)
+    if newest is None:
+        return
+    backup = catalogue.read_entry(newest).backup
+    proven = newest_by_kind([listed for listed in listing if listed.proven_at])
+    restores = [_read_timing(catalogue, listed) for listed in proven.values()]
+    yield from check_interval(server, rules, restores)
+    if rto and rules.store is not StoreName.LAKE:  # its test restore reads only what has changed
+        yield from check_rto(server, restores, backup.size_bytes, rto)
+    if rules.store is StoreName.POSTGRESQL:
+        yield from check_snapshot(server, backup)
+        for text in list_left_out(backup):
+            yield DoctorRemark(server, "contents", DoctorVerdict.LIMIT, f"not in the backup: {text}", _LEFT_OUT_REMEDY)
+
+
+def _read_timing(catalogue: Catalogue, listed: ListedBackup) -> TimedRestore:
+    records = [record for record in listed.records if record.state is BackupState.PROVEN]
+    details = cast(dict[str, float], catalogue.read_check(records[-1])["details"])
+    seconds = details.get("seconds", 0)
+    open_seconds = details.get("restore_seconds", seconds) + details.get("start_seconds", 0)
+    backup = catalogue.read_entry(listed).backup
+    return TimedRestore(backup, timedelta(seconds=seconds), timedelta(seconds=open_seconds))
