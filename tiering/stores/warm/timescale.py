@@ -38,6 +38,9 @@ from tiering.stores.warm.native import NativeWarm, WarmTables, select_all, table
 from tiering.stores.warm.segments import SEGMENT_ROWS
 
 _BATCH_BYTES = 64 << 20
+_COMPRESSED_TABLE = """SELECT nspname || '.' || relname FROM _timescaledb_catalog.compression_settings
+                       JOIN pg_class c ON c.oid = compress_relid JOIN pg_namespace n ON n.oid = relnamespace
+                       WHERE relid = %s::regclass"""
 _COLUMNSTORE_CHUNKS = """SELECT chunk_schema || '.' || chunk_name FROM timescaledb_information.chunks
                          WHERE hypertable_schema = %s AND hypertable_name = %s AND is_compressed"""
 
@@ -258,6 +261,10 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
     execute_format(connection, "ALTER TABLE {} SET ({})", table, options)
     # A statement trigger on the hypertable: before 2.29 a frozen columnstore chunk still allows DELETE, and a row
     # outside any unit would create an unrecorded chunk. Applications write to the hot table.
+    _refuse_statements(connection, table)
+
+
+def _refuse_statements(connection: Connection, table: str) -> None:
     trigger = """CREATE OR REPLACE TRIGGER sealed_table BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {}
                  FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_sealed_write()"""
     execute_format(connection, trigger, table)
@@ -283,10 +290,13 @@ def _limit_batch_rows(connection: Connection, location: str, columns: Sequence[C
 
 
 def _protect_columnstore(connection: Connection, location: str) -> None:
-    """Make `drop_chunks` and retention policies fail on a chunk that is not frozen, by an object that depends on it."""
+    """Unfreeze a chunk. A function that depends on it makes `drop_chunks` and retention policies fail instead."""
     if not fetch_value(connection, "SELECT to_regprocedure(%s)", (f"warm.keep_chunk({regclass(location)})",)):
         execute_format(connection, "CREATE FUNCTION warm.keep_chunk({}) RETURNS void LANGUAGE sql AS ''", location)
         _unfreeze_chunk(connection, location)
+        _refuse_statements(connection, location)  # row triggers do not see compressed rows
+        # A TRUNCATE of the chunk becomes one of the internal table that has those rows.
+        _refuse_statements(connection, fetch_value(connection, _COMPRESSED_TABLE, (regclass(location),)))
 
 
 def _freeze_chunk(connection: Connection, location: str) -> None:
