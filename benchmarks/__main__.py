@@ -24,6 +24,7 @@ from benchmarks import (
     drill,
     gateway,
     loading,
+    lookups,
     mirror,
     monitor,
     pgbackrest,
@@ -76,6 +77,7 @@ GROUPS = tuple(
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading, client),
+        lookups,
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
         idle,
         wide,

@@ -7,11 +7,12 @@ from collections import Counter
 
 from tiering.lake_service.plan import scram, statements, wire
 
-DECLARE = 'DECLARE c1 CURSOR FOR\nSELECT f1, hf2 FROM t."-10_100" WHERE ((files <> $1::text))'
+DECLARE = 'DECLARE c1 CURSOR FOR\nSELECT f1, f2 FROM t."-10_100" WHERE ((files <> $1::text))'
+PROBE = 'DECLARE c1 CURSOR FOR\nSELECT f1 FROM "t probe"."-10_100" WHERE ((scan IS DISTINCT FROM $1::text))'
 FILE_LIST = "0 50 s3://lake/a\n50 150 s3://lake/b"
 STARTUP = wire.PROTOCOL_VERSION.to_bytes(4) + wire.strings("user", "tiering", "")
 PIECES = [*(bytes([byte]) for byte in b"'\"\\()$;-09 \n\0\xff"), b"$9$", b"$1$", b"9" * 5000, "²٣".encode()]
-PIECES += [b" AND ", b" OR ", b" = ", b" f1", b" hf3", b" LIMIT 1", b" ORDER BY hf1", b"\xff" * 4, b"9" * 11]
+PIECES += [b" AND ", b" OR ", b" = ", b" f1", b" f3", b" LIMIT 1", b" ORDER BY f1", b"\xff" * 4, b"9" * 11]
 
 
 def bind(*values):
@@ -21,7 +22,7 @@ def bind(*values):
 
 def parse(content):
     statement = statements.parse_statement(text := wire.decode_text(content), [FILE_LIST, "5"])
-    if isinstance(statement, statements.Declare):
+    if isinstance(statement, statements.Declare) and statement.scan:
         where = re.sub(r"'[^']*'", "''", text.partition(" WHERE ")[2])
         assert not re.search(r"[( ]f[0-9]+[) ]|[^)]$", where), "it accepted what PostgreSQL does not check again"
 
@@ -32,8 +33,9 @@ def verify(content):
 
 
 SAMPLES = [
-    (parse, f"{DECLARE} AND ((hf2 = E'a''\\\\ and more'::text)) AND (((-5) = hf1))".encode()),
-    (parse, f"{DECLARE} AND ((hf2 = ($2::integer + 1))) AND ((hf1 = 7))".encode()),
+    (parse, f"{PROBE} AND ((f2 = E'a''\\\\ and more'::text)) AND (((-5) = f1))".encode()),
+    (parse, f"{PROBE} AND ((f2 = ($2::integer + 1))) AND ((f1 = ANY ('{{7,NULL}}'::bigint[])))".encode()),
+    (parse, f"{DECLARE} AND ((scan IS DISTINCT FROM $2::text))".encode()),
     (parse, b"FETCH 1000 FROM c1"),
     (parse, b"ROLLBACK TO SAVEPOINT s2; RELEASE SAVEPOINT s2"),
     (lambda content: statements.parse_statement(DECLARE, [wire.decode_text(content)]), FILE_LIST.encode()),

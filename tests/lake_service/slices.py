@@ -75,13 +75,13 @@ class SlicedTable(Installation):
             yield service
 
     def create_slice(self, begin=BEGIN, end=END):
-        """Create the foreign table `slice.t`, with a hint for each column, and the view `slice.cold` of its rows."""
+        """Create the foreign table `slice.t`, with a plain `hf1` for `f1`, and the view `slice.cold` of its rows."""
         columns = self.sql("SELECT field_id, name, pg_type FROM tiering.lake_column WHERE is_live ORDER BY attnum")
         self.sql(
             f"""DROP SCHEMA IF EXISTS slice CASCADE; CREATE SCHEMA slice;
             {"".join(f"CREATE DOMAIN slice.f{field} AS {kind};" for field, _, kind in columns)}
-            CREATE FOREIGN TABLE slice.t ({"".join(f"f{n} slice.f{n}, hf{n} {kind}, " for n, _, kind in columns)}
-                files text) SERVER {SERVER}
+            CREATE FOREIGN TABLE slice.t ({"".join(f"f{n} slice.f{n}, " for n, _, _ in columns)}
+                hf1 int OPTIONS (column_name 'f1'), files text) SERVER {SERVER}
                 OPTIONS (schema_name 't', table_name '{begin.timestamp():.0f}_{end.timestamp():.0f}');
             CREATE VIEW slice.cold AS SELECT {", ".join(f"f{n}::{kind} AS {name}" for n, name, kind in columns)}
                 FROM slice.t WHERE files <> {FILES}"""

@@ -116,9 +116,15 @@ def test_a_reader_waits_its_turn_and_an_idle_transaction_gives_way(table):
 
 
 def test_readers_sessions_cursors_and_messages_are_limited(table):
-    with table.served(readers=1, wait_seconds=0, reader_bytes=1 << 13) as service, table.direct(service) as cursor:
-        with pytest.raises(psycopg2.errors.OutOfMemory):
-            list(map(lambda number: declare(table, cursor, f"c{number}"), range(1, 10)))
+    with (
+        table.served(reader_bytes=1 << 13) as service,
+        table.direct(service) as cursor,
+        pytest.raises(psycopg2.errors.OutOfMemory),
+    ):
+        list(map(lambda number: declare(table, cursor, f"c{number}"), range(1, 10)))
+    with table.served(readers=1, wait_seconds=0) as service, table.direct(service) as cursor:
+        declare(table, cursor)
+        cursor.execute("FETCH 1 FROM c1")
         assert table.refusal().startswith("53300")
         assert table.refusal("SELECT FROM slice.t WHERE files <> (SELECT repeat('x', 99999))").startswith("53300")
         assert b"54000" in exchange(socket_of(cursor), b"Q" + (9 << 20).to_bytes(4))

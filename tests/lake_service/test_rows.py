@@ -42,13 +42,13 @@ def test_a_slice_has_only_the_rows_of_its_range(table):
 
 @pytest.mark.slow
 def test_hints_prune_or_are_ignored(table):
-    pruning = [(3, "E'it''s \\\\ 业\\n'"), (3, "'$1'"), (3, "(SELECT 'a')"), (4, f"'{'f' * 32}'"), (6, "'a'")]
+    pruning = [(3, "E'it''s \\\\ 业\\n'"), (3, "'$1'"), (3, "(SELECT '')"), (4, f"'{'f' * 32}'"), (6, "'a'")]
     pruning += [(5, "-5"), (5, "5000000000"), (5, "'-9223372036854775808'"), (5, "(SELECT NULL::int)")]
+    pruning += [(3, "ANY (ARRAY(SELECT DISTINCT c3 FROM twin))"), (5, "ANY (ARRAY[(SELECT -5), 7])")]
     with table.served() as service:
         for field, value in [*pruning, (5, "(SELECT 1) - 6"), (7, "'a'"), (8, "'0.1'")]:
             before = service.counts["rows"]
-            where = f"files <> {FILES} AND f{field} = hf{field} AND f{field} = {value}"
-            ids = table.sql(f"SELECT f1 FROM slice.t WHERE {where} ORDER BY 1")
+            ids = table.sql(f"SELECT id FROM history.t WHERE id <= 2500 AND c{field} = {value} ORDER BY 1")
             assert ids == table.sql(f"SELECT id FROM twin WHERE c{field} = {value} ORDER BY 1"), value
             assert service.counts["rows"] - before == (len(ids) if (field, value) in pruning else 2500), value
 
@@ -56,7 +56,7 @@ def test_hints_prune_or_are_ignored(table):
 @pytest.mark.slow
 def test_what_postgresql_would_not_check_again_is_refused(table):
     with table.served():
-        for rest in ("AND hf1 > 5", "AND hf1 IN (1, 2)", "AND hf1 = hf5", "ORDER BY hf1", "LIMIT 1", "FOR UPDATE"):
+        for rest in ("AND hf1 > 5", "AND hf1 IN (1, 2)", "AND hf1 = 5", "ORDER BY hf1", "LIMIT 1", "FOR UPDATE"):
             assert table.refusal(f"SELECT hf1 FROM slice.t WHERE files <> {FILES} {rest}").startswith("0A000"), rest
         assert table.refusal("SELECT f1 FROM slice.t").startswith("0A000")
         table.sql("ALTER FOREIGN TABLE slice.t OPTIONS (ADD updatable 'true'), ADD f99 int")
@@ -121,12 +121,13 @@ def test_it_follows_migrations_and_refuses_unconverted_values(fresh_settings, tm
 def test_rows_that_cannot_be_read_are_an_error(fresh_settings, tmp_path):
     site = SlicedTable.create(fresh_settings, tmp_path, "amount float8", "sin(n)", rows=400)
     key = max(key for key in site.lake_keys() if key.endswith(".parquet"))
-    with site.served():
+    with site.served() as service:
         site.assert_same()
         damage.flip_bit(site, key)
         assert site.refusal().startswith("XX001")
         site.destroy_object(key)
-        assert f"{key} is missing" in site.refusal()
+        assert "is missing" in site.refusal()
+        assert f"{key} is missing" in service.log[-1]
         site.create_slice(BEGIN, BEGIN + timedelta(days=31))
         site.assert_same("at < '2025-02-01Z'")
         with site.entered(), open_current_stores() as stores:

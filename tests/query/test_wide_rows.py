@@ -46,7 +46,7 @@ def test_export_has_bounded_memory(site):
 @pytest.mark.slow
 def test_live_view_fetches_few_long_rows_at_once(site):
     with site.served(), site.session() as cursor:
-        cursor.execute("SELECT ftoptions FROM pg_foreign_table WHERE ftrelid::regclass::text ^@ 'tiering_cold'")
+        cursor.execute("SELECT ftoptions FROM pg_foreign_table WHERE ftrelid::regclass::text ~ '^tiering_cold..t 2'")
         assert [options[-1] for (options,) in cursor] == ["fetch_size=9"] * 2
         cursor.execute(SUM.format("live.t").replace("length", "octet_length"))
         assert cursor.fetchall() == site.expected

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.lake_service.plan.statements import SliceScan
+from tiering.lake_service.plan.statements import CountRows, SliceScan
 from tiering.lake_service.plan.wire import Refusal, SqlState
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.schema import value_changes
@@ -73,6 +73,16 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
         migration = value_changes.inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state
     with stores.warm.transaction("read", name, read_only=True) as connection:
         return ServedTable(dataset, layout, migration, read_token(connection, name))
+
+
+def count_rows(stores: Stores, request: CountRows) -> int:
+    """Return the ledger's count of a slice's rows; 0 for a probe, or a dataset that is not served."""
+    dataset = stores.policies.dataset(request.dataset)
+    if dataset is None or dataset.cold_rows is not ColdRows.READ:
+        return 0
+    with stores.warm.transaction("count", dataset.name, read_only=True) as connection:
+        records = list_unit_records(connection, dataset.name, (request.begin, request.end))
+    return sum(record.row_count for record in records if record.tier is Tier.COLD)
 
 
 def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:

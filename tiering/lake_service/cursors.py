@@ -1,23 +1,24 @@
-"""A session's cursors. While it has any, it is one of the service's few readers."""
+"""A session's cursors. While one is being read, it is one of the service's few readers."""
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 
 import pyarrow as pa
 
-from tiering.lake_service.limits import Cancellation, ServiceUsage, out_of_memory
+from tiering.lake_service.engines import EnginePool
+from tiering.lake_service.limits import POLL_SECONDS, Cancellation, ServiceUsage, out_of_memory
 from tiering.lake_service.plan import wire
 from tiering.lake_service.plan.rows import encode_rows, joined_bytes
-from tiering.lake_service.plan.statements import Declare, SetDepth
+from tiering.lake_service.plan.statements import Declare, SetDepth, apply_probes
 from tiering.lake_service.plan.wire import Refusal, SqlState
 from tiering.lake_service.slices import Batches, SliceReader
 from tiering.stores.opening import Stores
 
-_POLL_SECONDS = 0.1
 _ITEM_BYTES, _STREAM_BYTES = 256, 1 << 18
 """Estimates: of a cursor's file, hint or column, and of what an open result holds outside DuckDB's limit."""
 
@@ -26,6 +27,7 @@ _ITEM_BYTES, _STREAM_BYTES = 256, 1 << 18
 class _Cursor:
     declaration: Declare
     depth: int
+    is_exhausted: bool = False
     batches: Batches | None = None
     pending_rows: pa.BinaryArray | None = None
     declaration_bytes: int = 0
@@ -35,38 +37,48 @@ class _Cursor:
 class SessionCursors:
     """The open cursors by name. Methods raise Refusal for an unknown one, and at a limit."""
 
-    def __init__(self, current_stores: Callable[[], Stores], usage: ServiceUsage, cancellation: Cancellation) -> None:
-        self._current_stores, self._usage, self._cancellation = current_stores, usage, cancellation
+    def __init__(
+        self, current_stores: Callable[[], Stores], usage: ServiceUsage, engines: EnginePool, cancellation: Cancellation
+    ) -> None:
+        self._current_stores = current_stores
+        self._usage = usage
+        self._engines = engines
+        self._cancellation = cancellation
         self._cursors: dict[str, _Cursor] = {}
         self._reader: SliceReader | None = None
-        self._admission, self._held_bytes = ExitStack(), 0
+        self._role = ""
+        self._held_bytes = 0
         self.depth = 0
 
     @property
     def is_lingering(self) -> bool:
-        """Whether the session is a reader without a cursor."""
-        return self._reader is not None and not self._cursors
+        """Whether the session is a reader, but has no slice that is partly read."""
+        return self._reader is not None and not any(cursor.batches for cursor in self._cursors.values())
 
     def admit(self) -> SliceReader:
         """Wait until the session is a reader."""
         if self._reader is None:
-            stores, limits = self._current_stores(), self._usage.limits
-            deadline = time.monotonic() + limits.wait_seconds
-            while not self._usage.readers.acquire(timeout=_POLL_SECONDS):
+            stores = self._current_stores()
+            deadline = time.monotonic() + self._usage.limits.wait_seconds
+            while not self._usage.readers.acquire(self._role, POLL_SECONDS):
                 self._cancellation.check()
                 if time.monotonic() > deadline:
-                    hint = "Retry, close cursors on cold rows, or raise TIERING_LAKE_SERVICE_READERS."
+                    hint = "Retry, or raise TIERING_LAKE_SERVICE_READERS."
                     raise Refusal(SqlState.TOO_MANY_CONNECTIONS, "too many queries are reading cold rows", hint)
-            self._admission.callback(self._usage.readers.release)
-            self._reader = self._admission.enter_context(closing(SliceReader(stores, self._usage, self._cancellation)))
+            self._reader = SliceReader(stores, self._usage, self._engines, self._cancellation)
         return self._reader
+
+    def give_way(self) -> None:
+        """Let another session read, unless a slice is partly read. The cursors stay open."""
+        if self._reader and self.is_lingering:
+            self._reader.close(partial(self._usage.readers.release, self._role))
+            self._reader = None
 
     def release(self) -> None:
         """Close all cursors, and let another session read."""
-        with self._admission:
-            self._reader = None
-            for name in list(self._cursors):
-                self.close(name)
+        for name in list(self._cursors):
+            self.close(name)
+        self.give_way()
 
     def set_depth(self, statement: SetDepth) -> None:
         """Follow the client's transaction and savepoints."""
@@ -81,12 +93,17 @@ class SessionCursors:
     def declare(self, declaration: Declare) -> None:
         """Open a cursor. Nothing is read until the first fetch."""
         self.close(declaration.cursor)
-        size = _ITEM_BYTES * declaration.width
+        if declaration.role != self._role:
+            self.give_way()
+        if self._reader is None:
+            self._role = declaration.role
+        size = _ITEM_BYTES * declaration.width + len(declaration.scan_id)
         if scan := declaration.scan:
-            texts = [scan.dataset, *(file.location for file in scan.files), *(value or "" for _, value in scan.hints)]
-            size += sum(_ITEM_BYTES + len(text) for text in texts)
-        self.admit()
+            size += len(scan.dataset) + sum(_ITEM_BYTES + len(file.location) for file in scan.files)
+        for hint in declaration.probe.hints if declaration.probe else ():
+            size += _ITEM_BYTES + sum(map(sys.getsizeof, hint.texts))
         self._reserve(size)
+        declaration = apply_probes(declaration, (cursor.declaration for cursor in self._cursors.values()))
         self._cursors[declaration.cursor] = _Cursor(declaration, self.depth, declaration_bytes=size)
 
     def rewind(self, name: str) -> None:
@@ -96,6 +113,7 @@ class SessionCursors:
         if cursor.batches:
             cursor.batches.close()
         cursor.batches = None
+        cursor.is_exhausted = False
 
     def close(self, name: str) -> None:
         """Close a cursor, if it is open."""
@@ -119,12 +137,14 @@ class SessionCursors:
 
     def _next_rows(self, cursor: _Cursor) -> pa.BinaryArray | None:
         if cursor.batches is None:
-            if cursor.declaration.scan is None:
+            if cursor.declaration.scan is None or cursor.is_exhausted:
                 return None
             cursor.batches = self.admit().read(cursor.declaration.scan)
         while not cursor.pending_rows:
             self._forget_rows(cursor)
             if (batch := next(cursor.batches, None)) is None:
+                cursor.batches = None
+                cursor.is_exhausted = True
                 return None
             size = 2 * batch.nbytes + _STREAM_BYTES  # the batch and its messages
             if batch.nbytes <= self._usage.limits.reader_bytes:

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 
 from tiering.lake_service.plan.wire import Refusal, SqlState
 
+POLL_SECONDS = 0.1
+"""How often a waiting session checks whether it was cancelled."""
 SMALL_MESSAGE_BYTES = 1 << 14
 """The largest message of a client that has not logged in, or has not been admitted as a reader."""
 
@@ -19,10 +21,10 @@ class ServiceLimits:
     """The service's limits.
 
     Attributes:
-        readers: how many sessions read the lake at once. The others wait for `wait_seconds`.
+        readers: how many sessions read the lake at once; of one role, one less. Others wait for `wait_seconds`.
         reader_bytes: the memory of each: three quarters for DuckDB, and the rest for its cursors' pending rows.
         sessions: how many are logged in. As many further connections may be logging in, or cancelling.
-        linger_seconds: how long a session without cursors stays a reader, since a rescan opens its next one at once.
+        linger_seconds: how long a session stays a reader after a slice, since it usually reads the next at once.
         idle_seconds: how long a session outside a transaction stays. postgres_fdw reconnects by itself.
         stall_seconds: how long a client may be silent in a transaction, or accept no rows.
     """
@@ -38,12 +40,39 @@ class ServiceLimits:
     stall_seconds: float = 6 * 3600
 
 
+class ReaderPlaces:
+    """The places of the readers. If there are several, one role cannot take them all."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._roles: list[str] = []
+        self._changed = threading.Condition()
+
+    def acquire(self, role: str, seconds: float) -> bool:
+        """Wait for a place, and return whether the role has got one."""
+
+        def is_free() -> bool:
+            return len(self._roles) < self._count and self._roles.count(role) < max(1, self._count - 1)
+
+        with self._changed:
+            if is_acquired := self._changed.wait_for(is_free, seconds):
+                self._roles.append(role)
+        return is_acquired
+
+    def release(self, role: str) -> None:
+        """Give one of a role's places back."""
+        with self._changed:
+            self._roles.remove(role)
+            self._changed.notify_all()
+
+
 class ServiceUsage:
     """The free places under the limits, and the counts of work done."""
 
     def __init__(self, limits: ServiceLimits) -> None:
         self.limits = limits
-        self.readers, self.sessions = threading.Semaphore(limits.readers), threading.Semaphore(limits.sessions)
+        self.readers = ReaderPlaces(limits.readers)
+        self.sessions = threading.Semaphore(limits.sessions)
         self.counts = Counter(dict.fromkeys(("connections", "scans", "files", "rows", "errors"), 0))
         self._lock = threading.Lock()
 

@@ -14,6 +14,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.lake_service import login
 from tiering.lake_service.channel import Channel
+from tiering.lake_service.engines import EnginePool
 from tiering.lake_service.limits import ServiceUsage
 from tiering.lake_service.plan.wire import Refusal, SqlState, error_response
 from tiering.lake_service.session import Session
@@ -47,6 +48,7 @@ class LakeListener:
         self._closed, self._report_at = threading.Event(), 0.0
         self._channels: dict[threading.Thread, Channel] = {}
         self._sessions: dict[bytes, Session] = {}
+        self._engines = EnginePool(usage.limits.reader_bytes * 3 // 4)
         self._accepting = threading.Thread(target=self._accept, name="lake-service", daemon=True)
         self._accepting.start()
 
@@ -63,6 +65,7 @@ class LakeListener:
             session.cancellation.request()
         for thread in channels:
             thread.join(max(0.0, deadline - time.monotonic()))
+        self._engines.close()
 
     def _accept(self) -> None:
         while not self._closed.is_set():
@@ -110,7 +113,9 @@ class LakeListener:
         if not self._usage.sessions.acquire(blocking=False):
             raise Refusal(SqlState.TOO_MANY_CONNECTIONS, "too many sessions are open", "Retry in a minute.")
         cancel_key = secrets.token_bytes(8)
-        session = self._sessions[cancel_key] = Session(channel, self._current_stores, self._usage)
+        session = self._sessions[cancel_key] = Session(
+            channel, self._current_stores, self._usage, self._engines, self._report
+        )
         try:
             self._usage.count(connections=1)
             login.welcome(channel, cancel_key)

@@ -6,10 +6,13 @@ from collections.abc import Callable
 
 from tiering import errors
 from tiering.lake_service.channel import Channel
+from tiering.lake_service.checks import count_rows
 from tiering.lake_service.cursors import SessionCursors
+from tiering.lake_service.engines import EnginePool
 from tiering.lake_service.limits import SMALL_MESSAGE_BYTES, Cancellation, ServiceUsage
 from tiering.lake_service.plan import statements, wire
 from tiering.lake_service.plan.wire import Refusal, SqlState
+from tiering.service import Reporter
 from tiering.stores.opening import Stores
 
 QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"
@@ -18,10 +21,19 @@ QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D",
 class Session:
     """One connection of postgres_fdw, which uses the extended protocol only to declare cursors."""
 
-    def __init__(self, channel: Channel, current_stores: Callable[[], Stores], usage: ServiceUsage) -> None:
+    def __init__(
+        self,
+        channel: Channel,
+        current_stores: Callable[[], Stores],
+        usage: ServiceUsage,
+        engines: EnginePool,
+        report: Reporter,
+    ) -> None:
         self.cancellation = Cancellation()
         self._channel, self._usage = channel, usage
-        self._cursors = SessionCursors(current_stores, usage, self.cancellation)
+        self._current_stores = current_stores
+        self._report = report
+        self._cursors = SessionCursors(current_stores, usage, engines, self.cancellation)
         self._parsed_text = ""
         self._bound_statement: statements.Declare | None = None
 
@@ -43,7 +55,7 @@ class Session:
             try:
                 return self._channel.receive(1)
             except TimeoutError:
-                self._cursors.release()
+                self._cursors.give_way()
         self._channel.allow_seconds(limits.stall_seconds if self._cursors.depth else limits.idle_seconds)
         return self._channel.receive(1)
 
@@ -61,12 +73,18 @@ class Session:
                     self._answer(kind, self._receive_body(size))
             except (Refusal, errors.TieringError) as exc:
                 has_failed = True
-                self._usage.count(errors=1)
-                self._channel.write(wire.error_response(exc))
+                self._send_error(exc)
             if kind in (QUERY, SYNC):
                 self._parsed_text, self._bound_statement = "", None
                 return
             kind = self._channel.receive(1)
+
+    def _send_error(self, error: Refusal | errors.TieringError) -> None:
+        self._usage.count(errors=1)
+        if isinstance(error, errors.TieringError):
+            self._report(str(error))
+            error = wire.refusal_for(error)
+        self._channel.write(wire.error_response(error))
 
     def _receive_body(self, size: int) -> bytes:
         try:
@@ -109,6 +127,9 @@ class Session:
                 self._cursors.close(cursor)
             case statements.SetDepth():
                 self._cursors.set_depth(statement)
+            case statements.CountRows():
+                row_count = count_rows(self._current_stores(), statement)
+                self._channel.write(wire.row_description(2) + wire.data_row([b"%d" % row_count, b"f"]))
             case statements.FixedAnswer(row) if row:
                 self._channel.write(wire.row_description(len(row)) + wire.data_row(row))
         self._channel.write(wire.message(b"C", wire.strings("OK")))

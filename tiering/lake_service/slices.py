@@ -1,36 +1,36 @@
-"""Read a slice from the lake as batches of text, one file at a time, through the loader of `tiering query`."""
+"""Read a slice from the lake as batches of text, through the loader of `tiering query`."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cached_property
-from typing import Any
 
 import pyarrow as pa
 
 from tiering import errors
 from tiering.lake_service.checks import ServedTable, describe_table, find_units
-from tiering.lake_service.limits import Cancellation, ServiceUsage, out_of_memory
+from tiering.lake_service.engines import Engine, EnginePool
+from tiering.lake_service.filters import bind_hints, filter_condition, skip_by_time
+from tiering.lake_service.limits import POLL_SECONDS, Cancellation, ServiceUsage, out_of_memory
 from tiering.lake_service.plan.statements import SliceScan
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.model import Column, Dataset, Kind
+from tiering.model import Column, Kind
 from tiering.model.table_time import time_literal
 from tiering.query.damage import explain_failure
 from tiering.query.engine import (
     KINDS_WITH_SPECIALS,
     BoundFilter,
     exact_member,
-    open_engine,
     quote_identifier,
-    quote_literal,
     read_parquet_call,
 )
+from tiering.query.key_ranges import skip_by_key
 from tiering.query.kinds import TableScan
-from tiering.query.lake import open_files
+from tiering.query.lake import choose_files
 from tiering.query.stores import duck
 from tiering.query.stores.streaming import stream_result
 from tiering.stores.ledger.records import UnitRecord
@@ -38,60 +38,87 @@ from tiering.stores.opening import Stores
 
 Batches = Generator[pa.RecordBatch, None, None]
 
-_GLOBAL_SETTINGS = """SET GLOBAL TimeZone = 'UTC';
-    SET GLOBAL parquet_metadata_cache = true; SET GLOBAL enable_http_metadata_cache = true"""
-
 
 class SliceReader:
-    """One transaction's access to the lake. It has its own DuckDB, so no cached file or credential outlives it."""
+    """A session's access to the lake, while it has a reader's place.
 
-    def __init__(self, stores: Stores, usage: ServiceUsage, cancellation: Cancellation) -> None:
-        self._stores, self._usage, self._cancellation = stores, usage, cancellation
+    It works in a thread of its own, so that the session can answer a cancellation while a request to a store hangs.
+    """
+
+    def __init__(self, stores: Stores, usage: ServiceUsage, engines: EnginePool, cancellation: Cancellation) -> None:
+        self._stores = stores
+        self._usage = usage
+        self._engines = engines
+        self._cancellation = cancellation
         self._tables: dict[str, ServedTable] = {}
-        self._cleanup = ExitStack()
+        self._engine: Engine | None = None
+        self._worker = ThreadPoolExecutor(1, "lake-reader")
 
-    def close(self) -> None:
-        """Release DuckDB's memory."""
-        self._cleanup.close()
+    def close(self, release_place: Callable[[], None]) -> None:
+        """Return at once. The place is released when the work has ended, because until then it takes memory."""
+        self._worker.submit(self._give_engine_back).add_done_callback(lambda _: release_place())
+        self._worker.shutdown(wait=False)
+
+    def _give_engine_back(self) -> None:
+        if self._engine:
+            self._engines.give_back(self._engine)
 
     def read(self, request: SliceScan) -> Batches:
         """Yield a slice's rows as texts that PostgreSQL parses. Raises like `query.api.query`, or Refusal."""
+        batches = self._read(request)
+        try:
+            while True:
+                pending = self._worker.submit(lambda: next(batches, None))
+                while wait([pending], POLL_SECONDS).not_done:
+                    self._cancellation.check()
+                if (batch := pending.result()) is None:
+                    return
+                yield batch
+        finally:
+            self._worker.submit(batches.close)
+
+    def _read(self, request: SliceScan) -> Batches:
         stores = self._stores
+        hints = request.hints
         self._usage.count(scans=1)
         if request.dataset not in self._tables:
             self._tables[request.dataset] = describe_table(stores, request.dataset)
         table = self._tables[request.dataset]
         marks.require_readable(stores, table.dataset, request.begin)
-        if not request.files:
+        if not request.files or not all(hint.texts for hint in hints):
             return
         table.require_token(request)
-        columns = table.require_columns({*filter(None, request.field_ids), *dict(request.hints)})
-        records = find_units(stores, request)
-        readable.require_all_readable(stores, records, datetime.now(UTC))
+        columns = table.require_columns({*filter(None, request.field_ids), *(hint.field_id for hint in hints)})
         time = table.dataset.time_column
         bounds = BoundFilter(time, ">=", (request.begin,)), BoundFilter(time, "<", (request.end,))
-        scan = TableScan(table.dataset, tuple(columns.values()), bounds, wants_exact=True)
+        filters = bind_hints(table.dataset, hints, columns)
+        scan = TableScan(table.dataset, tuple(columns.values()), (*bounds, *filters), wants_exact=True)
+        if not (records := self._choose_units(request, scan)):
+            return
         texts = ", ".join(_text_of(columns[field]) if field else "NULL::VARCHAR" for field in request.field_ids)
-        condition = " AND ".join(_conditions(table.dataset, request, columns)) or "true"
-        with self._diagnose_errors(scan, records):
-            with self._cancellation.interrupting(self._engine.interrupt):
-                files, defaults = open_files(self._engine, stores, scan, records)
-            for file in files:
-                self._usage.count(files=1)
-                statement = f"SELECT {texts} FROM {read_parquet_call(scan, [file], defaults)} WHERE {condition}"
-                yield from self._stream(statement, len(request.field_ids))
+        condition = " AND ".join(_conditions(scan, request, filters)) or "true"
+        engine = self._engine = self._engine or self._engines.take(stores)
+        with self._diagnose_errors(engine, scan, records):
+            with self._cancellation.interrupting(engine.connection.interrupt):
+                files, defaults = choose_files(engine.connection, stores, scan, records)
+            self._usage.count(files=len(files))
+            statement = f"SELECT {texts} FROM {read_parquet_call(scan, files, defaults)} WHERE {condition}"
+            yield from self._stream(engine, statement, ["VARCHAR" if field else "NULL" for field in request.field_ids])
 
-    @cached_property
-    def _engine(self) -> Any:
-        memory_limit = f"{self._usage.limits.reader_bytes * 3 // 4}B"
-        engine = self._cleanup.enter_context(open_engine(self._stores, memory_limit, threads=1))
-        engine.execute(_GLOBAL_SETTINGS)
-        return engine
+    def _choose_units(self, request: SliceScan, scan: TableScan) -> list[UnitRecord]:
+        """Return the listed units that can have a matching row. Raises unless they can all be read."""
+        if not (files := skip_by_time(scan, request.files)):
+            return []
+        records = find_units(self._stores, replace(request, files=files))
+        with self._stores.warm.transaction("read", request.dataset, read_only=True) as connection:
+            records = skip_by_key(connection, scan, records)
+        readable.require_all_readable(self._stores, records, datetime.now(UTC))
+        return records
 
-    def _stream(self, statement: str, width: int) -> Batches:
-        with closing(self._engine.cursor()) as connection:
+    def _stream(self, engine: Engine, statement: str, types: Sequence[str]) -> Batches:
+        with closing(engine.connection.cursor()) as connection:
             connection.execute(f"{duck.SESSION_SETTINGS}; SET streaming_buffer_size = '1B'")
-            batches = stream_result(connection, statement, types=["VARCHAR"] * width)
+            batches = stream_result(connection, statement, types=types)
             while True:
                 with self._cancellation.interrupting(connection.interrupt):
                     batch = next(batches, None)
@@ -101,7 +128,7 @@ class SliceReader:
                     yield batch
 
     @contextmanager
-    def _diagnose_errors(self, scan: TableScan, records: Sequence[UnitRecord]) -> Iterator[None]:
+    def _diagnose_errors(self, engine: Engine, scan: TableScan, records: Sequence[UnitRecord]) -> Iterator[None]:
         """Name the missing or damaged object, or the limit, behind an error of DuckDB."""
         try:
             with duck.map_stream_errors("read", scan.dataset.name):
@@ -111,6 +138,7 @@ class SliceReader:
                 f"reading {scan.dataset.name} needs more memory than a reader has", duck.COMPACT_HINT
             ) from exc
         except (errors.StoreUnavailable, errors.PermanentError) as exc:
+            engine.has_failed = True  # DuckDB is unusable after an internal error, which a damaged file can cause
             if "404" in exc.cause:
                 readable.require_objects_exist(self._stores, records)
             explain_failure(self._stores, [scan], exc)
@@ -125,17 +153,12 @@ def _text_of(column: Column) -> str:
     return f"coalesce({text}, {exact_member(column.name)})" if column.kind in KINDS_WITH_SPECIALS else text
 
 
-def _conditions(dataset: Dataset, request: SliceScan, columns: Mapping[int, Column]) -> Iterator[str]:
-    """Yield the slice's bounds if a file crosses them, and the hints on which DuckDB and PostgreSQL agree."""
+def _conditions(scan: TableScan, request: SliceScan, filters: Sequence[BoundFilter]) -> Iterator[str]:
+    """Yield the slice's bounds if a file crosses them, and the filters."""
+    dataset = scan.dataset
     time = quote_identifier(dataset.time_column)
     if any(file.begin < request.begin or file.end > request.end for file in request.files):
         yield f"{time} >= {time_literal(dataset, request.begin)} AND {time} < {time_literal(dataset, request.end)}"
-    for field_id, value in dict(request.hints).items():
-        column = columns[field_id]
-        name = quote_identifier(column.name)
-        if value is None:
-            yield "false"
-        elif column.kind in (Kind.INT2, Kind.INT4, Kind.INT8) and re.fullmatch(r"-?[0-9]{1,19}", value):
-            yield f"{name} = {value}"
-        elif column.pg_type.partition("(")[0] in ("uuid", "text", "character varying") and "[" not in column.pg_type:
-            yield f"{name} = {quote_literal(value)}"
+    columns = {column.name: column for column in scan.columns}
+    for bound in filters:
+        yield filter_condition(bound, columns[bound.column])

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from tiering.model import Tier
 from tiering.query.engine import DatasetScan
+from tiering.query.key_ranges import skip_by_key
 from tiering.query.plan.syntax import BadQuery
 from tiering.stores.opening import Stores
 
@@ -68,7 +69,9 @@ def _describe_scan(stores: Stores, scan: DatasetScan) -> Iterator[str]:
     if scan.dataset.is_tiered:
         records = stores.ledger.units(scan.dataset.name, fingerprints=False)
         totals = Counter(record.tier for record in records)
-        matches = Counter(record.tier for record in records if scan.overlaps(record.unit.begin, record.unit.end))
+        in_range = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
+        with stores.warm.transaction("explain", scan.dataset.name, read_only=True) as connection:
+            matches = Counter(record.tier for record in skip_by_key(connection, scan, in_range))
         yield "  Units: " + ", ".join(f"{matches[tier]} of {totals[tier]} {tier}" for tier in (Tier.WARM, Tier.COLD))
 
 

@@ -26,6 +26,16 @@ def open_files(
     engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
 ) -> tuple[list[str], ColumnDefaults]:
     """Let DuckDB read the files with exactly the rows of these units; return them, and the values that they lack."""
+    files, defaults = choose_files(engine, stores, scan, cold)
+    if files:
+        duck.allow_files(engine, files)
+    return files, defaults
+
+
+def choose_files(
+    engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
+) -> tuple[list[str], ColumnDefaults]:
+    """Like `open_files`, for a DuckDB that runs no SQL of a user, and is never locked down."""
     files = [record.location for record in cold]
     if not files:
         return files, ColumnDefaults()
@@ -48,7 +58,6 @@ def open_files(
     if sum(record.size_bytes for record in cold) > CACHED_BYTES_MAX:
         with duck.map_errors("open", "DuckDB"):
             engine.execute("SET enable_external_file_cache = false")
-    duck.allow_files(engine, files)
     return files, defaults
 
 

@@ -22,6 +22,7 @@ from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown_values
 from tiering.query.engine import DatasetScan, Progress, define_view
+from tiering.query.key_ranges import skip_by_key
 from tiering.query.lake import open_files
 from tiering.query.plan.partitions import PartitionRange, choose_partitions
 from tiering.query.staging import fill_table
@@ -126,7 +127,8 @@ def load_rows(
     _fill_warm(stores, reader, warm_records, may_be_hidden=hiding_rows > 0)
     partitions.require_not_rewritten(warm, [record.location for record in warm_records])
     cold = [record for record in matching_records if record.tier is Tier.COLD]
-    return ScannedUnits(choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]], cold)
+    begins = choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]]
+    return ScannedUnits(begins, skip_by_key(warm, scan, cold))
 
 
 def load_untiered_rows(engine: Any, hot: Connection, scan: DatasetScan, progress: Progress) -> None:

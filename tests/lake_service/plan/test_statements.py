@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.lake_service.fuzz import DECLARE, bind, fuzz
+from tests.lake_service.fuzz import DECLARE, PROBE, bind, fuzz
 from tests.support.seeds import choose_seed
 from tiering.lake_service.plan import scram, wire
 from tiering.lake_service.plan.rows import encode_rows, joined_bytes
@@ -15,36 +15,49 @@ TEXTS = st.lists(st.sampled_from([*"'\\\"()E业\n", "$1", "$0$", " AND ", " = ",
     "".join
 )
 HINTS = st.lists(st.tuples(st.integers(1, 99), TEXTS | st.integers() | st.none(), st.booleans()), max_size=3)
-UNCHECKED = [" LIMIT 1::bigint", " ORDER BY (hf1)", " FOR UPDATE", " OR ((hf1 = 1))", "; CLOSE c1"]
+UNCHECKED = [" LIMIT 1::bigint", " ORDER BY (f1)", " FOR UPDATE", " OR ((f1 = 1))", "; CLOSE c1"]
 UNCHECKED += [
     f" AND (({test}))"
-    for test in ("f1 = 1", "hf1 > 1", "hf1 = hf2", "hf1 = ANY ($1)", "(hf1 = 1) OR (true)", "hf1 = $9", "hf1 = 'a")
+    for test in ("f1 = 1", "f1 > 1", "f1 = f2", "f1 = ANY ($1)", "(f1 = 1) OR (true)", "f1 = $9", "f1 = 'a")
 ]
 
 
 def deparse(hints):
     """Write hints as postgres_fdw does. NULL is the second parameter."""
-    text = DECLARE
+    text = PROBE
     for field, value, is_flipped in hints:
         constant = "$2::integer"
         if isinstance(value, str):
             constant = "E" * ("\\" in value) + "'" + value.replace("'", "''").replace("\\", "\\\\") + "'::text"
         elif value is not None:
             constant = f"({value})" if value < 0 else f"{value}::bigint"
-        text += f" AND (({constant} = hf{field}))" if is_flipped else f" AND ((hf{field} = {constant}))"
+        text += f" AND (({constant} = f{field}))" if is_flipped else f" AND ((f{field} = {constant}))"
     return text
 
 
-@given(HINTS, st.dictionaries(st.integers(-30, 120), st.integers(1, 30), max_size=4), st.sampled_from(UNCHECKED))
-def test_a_scan_is_read_back_and_refused_with_anything_more(hints, lengths, rest):
+@given(HINTS, st.sampled_from(["f1 = f2", "f1 = ALL ($1::text[])", "(f1 = 1) OR (f1 = 2)", "f1 = 'a'::bpchar"]))
+def test_a_probe_gives_its_hints_and_ignores_other_conditions(hints, other):
+    declaration = parse_statement(f"{deparse(hints)} AND (({other})) ORDER BY f2 DESC NULLS FIRST", ["a role 1", None])
+    assert (declaration.role, declaration.scan) == ("a role", None)
+    expected = [(field, () if value is None else (str(value),)) for field, value, _ in hints]
+    assert [(hint.field_id, hint.texts) for hint in declaration.probe.hints] == expected
+
+
+def test_the_read_only_mode_of_later_versions_changes_nothing():
+    assert parse_statement("SAVEPOINT s2; SET TRANSACTION READ ONLY") == parse_statement("SAVEPOINT s2")
+    assert parse_statement("SET TRANSACTION READ ONLY; COMMIT TRANSACTION") == parse_statement("COMMIT TRANSACTION")
+    assert parse_statement("SET TRANSACTION READ ONLY") == parse_statement("DEALLOCATE ALL")
+
+
+@given(st.dictionaries(st.integers(-30, 120), st.integers(1, 30), max_size=4), st.sampled_from(UNCHECKED))
+def test_a_scan_is_read_back_and_refused_with_anything_more(lengths, rest):
     file_list = "\n".join(f"{begin} {begin + length} s3://a b/{begin}" for begin, length in lengths.items())
     parameters = wire.read_bind(bind(file_list, None))
-    scan = parse_statement(deparse(hints), parameters).scan
-    assert scan.hints == tuple((field, None if value is None else str(value)) for field, value, _ in hints)
+    scan = parse_statement(DECLARE, parameters).scan
     overlapping = [begin for begin, length in lengths.items() if {*range(begin, begin + length)} & {*range(-10, 100)}]
     assert [file.location for file in scan.files] == [f"s3://a b/{begin}" for begin in overlapping]
     with pytest.raises(wire.Refusal):
-        parse_statement(deparse(hints) + rest, parameters)
+        parse_statement(DECLARE + rest, parameters)
 
 
 @pytest.mark.parametrize("file_list", [None, "0 1", "0 1 a\n\n1 2 b", "0 1 a\n0 1 a", "0 999999999999 a"])

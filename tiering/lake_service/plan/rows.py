@@ -8,9 +8,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from tiering.lake_service.plan.wire import message
+
+_NULL = (-1).to_bytes(4, signed=True)
+
 
 def encode_rows(batch: pa.RecordBatch) -> pa.BinaryArray:
     """Return a DataRow message for each row of a batch of text columns."""
+    if all(column.null_count == len(column) for column in batch.columns):  # as for count(*)
+        return pa.repeat(message(b"D", batch.num_columns.to_bytes(2) + _NULL * batch.num_columns), batch.num_rows)
     offsets = pa.py_buffer(np.arange(0, 4 * batch.num_rows + 1, 4, dtype=np.int32))
 
     def as_int32(numbers: Any) -> pa.BinaryArray:

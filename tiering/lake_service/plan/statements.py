@@ -1,20 +1,23 @@
-"""Parse the statements that postgres_fdw sends for a slice, and refuse all others.
+"""Parse the statements that postgres_fdw sends for a probe or a slice, and refuse all others.
 
     DECLARE c1 CURSOR FOR
-    SELECT f1, f6 FROM events."1767225600_1769904000" WHERE ((files <> $1::text)) AND ((hf1 = 5))
+    SELECT f1 FROM "events probe"."1735689600_1769904000" WHERE ((f1 = 5)) AND ((scan IS DISTINCT FROM $1::text))
+    DECLARE c2 CURSOR FOR
+    SELECT f1, f6 FROM events."1767225600_1769904000" WHERE ((files <> $1::text)) AND ((scan IS DISTINCT FROM $2::text))
 
-The schema is the dataset, and the table is the slice's range in Unix seconds. `f6` is the column with field id 6.
-`files` gets a line for each cold unit: its range and its location. `hf1` is a hint, a copy of `f1`: PostgreSQL also
-tests `f1 = 5` itself, so the service may ignore it. PostgreSQL checks nothing else that it sends again.
+The schema is the dataset, and the table is a range in Unix seconds. `f6` is the column with field id 6. `files` gets a
+line for each cold unit: its range and its location. PostgreSQL does not check again what it sends, so a slice may have
+no other condition. A probe may have any, because it has no rows. Its hints apply to the slices with its `scan`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
+from tiering.lake_service.plan.hints import Hint, Values, parse_hint, split_conditions
 from tiering.lake_service.plan.wire import Refusal, SqlState
 
 STATEMENT_CHARACTERS_MAX, COLUMNS_MAX = 1 << 18, 1664
@@ -36,8 +39,8 @@ class SliceScan:
     Attributes:
         field_ids: of the result's columns; None for a column of NULLs.
         files: those of the listed files that overlap the range.
-        hints: field ids, each with the text of the only value that the reader keeps.
         token: the first line of `files`, which shows that a view sent the request; empty if there is none.
+        has_late_rows: the view needs each row's key, to hide those that are replaced.
     """
 
     dataset: str
@@ -45,17 +48,44 @@ class SliceScan:
     end: datetime
     field_ids: tuple[int | None, ...]
     files: tuple[ListedFile, ...]
-    hints: tuple[tuple[int, str | None], ...]
     token: str = field(default="", repr=False)
+    has_late_rows: bool = True
+    hints: tuple[Hint, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """What a query wants of the slices in `[begin, end)`. `field_ids` are all that it selects, tests or sorts by."""
+
+    begin: datetime
+    end: datetime
+    field_ids: frozenset[int]
+    hints: tuple[Hint, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Declare:
-    """Open a cursor. Without a scan it is the sample of ANALYZE, which gets no rows."""
+    """Open a cursor. Without a scan it is a probe or the sample of ANALYZE, and gets no rows."""
 
     cursor: str
     width: int
-    scan: SliceScan | None
+    scan: SliceScan | None = None
+    probe: Probe | None = None
+    scan_id: str = ""
+
+    @property
+    def role(self) -> str:
+        """The role that runs the query, if it is known."""
+        return self.scan_id.rpartition(" ")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class CountRows:
+    """ANALYZE asks how many rows a slice has."""
+
+    dataset: str
+    begin: datetime
+    end: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,40 +125,40 @@ class FixedAnswer:
     row: tuple[bytes, ...] = ()
 
 
-Statement = Declare | Fetch | Rewind | Close | SetDepth | FixedAnswer
+Statement = Declare | CountRows | Fetch | Rewind | Close | SetDepth | FixedAnswer
 
 _NUMBER, _SECONDS = r"[1-9][0-9]{0,9}", r"-?[0-9]{1,12}"
-_COLUMN = rf"(?:h?f{_NUMBER}|files|NULL)"
+_COLUMN = rf"(?:f{_NUMBER}|files|scan|NULL)"
+_TABLE = rf'(?P<schema>\w+|"[^"]+")\."(?P<begin>{_SECONDS})_(?P<end>{_SECONDS})"'
 _DECLARE = re.compile(
-    rf"DECLARE (?P<cursor>c{_NUMBER}) CURSOR FOR(?P<space>[ \n])SELECT (?P<columns>{_COLUMN}(?:, {_COLUMN})*) "
-    rf'FROM (?P<dataset>\w+|"[^"]+")\."(?P<begin>{_SECONDS})_(?P<end>{_SECONDS})"(?: WHERE (?P<where>.+))?',
+    rf"DECLARE (?P<cursor>c{_NUMBER}) CURSOR FOR(?P<space>[ \n])SELECT (?P<columns>{_COLUMN}(?:, {_COLUMN})*+) "
+    rf"FROM {_TABLE}(?P<clauses> .+)?",
     re.DOTALL,
 )
+_COUNT_ROWS = re.compile(rf"SELECT reltuples, relkind FROM pg_catalog\.pg_class WHERE oid = '{_TABLE}'[^;]*")
+_READ_ONLY = "SET TRANSACTION READ ONLY"
 _FIXED_STATEMENTS: dict[str, Statement] = {
     r"START TRANSACTION[A-Z ]*": SetDepth(1),
     r"(COMMIT|ABORT) TRANSACTION": SetDepth(0, closes_cursors=True),
     r"SET (search_path|timezone|datestyle|intervalstyle|extra_float_digits) = [\w']+|DEALLOCATE ALL": FixedAnswer(),
     r"SELECT pg_catalog\.pg_relation_size\([^;]+": FixedAnswer((b"0",)),
-    r"SELECT reltuples, relkind FROM pg_catalog\.pg_class [^;]+": FixedAnswer((b"0", b"f")),
+    _READ_ONLY: FixedAnswer(),
 }
-_LITERAL_OR_PARAMETER = re.compile(r"(E?)'([^']*(?:''[^']*)*)'|\$([0-9]{1,5})|['$]")
-_CONSTANT = re.compile(
-    r"(?:\$([0-9]+)\$|([0-9]+)|\((-[0-9]+)\))(?:::(?:smallint|integer|bigint|uuid|text|character varying))?"
-)
-_HINT_COLUMN = re.compile(rf"hf({_NUMBER})(?:::text)?")
-_NOT_A_VALUE = re.compile(r"\b(h?f[0-9]+|files|ANY|ALL|SELECT)\b")
+_ARGUMENT = re.compile(r"\(\((files|late|scan) (?:<>|=|IS DISTINCT FROM) \$([0-9]+)\$(?:::text)?\)\)")
 _TOKEN_LINE = re.compile(r"[0-9a-f-]{36}\n")
-_FILE_LINE = re.compile(rf"({_SECONDS}) ({_SECONDS}) ([^\n]+)(?:\n|\Z)")
+_FILE_LINE = re.compile(rf"^({_SECONDS}) ({_SECONDS}) (.+)", re.MULTILINE)
 
 
 def parse_statement(text: str, parameters: Sequence[str | None] = ()) -> Statement:
     """Parse a statement. Raises Refusal."""
-    if len(text) > STATEMENT_CHARACTERS_MAX:
-        raise Refusal(SqlState.LIMIT_EXCEEDED, f"a statement may have {STATEMENT_CHARACTERS_MAX:,} characters")
     if match := re.fullmatch(rf"FETCH ({_NUMBER}) FROM (c{_NUMBER})", text):
         return Fetch(match[2], int(match[1]))
     if match := _DECLARE.fullmatch(text):
         return _parse_declare(match, parameters)
+    if match := _COUNT_ROWS.fullmatch(text):
+        return CountRows(match["schema"].strip('"'), _instant(int(match["begin"])), _instant(int(match["end"])))
+    # After version 18, postgres_fdw passes the read-only mode on, before or after a statement of the transaction.
+    text = text.removeprefix(f"{_READ_ONLY}; ").removesuffix(f"; {_READ_ONLY}")
     if match := re.fullmatch(rf"CLOSE (c{_NUMBER})", text):
         return Close(match[1])
     if match := re.fullmatch(rf"MOVE BACKWARD ALL IN (c{_NUMBER})", text):
@@ -143,99 +173,88 @@ def parse_statement(text: str, parameters: Sequence[str | None] = ()) -> Stateme
     raise _unsupported("the statement is not a scan of a slice")
 
 
+def apply_probes(declaration: Declare, open_cursors: Iterable[Declare]) -> Declare:
+    """Narrow a slice's scan to what its probe wants. The cursors are in the order of their declarations.
+
+    A rescan with new parameters declares the probe again, first. Only the plans for `min` and `max` in one SELECT
+    share a scan id: they have the same conditions, but can use different columns.
+    """
+    if not (scan := declaration.scan) or not declaration.scan_id:
+        return declaration
+    probes = [cursor.probe for cursor in open_cursors if cursor.probe and cursor.scan_id == declaration.scan_id]
+    probes = [probe for probe in probes if probe.begin <= scan.begin and scan.end <= probe.end]
+    if not probes:
+        return declaration
+    field_ids = scan.field_ids
+    if not scan.has_late_rows:
+        used_ids = frozenset[int]().union(*(probe.field_ids for probe in probes))
+        field_ids = tuple(field_id if field_id in used_ids else None for field_id in field_ids)
+    return replace(declaration, scan=replace(scan, field_ids=field_ids, hints=probes[-1].hints))
+
+
 def _unsupported(cause: str) -> Refusal:
-    return Refusal(SqlState.NOT_SUPPORTED, cause, "Read cold rows through the views that `tiering install` creates.")
+    return Refusal(SqlState.NOT_SUPPORTED, cause, "Run `tiering install`, and read cold rows through its views.")
 
 
 def _parse_declare(match: re.Match[str], parameters: Sequence[str | None]) -> Declare:
     names = match["columns"].split(", ")
     if len(names) > COLUMNS_MAX:
         raise Refusal(SqlState.LIMIT_EXCEEDED, f"a result may have {COLUMNS_MAX:,} columns")
-    if not match["where"] and match["space"] == " ":  # the cursor of a query has a line break here
-        return Declare(match["cursor"], len(names), None)
-    file_list, hints = _parse_conditions(match["where"] or "", parameters)
+    declaration = Declare(match["cursor"], len(names))
+    if match["space"] == " ":  # the sample of ANALYZE; the cursor of a query has a line break here
+        return declaration
+    schema = match["schema"].strip('"')
+    begin = int(match["begin"])
+    end = int(match["end"])
+    where = (match["clauses"] or "").removeprefix(" WHERE ")
+    is_probe = schema.endswith(" probe")
+    if len(where) > STATEMENT_CHARACTERS_MAX:
+        if is_probe:
+            return declaration
+        raise Refusal(SqlState.LIMIT_EXCEEDED, f"a statement may have {STATEMENT_CHARACTERS_MAX:,} characters")
+    conditions, values = split_conditions(where, parameters)
+    used_ids = frozenset(map(int, re.findall(rf"\bf({_NUMBER})", " ".join([*names, *conditions]))))
+    if is_probe:
+        conditions[-1] = conditions[-1].partition(" ORDER BY ")[0]
+    arguments, conditions = _take_arguments(conditions, values)
+    declaration = replace(declaration, scan_id=arguments.get("scan") or "")
+    if is_probe:
+        hints = filter(None, (parse_hint(condition, values) for condition in conditions))
+        return replace(declaration, probe=Probe(_instant(begin), _instant(end), used_ids, tuple(hints)))
+    if conditions or (file_list := arguments.get("files")) is None:
+        raise _unsupported("a scan needs one list of files, and no other condition, order or limit")
     token = ""
     if _TOKEN_LINE.match(file_list):
         token, _, file_list = file_list.partition("\n")
-    begin, end = int(match["begin"]), int(match["end"])
-    field_ids = tuple(None if name in ("NULL", "files") else int(name.lstrip("hf")) for name in names)
+    field_ids = tuple(None if name in ("NULL", "files", "scan") else int(name[1:]) for name in names)
     files = tuple(_parse_files(file_list, begin, end))
     if len({file.begin for file in files}) < len(files):
         raise _unsupported("the list of files names a unit twice")
-    scan = SliceScan(match["dataset"].strip('"'), _instant(begin), _instant(end), field_ids, files, tuple(hints), token)
-    return Declare(match["cursor"], len(names), scan)
+    has_late_rows = arguments.get("late") != "false"
+    scan = SliceScan(schema, _instant(begin), _instant(end), field_ids, files, token, has_late_rows)
+    return replace(declaration, scan=scan)
 
 
-def _parse_conditions(where: str, parameters: Sequence[str | None]) -> tuple[str, list[tuple[int, str | None]]]:
-    """Return the list of files, and the hints that have a constant."""
-    where, values = _extract_values(where, parameters)
-    file_lists, hints = [], []
-    for condition in _split_outside_parentheses(where, " AND ") if where else ():
-        column, operand = _parse_comparison(condition)
-        constant, value = _CONSTANT.fullmatch(operand), None
-        if constant:
-            value = values[int(constant[1])] if constant[1] else constant[2] or constant[3]
-        if column is None:
-            file_lists.append(value)
-        elif constant:
-            hints.append((column, value))
-    if len(file_lists) != 1 or file_lists[0] is None:
-        raise _unsupported("a scan needs exactly one list of files")
-    return file_lists[0], hints
-
-
-def _extract_values(where: str, parameters: Sequence[str | None]) -> tuple[str, list[str | None]]:
-    """Replace each literal and parameter with `$index$`, so that no value can be taken for syntax."""
-    values: list[str | None] = []
-
-    def extract(match: re.Match[str]) -> str:
-        if match[2] is not None:
-            text = match[2].replace("''", "'")
-            values.append(text.replace("\\\\", "\\") if match[1] else text)
-        elif match[3] and 1 <= int(match[3]) <= len(parameters):
-            values.append(parameters[int(match[3]) - 1])
+def _take_arguments(conditions: Sequence[str], values: Values) -> tuple[dict[str, str | None], list[str]]:
+    """Return the values of `files`, `late` and `scan`, and the conditions on the rows."""
+    arguments: dict[str, str | None] = {}
+    others = []
+    for condition in conditions:
+        match = _ARGUMENT.fullmatch(condition)
+        if match and match[1] not in arguments:
+            arguments[match[1]] = values[int(match[2])]
         else:
-            raise _unsupported("a literal is incomplete, or a parameter is missing")
-        return f"${len(values) - 1}$"
-
-    return _LITERAL_OR_PARAMETER.sub(extract, where), values
-
-
-def _parse_comparison(condition: str) -> tuple[int | None, str]:
-    """Return the field id of a hint, or None for `files`, and the expression that it is compared with."""
-    if condition.startswith("((") and condition.endswith("))"):
-        comparison = condition[2:-2]
-        if comparison.startswith("files <> "):
-            return None, comparison.removeprefix("files <> ")
-        sides = _split_outside_parentheses(comparison, " = ")
-        for column, operand in (sides, sides[::-1]) if len(sides) == 2 else ():
-            if (hint := _HINT_COLUMN.fullmatch(column)) and not _NOT_A_VALUE.search(operand):
-                return int(hint[1]), operand
-    raise _unsupported("it evaluates no condition, order or limit")
-
-
-def _split_outside_parentheses(text: str, separator: str) -> list[str]:
-    parts, depth, start = [], 0, 0
-    for match in re.finditer(f"[()]|{separator}", text):
-        depth += {"(": 1, ")": -1}.get(match[0], 0)
-        if depth < 0:
-            break
-        if depth == 0 and match[0] == separator:
-            parts.append(text[start : match.start()])
-            start = match.end()
-    if depth:
-        raise _unsupported("it evaluates no condition, order or limit")
-    return [*parts, text[start:]]
+            others.append(condition)
+    return arguments, others
 
 
 def _parse_files(file_list: str, begin: int, end: int) -> Iterator[ListedFile]:
-    offset = 0
-    while offset < len(file_list):
-        if not (line := _FILE_LINE.match(file_list, offset)):
-            raise _unsupported("the list of files is malformed")
-        if int(line[1]) < end and int(line[2]) > begin:
-            yield ListedFile(_instant(int(line[1])), _instant(int(line[2])), line[3])
-        offset = line.end()
+    lines = _FILE_LINE.findall(file_list)
+    if file_list and len(lines) != file_list.count("\n") + 1:
+        raise _unsupported("the list of files is malformed")
+    for first, last, location in lines:
+        if int(first) < end and int(last) > begin:
+            yield ListedFile(_instant(int(first)), _instant(int(last)), location)
 
 
 def _instant(seconds: int) -> datetime:

@@ -45,13 +45,31 @@ class Refusal(Exception):
         self.state, self.cause, self.hint = state, cause, hint
 
 
-_STATES = (
-    (errors.StoreFull, SqlState.OUT_OF_MEMORY),
-    (errors.VerificationError, SqlState.DATA_CORRUPTED),
-    (errors.CommitConflict, SqlState.OUTDATED_SNAPSHOT),
-    (errors.TransientError, SqlState.STORE_UNAVAILABLE),
-    (errors.TieringError, SqlState.NOT_READABLE),
+_LOG_HINT = "The service's log has the details."
+_SUMMARIES = (
+    (errors.VerificationError, SqlState.DATA_CORRUPTED, "a file is damaged", "Run `tiering scrub`."),
+    (errors.CommitConflict, SqlState.OUTDATED_SNAPSHOT, "the table is being changed", "Retry the transaction."),
+    (errors.TransientError, SqlState.STORE_UNAVAILABLE, "the object store or the ledger is unavailable", "Retry."),
+    (
+        errors.NotReconciled,
+        SqlState.NOT_READABLE,
+        "a file is missing, or the stores diverge",
+        "Run `tiering reconcile`.",
+    ),
+    (errors.StoreFull, SqlState.OUT_OF_MEMORY, "memory or disk space has run out", "Run `tiering doctor`."),
+    (errors.TieringError, SqlState.NOT_READABLE, "the cold rows cannot be read", "Run `tiering doctor`."),
 )
+
+
+def refusal_for(error: errors.TieringError) -> Refusal:
+    """Return what a reader may know of an error. The text of most kinds can name a host, an object or a path."""
+    if isinstance(error, errors.InDeepArchive) and error.ready_about:
+        cause = f"a file is in deep archive: restore requested, ready about {error.ready_about:%Y-%m-%d %H:%M}Z"
+        return Refusal(SqlState.NOT_READABLE, cause, "Retry then; `tiering objects status` shows the progress.")
+    if isinstance(error, errors.IncompatibleColumns):
+        return Refusal(SqlState.NOT_READABLE, error.cause, error.hint)
+    _, state, cause, hint = next(summary for summary in _SUMMARIES if isinstance(error, summary[0]))
+    return Refusal(state, cause, f"{hint} {_LOG_HINT}")
 
 
 def malformed(what: str) -> Refusal:
@@ -146,10 +164,7 @@ def data_row(values: Sequence[bytes]) -> bytes:
     return message(b"D", len(values).to_bytes(2) + b"".join(len(value).to_bytes(4) + value for value in values))
 
 
-def error_response(error: Refusal | errors.TieringError, severity: str = "ERROR") -> bytes:
+def error_response(error: Refusal, severity: str = "ERROR") -> bytes:
     """Encode an error with its SQLSTATE and hint."""
-    if isinstance(error, errors.TieringError):
-        state = next(state for family, state in _STATES if isinstance(error, family))
-        error = Refusal(state, f"{error.operation} {error.subject}: {error.cause}", error.hint)
     fields = {"S": severity, "V": severity, "C": error.state, "M": f"lake service: {error.cause}", "H": error.hint}
     return message(b"E", strings(*(code + text[:ERROR_CHARACTERS_MAX] for code, text in fields.items() if text), ""))

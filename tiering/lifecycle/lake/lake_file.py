@@ -23,6 +23,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
+from tiering.lifecycle.lake.key_ranges import measure_key_ranges
 from tiering.lifecycle.move_context import (
     MoveContext,
     compared_columns,
@@ -33,12 +34,13 @@ from tiering.lifecycle.move_context import (
     verify_copy,
 )
 from tiering.lifecycle.plan.storage_class import first_class, nearest_class
-from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
+from tiering.model import Column, Dataset, Fingerprint, Form, Span, State, StorageClass, Tier, Unit
 from tiering.model.originals import is_originals
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.key_ranges import put_key_ranges
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
@@ -300,6 +302,8 @@ def swap_cold(
     change_files(connection, stores.lake, dataset.name, add=added, remove=removed)
     for record in new:
         stores.ledger.put_unit(connection, record)
+        if dataset.form is Form.TABLE:
+            put_key_ranges(connection, record, measure_key_ranges(stores, dataset, record))
 
 
 def withdraw_object(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:

@@ -22,6 +22,7 @@ from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import sum_fingerprints
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake.contents import as_raw_batch, fingerprint_file
+from tiering.lifecycle.lake.key_ranges import record_missing_ranges
 from tiering.lifecycle.lake.lake_file import ensure_table, open_lake_file, write_lake_file
 from tiering.lifecycle.move_context import compared_columns, require_equal_fingerprints
 from tiering.lifecycle.plan.compact import (
@@ -82,7 +83,7 @@ def compact_dataset(
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
 ) -> list[CompactionResult]:
-    """Compact a dataset's small lake files. Idempotent.
+    """Compact a dataset's small lake files, and record the key ranges that are missing. Idempotent.
 
     Raises:
         FingerprintMismatch, CorruptCopy: a file does not match the ledger; its group was left unchanged.
@@ -94,6 +95,8 @@ def compact_dataset(
     if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
         return []
     require_definition(stores, dataset)
+    if not dry_run:
+        record_missing_ranges(stores, dataset)
     groups = find_groups(stores, dataset, target_bytes, small_bytes)
     if dry_run or not groups:
         return [_describe_group(dataset, group) for group in groups]

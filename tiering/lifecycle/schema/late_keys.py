@@ -49,19 +49,28 @@ def warm_row_condition(
     keys = sql.SQL("SELECT {} FROM {} WHERE {} <= greatest({})").format(
         column_list(dataset.key), _late_relation(helpers, security), time, sql.SQL(", ").join(ends)
     )
-    return _exclude_keys(helpers, columns, keys, "warm")  # callers of `live.<dataset>_within` have USAGE on it
+    select = _select_keys(helpers, columns, keys, "warm")  # callers of `live.<dataset>_within` have USAGE on it
+    return sql.SQL("(({}) IN ({})) IS NOT TRUE").format(column_list(dataset.key, "w"), select)
 
 
-def cold_row_condition(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
-    """Return the condition for a cold row that no hot or waiting row replaces."""
+def replaced_cold_keys(
+    helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]
+) -> sql.Composable | None:
+    """Return the SELECT of the keys of the hot and waiting rows that can replace a cold row; None if none can."""
     dataset = helpers.dataset
     if dataset.append_only:
-        return sql.SQL("true")
+        return None
     relations = [_late_relation(helpers, security), *map(identifier, waiting_tables(helpers))]
     selects = (sql.SQL("SELECT {} FROM {}").format(column_list(dataset.key), relation) for relation in relations)
+    # The cold ranges take a pass over all units, so they are computed only if a row is between the first and the last.
+    units = sql.SQL(
+        """SELECT begin_at AS begins, end_at AS ends FROM tiering.unit
+           WHERE dataset = {} AND tier = 'cold' ORDER BY begin_at"""
+    )
     keys = sql.SQL(
-        """WITH cold AS (SELECT {0} AS begins, {1} AS ends FROM tiering.cold_ranges({2}))
-           SELECT * FROM ({3}) late WHERE {4} >= (SELECT min(begins) FROM cold) AND {4} < (SELECT max(ends) FROM cold)
+        """WITH cold AS MATERIALIZED (SELECT {0} AS begins, {1} AS ends FROM tiering.cold_ranges({2}))
+           SELECT * FROM ({3}) late
+            WHERE {4} >= (SELECT {0} FROM ({5} LIMIT 1) oldest) AND {4} < (SELECT {1} FROM ({5} DESC LIMIT 1) newest)
               AND EXISTS (SELECT FROM cold WHERE {4} >= begins AND {4} < ends)"""
     ).format(
         _as_time(dataset, columns, "begins"),
@@ -69,8 +78,9 @@ def cold_row_condition(helpers: ViewFunctions, security: RowSecurity, columns: S
         sql.Literal(dataset.name),
         sql.SQL(" UNION ALL ").join(selects),
         sql.Identifier("late", dataset.time_column),
+        units.format(sql.Literal(dataset.name)),
     )
-    return _exclude_keys(helpers, columns, keys, slices.SCHEMA)
+    return _select_keys(helpers, columns, keys, slices.SCHEMA)
 
 
 def _late_relation(helpers: ViewFunctions, security: RowSecurity) -> sql.Composable:
@@ -88,7 +98,7 @@ def _as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Com
     return sql.SQL("tiering.marker_bound({}, {})::{}").format(sql.SQL(bound), sql.Literal(scale), sql.SQL(pg_type))
 
 
-def _exclude_keys(
+def _select_keys(
     helpers: ViewFunctions, columns: Sequence[Column], keys: sql.Composable, schema: str
 ) -> sql.Composable:
     by_name, key = {column.name: column for column in columns}, helpers.dataset.key
@@ -96,6 +106,4 @@ def _exclude_keys(
         """() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE ROWS 10 SECURITY DEFINER
            SET search_path = pg_catalog, pg_temp SET row_security = off SET timezone = 'UTC' SET jit = off AS {}"""
     ).format(column_definitions([by_name[name] for name in key]), sql.Literal(keys.as_string(helpers.connection)))
-    return sql.SQL("(({}) IN (SELECT * FROM {}())) IS NOT TRUE").format(
-        column_list(key, "w"), helpers.add(definition, schema)
-    )
+    return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition, schema))

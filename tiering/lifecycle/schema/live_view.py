@@ -210,8 +210,8 @@ def _define_view(
         parts = [live_columns.apply_clauses(part, columns, casts) for part in parts]
         # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
         if dataset.cold_rows is ColdRows.READ and not within:
-            is_newest = late_keys.cold_row_condition(helpers, security, columns)
-            parts.append(slices.cold_rows_query(connection, dataset, columns, is_newest))
+            replaced_keys = late_keys.replaced_cold_keys(helpers, security, columns)
+            parts = [slices.add_cold_rows(connection, dataset, columns, parts, replaced_keys)]
         elif dataset.cold_rows is not ColdRows.OMIT:
             position = len(parts) if stores.is_one_database else 0
             parts.insert(position, _marker_rows(dataset, columns, stores.is_one_database, within))

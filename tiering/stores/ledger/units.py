@@ -278,7 +278,7 @@ class Ledger:
         return records[0] if records else None
 
     def put_unit(self, connection: Connection, record: UnitRecord) -> None:
-        """Insert or update a unit's record in the caller's transaction."""
+        """Insert or update a unit's record in the caller's transaction. Key ranges stay only if the file does."""
         copy = (record.tier, record.location, record.is_compressed, record.row_count, record.size_bytes)
         fingerprint = json.dumps(fingerprint_to_json(record.fingerprint)) if record.fingerprint else None
         execute(
@@ -289,7 +289,10 @@ class Ledger:
                ON CONFLICT (dataset, begin_at) DO UPDATE SET
                    generation = excluded.generation, tier = excluded.tier, location = excluded.location,
                    is_compressed = excluded.is_compressed, row_count = excluded.row_count,
-                   size_bytes = excluded.size_bytes, fingerprint = excluded.fingerprint,
+                   size_bytes = excluded.size_bytes,
+                   fingerprint = jsonb_set_lax(excluded.fingerprint, '{key_ranges}', CASE
+                       WHEN excluded.tier = 'cold' AND excluded.sha256 = unit.sha256
+                       THEN unit.fingerprint -> 'key_ranges' END, true, 'return_target'),
                    sha256 = excluded.sha256, storage_class = excluded.storage_class,
                    changed_at = clock_timestamp()""",
             (*astuple(record.unit), *copy, fingerprint, record.sha256 or None, record.storage_class),

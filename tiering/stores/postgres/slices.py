@@ -1,11 +1,13 @@
 """The cold table of a dataset with `cold_rows: read`. Its partitions, the slices, are foreign tables on the lake.
 
-Each column is a domain, on which postgres_fdw ships no condition, so PostgreSQL evaluates them all. A trigger on the
-ledger maintains the slices (cold_rows.sql, decision 42). Functions join the caller's transaction.
+Each column is a domain, on which postgres_fdw ships no condition, so PostgreSQL evaluates them all. The probe table has
+no rows, and its columns have plain types: a view scans it first, which tells the lake service what it may skip.
+A trigger on the ledger maintains the partitions of both (cold_rows.sql). Functions join the caller's transaction.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from psycopg2 import NotSupportedError, ProgrammingError, sql
@@ -16,18 +18,33 @@ import tiering.sql
 from tiering import errors
 from tiering.model import Column, Dataset, Kind
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, typed_literal
+from tiering.stores.postgres.connection import (
+    column_list,
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    identifier,
+    typed_literal,
+)
 from tiering.stores.postgres.lake_server import SERVER, token_query, token_table
 
 SCHEMA = "tiering_cold"
 
-_HINT_TYPES = ("smallint", "integer", "bigint", "uuid", "text", "character varying")
+_PLAIN_TYPES = re.compile(r"smallint|integer|bigint|uuid|text|character varying(\(\d+\))?")
+_STATISTICS_VERSION = 180000
+"""From this version on, the owner of a foreign table can set its statistics."""
 _INTEGER_BITS = {Kind.INT4: 31, Kind.INT8: 63}
 
 
 def cold_table(dataset: str) -> str:
     """Name the parent of a dataset's slices. Its other objects have this name, a space and a suffix."""
     return f"{SCHEMA}.{dataset}"
+
+
+def has_plain_equality(column: Column) -> bool:
+    """Return whether a column's values are equal in the lake if they are in PostgreSQL, under its default collation."""
+    return column.kind is not Kind.EXACT_TEXT and bool(_PLAIN_TYPES.fullmatch(column.pg_type))
 
 
 def require_extension(connection: Connection, dataset: str, role: str) -> None:
@@ -48,69 +65,136 @@ def require_extension(connection: Connection, dataset: str, role: str) -> None:
 
 
 def create_cold_table(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
-    """Create or replace the cold table, without slices. No view may depend on it."""
-    table, time = cold_table(dataset.name), _time_column(dataset, columns)
+    """Create or replace the cold table and the probe table, without foreign partitions. No view may depend on them."""
+    table = cold_table(dataset.name)
+    time = _time_column(dataset, columns)
     # Wait for the moves whose commits would not see the new table.
     execute(connection, "LOCK TABLE tiering.rehydrated, tiering.unit IN SHARE MODE")
     execute(connection, tiering.sql.read("cold_rows"))
     drop_cold_table(connection, dataset.name)
-    definitions = []
+    cold_columns = []
+    probe_columns = []
     for column in columns:
         domain = identifier(f"{table} f{column.field_id}")
         execute_format(connection, "CREATE DOMAIN {} AS {}", domain, sql.SQL(column.pg_type))
-        definitions.append(sql.SQL("{} {}").format(_field(column), domain))
-    if hint := _hint_column(dataset, columns):
-        definitions.append(sql.SQL("{} {}").format(_field(hint, "hf"), sql.SQL(hint.pg_type)))
-    create = "CREATE TABLE {} ({}, files text) PARTITION BY RANGE ({})"
+        probe_type: sql.Composable = domain
+        if column is time:
+            probe_type = sql.SQL(_time_type(connection, time))
+        elif has_plain_equality(column):
+            probe_type = sql.SQL(column.pg_type)
+        cold_columns.append(sql.SQL("{} {}").format(_field(column), domain))
+        probe_columns.append(sql.SQL("{} {}").format(_field(column), probe_type))
+    _create_parent(connection, f"{table} probe", probe_columns, time)
+    _create_parent(connection, table, [*cold_columns, sql.SQL("files text, late text")], time)
+    # This level is pruned for `omit`. With a test of the time instead, every query would seem to use that column.
+    create = (
+        "CREATE TABLE {0} (LIKE {1}) PARTITION BY LIST (scan); ALTER TABLE {0} ATTACH PARTITION {1} FOR VALUES IN ('')"
+    )
+    execute_format(connection, create, f"{table} probes", f"{table} probe")
+    if connection.server_version < _STATISTICS_VERSION:
+        create = """CREATE FUNCTION {0}() RETURNS SETOF integer LANGUAGE plpgsql STABLE PARALLEL SAFE ROWS 1
+                    AS 'BEGIN RETURN NEXT 1; END'; GRANT EXECUTE ON FUNCTION {0} TO PUBLIC"""
+        execute_format(connection, create, f"{table} weight")
+
+
+def _create_parent(connection: Connection, table: str, definitions: Sequence[sql.Composable], time: Column) -> None:
+    create = "CREATE TABLE {} ({}, scan text) PARTITION BY RANGE ({})"
     execute_format(connection, create, table, sql.SQL(", ").join(definitions), _field(time))
     # Empty local partitions: pruning by now() or a parameter needs two partitions, and an ordered scan needs an index.
     lowest, highest = _extreme_values(time)
     create = "CREATE TABLE {0} PARTITION OF {1} FOR VALUES FROM {2}; CREATE INDEX ON {0} ({3}); ANALYZE {0}"
     for edge, bounds in (("first", f"(MINVALUE) TO ('{lowest}')"), ("last", f"('{highest}') TO (MAXVALUE)")):
         execute_format(connection, create, f"{table} {edge}", table, sql.SQL(bounds), _field(time))
-    create = """CREATE FUNCTION {0}() RETURNS SETOF integer LANGUAGE plpgsql STABLE PARALLEL SAFE ROWS 1
-                AS 'BEGIN RETURN NEXT 1; END'; GRANT EXECUTE ON FUNCTION {0} TO PUBLIC"""
-    execute_format(connection, create, f"{table} weight")
 
 
-def cold_rows_query(
-    connection: Connection, dataset: Dataset, columns: Sequence[Column], condition: sql.Composable
+def add_cold_rows(
+    connection: Connection,
+    dataset: Dataset,
+    columns: Sequence[Column],
+    local_selects: Sequence[sql.Composable],
+    replaced_keys: sql.Composable | None,
 ) -> sql.Composed:
-    """Return the SELECT of the cold rows that meet a condition.
+    """Return the SELECT of some local rows, and of the cold rows whose keys `replaced_keys` does not select.
 
-    It is ordered so that a query of the newest rows can stop after one slice. The weight function returns one row, but
-    claims as many as correct the planner's estimate. It comes before the sort, which would otherwise look cheap.
+    The probe and the slices get the same scan id, by which the service pairs them. The probe's SELECT has no WHERE, so
+    that the planner merges it into the union. It can then pass no join key into the union, which would make it read
+    the slices again for each outer row.
     """
-    table, time = cold_table(dataset.name), _time_column(dataset, columns)
-    # A cast to a type with a precision would prevent pruning.
-    time_type = fetch_value(connection, "SELECT format_type(%s::regtype, NULL)", (time.pg_type,))
-    values = {
-        column.name: sql.SQL("{}::{}").format(_field(column), sql.SQL(time_type if column is time else column.pg_type))
-        for column in columns
-    }
-    tests = [
-        sql.SQL("files <> (SELECT concat_ws(chr(10), ({}), tiering_cold.list_files({})))").format(
-            token_query(dataset.name), sql.Literal(dataset.name)
-        ),
-        # By pruning, because postgres_fdw connects even for a slice that it never scans.
-        sql.SQL("{} >= CASE current_setting('tiering.cold_rows', true) WHEN 'omit' THEN NULL ELSE {} END").format(
-            values[time.name], typed_literal(_extreme_values(time)[0], time_type)
-        ),
-    ]
-    if hint := _hint_column(dataset, columns):
-        # From `key = 5` the planner derives `hint = 5`, which it ships, and keeps `key = 5`.
-        tests.append(sql.SQL("{} = {}").format(values[hint.name], _field(hint, "hf")))
-    select_list = (sql.SQL("{} AS {}").format(value, sql.Identifier(name)) for name, value in values.items())
+    table = cold_table(dataset.name)
+    time = _time_column(dataset, columns)
+    time_type = _time_type(connection, time)
+    values = []
+    for column in columns:
+        pg_type = sql.SQL(time_type if column is time else column.pg_type)
+        values.append(sql.SQL("{}::{} AS {}").format(_field(column), pg_type, sql.Identifier(column.name)))
+    select_list = sql.SQL(", ").join(values)
+    template = sql.SQL("SELECT *, 'local'::text, NULL::text, ''::text FROM ({}) tier")
+    # `omit` works by pruning, because postgres_fdw connects even for a partition that it never scans.
+    unless_omitted = sql.SQL("CASE current_setting('tiering.cold_rows', true) WHEN 'omit' THEN NULL ELSE {} END")
+    # The planner folds these tests away where they do not apply. It would not prune by a test inside an OR.
     return sql.SQL(
-        "(SELECT w.* FROM (SELECT {0} FROM {1} LEFT JOIN {4}() ON true WHERE {2} ORDER BY {3} DESC) w"
-        " WHERE {5} ORDER BY {3} DESC)"
+        """SELECT {names}
+           FROM ({local} UNION ALL SELECT {values}, 'probe'::text, scan, scan FROM {probes} UNION ALL ({slices}))
+                tiers ({names}, "tiering part", "tiering scan", "tiering gate")
+           WHERE ("tiering part" = 'local' OR "tiering scan" IS DISTINCT FROM (SELECT tiering_cold.new_scan_id()))
+             AND "tiering gate" = CASE "tiering part" WHEN 'probe' THEN {any_probe} ELSE '' END"""
     ).format(
-        sql.SQL(", ").join(select_list),
-        identifier(table),
-        sql.SQL(" AND ").join(tests),
-        sql.Identifier(time.name),
-        identifier(f"{table} weight"),
-        condition,
+        names=column_list([column.name for column in columns]),
+        local=sql.SQL(" UNION ALL ").join(map(template.format, local_selects)),
+        values=select_list,
+        probes=identifier(f"{table} probes"),
+        slices=_select_slices(
+            connection,
+            dataset,
+            columns,
+            select_list,
+            unless_omitted.format(typed_literal(_extreme_values(time)[0], time_type)),
+            replaced_keys,
+        ),
+        any_probe=unless_omitted.format(sql.Literal("")),
+    )
+
+
+def _select_slices(
+    connection: Connection,
+    dataset: Dataset,
+    columns: Sequence[Column],
+    select_list: sql.Composable,
+    earliest_time: sql.Composable,
+    replaced_keys: sql.Composable | None,
+) -> sql.Composed:
+    """Select in order, so that a query of the newest rows can stop after one slice, and a rescan reads the sorts.
+
+    Unless there are late rows, the service sends NULL for a key or a time that the query itself does not use.
+    """
+    table = cold_table(dataset.name)
+    has_late_rows = "EXISTS ({keys})" if replaced_keys else "false"
+    key_types = [column.pg_type for column in columns if column.name in dataset.key]
+    if fetch(connection, "SELECT FROM pg_type WHERE oid = ANY (%s::regtype[]) AND typtype = 'd'", (key_types,)):
+        has_late_rows = "true"  # a domain may refuse NULL
+    rows = """SELECT {values}, 'slice'::text AS "tiering part", scan AS "tiering scan", ''::text AS "tiering gate"
+              FROM {table}"""
+    late = f"(SELECT ({has_late_rows})::text)"
+    # These comparisons only pass arguments. The planner expects all rows to pass `<>`, and one to pass `=`.
+    if connection.server_version >= _STATISTICS_VERSION:
+        rows += f" WHERE files <> {{files}} AND late <> {late}"
+    else:
+        # The function returns one row, but claims a slice's. It comes before the sort, which would else look cheap.
+        rows += f" LEFT JOIN {{weight}}() ON true WHERE files = {{files}} AND late = {late} ORDER BY {{time}} DESC"
+    condition = "({time} IS NULL OR {time} >= {earliest})"
+    if replaced_keys:
+        # The planner expects nearly all rows to pass an IS NOT NULL, and only half to pass a NOT IN.
+        condition += " AND CASE WHEN EXISTS ({keys}) AND ({key}) IN ({keys}) THEN NULL ELSE 1 END IS NOT NULL"
+    files = sql.SQL("(SELECT concat_ws(chr(10), ({}), tiering_cold.list_files({})))")
+    return sql.SQL(f"SELECT * FROM ({rows}) w WHERE {condition} ORDER BY {{time}} DESC").format(
+        values=select_list,
+        table=identifier(table),
+        weight=identifier(f"{table} weight"),
+        files=files.format(token_query(dataset.name), sql.Literal(dataset.name)),
+        keys=replaced_keys or sql.NULL,
+        key=column_list(dataset.key),
+        time=sql.Identifier(dataset.time_column),
+        earliest=earliest_time,
     )
 
 
@@ -121,7 +205,7 @@ def update_slices(connection: Connection, dataset: str) -> None:
 
 def are_slices_current(connection: Connection, dataset: str) -> bool:
     """Return whether `update_slices` would change nothing."""
-    return not fetch(connection, "SELECT FROM tiering_cold.slice_changes(%s)", (dataset,))
+    return not fetch(connection, "SELECT FROM tiering_cold.partition_changes(%s)", (dataset,))
 
 
 def probe_service(connection: Connection, dataset: str) -> bool:
@@ -134,12 +218,12 @@ def probe_service(connection: Connection, dataset: str) -> bool:
 
 
 def drop_cold_table(connection: Connection, dataset: str) -> None:
-    """Drop a dataset's cold table with its slices, token, domains and function, if it has one."""
+    """Drop a dataset's cold table with its slices, probes, token, domains and function, if it has one."""
     listing = "SELECT typname FROM pg_type WHERE typnamespace = to_regnamespace(%s) AND typtype = 'd' AND typname ^@ %s"
     if domains := fetch(connection, listing, (SCHEMA, f"{dataset} ")):
         table = cold_table(dataset)
         execute_format(connection, "DROP TABLE IF EXISTS {}; DROP FUNCTION IF EXISTS {}", table, f"{table} weight")
-        execute_format(connection, "DROP TABLE IF EXISTS {}", token_table(dataset))
+        execute_format(connection, "DROP TABLE IF EXISTS {}, {}", f"{table} probes", token_table(dataset))
         for (name,) in domains:
             execute_format(connection, "DROP DOMAIN {}", f"{SCHEMA}.{name}")
 
@@ -160,19 +244,17 @@ def drop_server(connection: Connection) -> None:
         execute_format(connection, "DROP SERVER {} CASCADE", SERVER)
 
 
-def _field(column: Column, prefix: str = "f") -> sql.Identifier:
-    return sql.Identifier(f"{prefix}{column.field_id}")
+def _field(column: Column) -> sql.Identifier:
+    return sql.Identifier(f"f{column.field_id}")
 
 
 def _time_column(dataset: Dataset, columns: Sequence[Column]) -> Column:
     return next(column for column in columns if column.name == dataset.time_column)
 
 
-def _hint_column(dataset: Dataset, columns: Sequence[Column]) -> Column | None:
-    """Choose the first column of the key by which the service can skip rows. A NULL would not equal its hint."""
-    suitable = {c.name: c for c in columns if not c.nullable and c.pg_type.partition("(")[0] in _HINT_TYPES}
-    names = (name for name in dataset.key if name != dataset.time_column and name in suitable)
-    return next((suitable[name] for name in names if suitable[name].kind is not Kind.EXACT_TEXT), None)
+def _time_type(connection: Connection, time: Column) -> str:
+    """Name the time column's type without its precision, a cast to which would prevent pruning."""
+    return str(fetch_value(connection, "SELECT format_type(%s::regtype, NULL)", (time.pg_type,)))
 
 
 def _extreme_values(time: Column) -> tuple[str, str]:

@@ -1,0 +1,67 @@
+"""Reuse DuckDB instances, because opening one costs more than a lookup. An idle one has no cached file."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack, suppress
+
+from tiering import errors
+from tiering.query.engine import open_engine
+from tiering.query.stores import duck
+from tiering.stores.opening import Stores
+
+# The caches of metadata cannot be emptied, and a footer has values of rows that may be erased.
+_SETTINGS = """SET GLOBAL TimeZone = 'UTC'; SET GLOBAL validate_external_file_cache = 'NO_VALIDATION';
+    SET parquet_metadata_cache = false; SET enable_http_metadata_cache = false"""
+_FORGET_FILES = "SET enable_external_file_cache = false; SET enable_external_file_cache = true"
+
+
+class Engine:
+    """A DuckDB instance, which keeps the credentials with which it was opened."""
+
+    def __init__(self, stores: Stores, memory_bytes: int) -> None:
+        self.credentials = stores.objects.credentials()
+        self.has_failed = False
+        with ExitStack() as cleanup:
+            self.connection = cleanup.enter_context(open_engine(stores, f"{memory_bytes}B", threads=1))
+            duck.connect_to_lake(self.connection, stores.objects)
+            self.connection.execute(_SETTINGS)
+            if not self.credentials.is_renewable:  # else botocore makes the requests
+                self.connection.execute("SET httpfs_connection_caching = true")
+            self.close = cleanup.pop_all().close
+
+
+class EnginePool:
+    """The idle engines. A reader has one at a time, so they are at most as many as the readers' places."""
+
+    def __init__(self, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+        self._idle: list[Engine] = []
+        self._is_closed = False
+        self._lock = threading.Lock()
+
+    def take(self, stores: Stores) -> Engine:
+        """Return an engine that has the present credentials."""
+        credentials = stores.objects.credentials()
+        with self._lock:
+            while self._idle:
+                if (engine := self._idle.pop()).credentials == credentials:
+                    return engine
+                engine.close()
+        return Engine(stores, self._memory_bytes)
+
+    def give_back(self, engine: Engine) -> None:
+        """Keep an engine for the next reader, or else close it."""
+        with self._lock, suppress(errors.TieringError), duck.map_errors("reset", "DuckDB"):
+            if not (engine.has_failed or self._is_closed):
+                engine.connection.execute(_FORGET_FILES)
+                self._idle.append(engine)
+                return
+        engine.close()
+
+    def close(self) -> None:
+        """Close the idle engines now, and the others when they are given back."""
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop().close()

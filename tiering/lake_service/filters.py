@@ -1,0 +1,77 @@
+"""Turn hints into filters, where DuckDB and PostgreSQL compare alike. The other hints are ignored."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+from tiering.lake_service.plan.hints import Hint
+from tiering.lake_service.plan.statements import ListedFile
+from tiering.model import Column, Dataset, Kind
+from tiering.model.table_time import time_of
+from tiering.query.engine import BoundFilter, DatasetScan, quote_identifier, quote_literal
+from tiering.query.key_ranges import may_match
+from tiering.stores.postgres.slices import has_plain_equality
+
+_TIME_KINDS = (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE)
+_MICROSECOND = timedelta(microseconds=1)
+
+
+def bind_hints(dataset: Dataset, hints: Sequence[Hint], columns: Mapping[int, Column]) -> list[BoundFilter]:
+    """Parse the values of the hints by their columns' types."""
+    filters = []
+    for hint in hints:
+        with suppress(ValueError, OverflowError):  # such as `infinity`, or a year BC
+            column = columns[hint.field_id]
+            for operator, values in _list_comparisons(dataset, hint, column):
+                filters.append(BoundFilter(column.name, operator, values))
+    return filters
+
+
+def _list_comparisons(dataset: Dataset, hint: Hint, column: Column) -> list[tuple[str, tuple[object, ...]]]:
+    if column.name == dataset.time_column and column.kind in _TIME_KINDS:
+        times = tuple(map(_parse_time, hint.texts))
+        if hint.operator == "<":  # so that the unit that begins at this time is not read
+            return [("<=", (times[0] - _MICROSECOND,))]
+        return [(hint.operator, times)]
+    if not has_plain_equality(column):
+        return []
+    if column.kind in (Kind.INT2, Kind.INT4, Kind.INT8):
+        return [(hint.operator, tuple(map(int, hint.texts)))]
+    if hint.operator != "=":
+        return []
+    if column.kind is Kind.UUID:
+        return [("=", tuple(str(UUID(text)) for text in hint.texts))]
+    if len(hint.texts) > 1:
+        return [("=", hint.texts)]
+    # postgres_fdw leaves out the type of a single constant. It may be char(n), whose `=` ignores trailing spaces.
+    text = hint.texts[0].rstrip(" ")
+    return [(">=", (text,)), ("<", (f"{text}!",))]
+
+
+def _parse_time(text: str) -> datetime:
+    at = datetime.fromisoformat(text)
+    return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
+
+
+def skip_by_time(scan: DatasetScan, files: Sequence[ListedFile]) -> tuple[ListedFile, ...]:
+    """Return the files that can have a row within a scan's bounds on the time."""
+    for bound in scan.bounds:
+        if bound.column == scan.dataset.time_column and bound.operator == "=":
+            times = sorted(filter(None, (time_of(scan.dataset, value) for value in bound.values)))
+            files = [file for file in files if may_match("=", times, (file.begin, file.end - _MICROSECOND))]
+    return tuple(file for file in files if scan.overlaps(file.begin, file.end))
+
+
+def filter_condition(bound: BoundFilter, column: Column) -> str:
+    """Return a filter as a condition for DuckDB."""
+    literals = []
+    for value in bound.values:
+        if isinstance(value, datetime):
+            literals.append(f"{'TIMESTAMPTZ' if column.kind is Kind.TIMESTAMPTZ else 'TIMESTAMP'} '{value}'")
+        else:
+            literals.append(quote_literal(value) if isinstance(value, str) else str(value))
+    operator = "IN" if len(literals) > 1 else bound.operator
+    return f"{quote_identifier(column.name)} {operator} ({', '.join(literals)})"

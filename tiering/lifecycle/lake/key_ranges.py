@@ -1,0 +1,49 @@
+"""Record the key ranges by which queries skip a table's lake files. A file without them is always read."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from tiering import errors
+from tiering.lifecycle.lake.readable import is_deep_archived
+from tiering.model import Dataset, Form
+from tiering.stores.ledger.key_ranges import list_files_without_ranges, put_key_ranges
+from tiering.stores.ledger.object_checks import list_damaged
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.survey import list_unit_records
+from tiering.stores.opening import Stores
+from tiering.stores.parquet.ranges import read_value_ranges
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+
+log = logging.getLogger(__name__)
+
+_FILES_PER_COMMIT = 200
+
+
+def measure_key_ranges(stores: Stores, dataset: Dataset, record: UnitRecord) -> dict[int, tuple[Any, Any]]:
+    """Read the ranges of the key's columns, except the time, from a file in the lake."""
+    with stores.objects.open(stores.key(record.location)) as file:
+        return read_value_ranges(file, set(dataset.key) - {dataset.time_column}, record.location)
+
+
+def record_missing_ranges(stores: Stores, dataset: Dataset) -> None:
+    """Record the ranges of the files that an earlier release has written, or an undo or a reconcile has put back."""
+    if dataset.form is not Form.TABLE:
+        return
+    with stores.warm.transaction("list key ranges of", dataset.name, read_only=True) as connection:
+        locations = list_files_without_ranges(connection, dataset.name).difference(list_damaged(connection))
+        records = list_unit_records(connection, dataset.name) if locations else []
+    records = [record for record in records if record.location in locations and not is_deep_archived(record)]
+    for start in range(0, len(records), _FILES_PER_COMMIT):
+        measured = []
+        for record in records[start : start + _FILES_PER_COMMIT]:
+            try:
+                measured.append((record, measure_key_ranges(stores, dataset, record)))
+            except (errors.NotFound, errors.InDeepArchive, errors.CorruptCopy) as exc:  # left to `fsck`
+                log.warning("key ranges not read file=%s cause=%s", record.location, exc.cause)
+        with stores.warm.transaction(
+            "record key ranges of", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS
+        ) as connection:
+            for record, ranges in measured:
+                put_key_ranges(connection, record, ranges)
