@@ -36,7 +36,7 @@ def test_two_databases_return_with_every_tier_once_their_server_is_gone(fresh_se
 
         assert result["backups"].keys() == {"postgresql", "lake"}
         assert rebuilt.orders() == orders
-        assert rebuilt.sql("SELECT FROM pg_replication_slots WHERE NOT temporary") == []
+        assert rebuilt.sql("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary") == []
         insert = "INSERT INTO orders (placed_at, buyer, state, amount) VALUES (%s, 'late', 'open', 1)"
         rebuilt.sql(insert, (days_ago(210),))
         rebuilt.move("orders", "hot-to-warm", "merge")
