@@ -154,7 +154,7 @@ def ask(settings: Settings, statement: str) -> list[tuple[object, ...]]:
     connection = psycopg2.connect(settings.hot_pg_url.get_secret_value())
     with contextlib.closing(connection), connection, connection.cursor() as cursor:
         cursor.execute(statement)
-        return list(cursor.fetchall()) if cursor.description else []
+        return list(cursor.fetchall()) if cursor.description is not None else []
 
 
 @pytest.mark.slow

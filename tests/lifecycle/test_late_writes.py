@@ -50,7 +50,7 @@ class Events:
     def sql(self, statement, parameters=None):
         with self.session() as cursor:
             cursor.execute(statement, parameters)
-            rows = cursor.fetchall() if cursor.description else []
+            rows = cursor.fetchall() if cursor.description is not None else []
             cursor.connection.commit()
             return rows
 

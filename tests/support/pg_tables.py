@@ -62,7 +62,7 @@ def run(url: str, *statements: str) -> list[tuple[object, ...]]:
         with connection, connection.cursor() as cursor:
             for statement in statements:
                 cursor.execute(statement)
-            return list(cursor.fetchall()) if cursor.description else []
+            return list(cursor.fetchall()) if cursor.description is not None else []
     finally:
         connection.close()
 

@@ -31,7 +31,7 @@ def session(site, *statements, database="hot"):
 
         def run(statement):
             cursor.execute(statement)
-            return cursor.fetchall() if cursor.description else []
+            return cursor.fetchall() if cursor.description is not None else []
 
         run.notices = connection.notices
         for statement in statements:

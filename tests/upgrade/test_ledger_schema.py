@@ -45,7 +45,7 @@ LedgerDatabase(pydantic.SecretStr(os.environ["URL"])).connect()
 def run(url, statement):
     with closing(psycopg2.connect(url.get_secret_value())) as connection, connection, connection.cursor() as cursor:
         cursor.execute(statement)
-        return cursor.fetchall() if cursor.description else []
+        return cursor.fetchall() if cursor.description is not None else []
 
 
 def use(url, statement, **options):

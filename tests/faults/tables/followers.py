@@ -235,7 +235,7 @@ def ask(url: str, statement: Any, *values: object) -> list[tuple[Any, ...]]:
         connection.autocommit = True
         cursor = connection.cursor()
         cursor.execute(statement, values or None)
-        return list(cursor.fetchall()) if cursor.description else []
+        return list(cursor.fetchall()) if cursor.description is not None else []
 
 
 @contextmanager

@@ -118,7 +118,7 @@ class Installation:
             connection.autocommit = True
             with connection.cursor() as cursor:
                 cursor.execute(statement, parameters)
-                return cursor.fetchall() if cursor.description else []
+                return cursor.fetchall() if cursor.description is not None else []
 
     @contextmanager
     def mongo(self, database="hot"):

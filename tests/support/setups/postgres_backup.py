@@ -81,7 +81,7 @@ class ArchivedPostgres:
             connection.autocommit = True
             with connection.cursor() as cursor:
                 cursor.execute(statement, arguments or None)
-                return list(cursor.fetchall()) if cursor.description else []
+                return list(cursor.fetchall()) if cursor.description is not None else []
         finally:
             connection.close()
 
@@ -195,4 +195,4 @@ def query(url: str, statement: str) -> list[tuple[object, ...]]:
         connection.autocommit = True
         with connection.cursor() as cursor:
             cursor.execute(statement)
-            return list(cursor.fetchall()) if cursor.description else []
+            return list(cursor.fetchall()) if cursor.description is not None else []

@@ -56,7 +56,7 @@ def run_sql(url, statement, parameters=None):
         connection.autocommit = True
         cursor = connection.cursor()
         cursor.execute(statement, parameters)
-        return cursor.fetchall() if cursor.description else []
+        return cursor.fetchall() if cursor.description is not None else []
 
 
 class RentedServer:

@@ -105,7 +105,7 @@ class ReportingInstallation(Installation):
             connection.autocommit = True
             with connection.cursor() as cursor:
                 cursor.execute(f"SET TimeZone = UTC; {statement}")
-                return cursor.fetchall() if cursor.description else []
+                return cursor.fetchall() if cursor.description is not None else []
 
     def both(self, statement):
         self.sql(statement)
