@@ -1,7 +1,6 @@
 """A partition returns as it left. The oracle is `pg_dump --schema-only`, of the table itself or of an untiered twin."""
 
 import json
-import subprocess
 from contextlib import closing
 
 import psycopg2
@@ -10,7 +9,6 @@ import pytest
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import OrdersInstallation
-from tiering.embedded.binaries import find_postgres_bin
 
 slow = pytest.mark.slow
 
@@ -78,13 +76,6 @@ class ViewsInstallation(OrdersInstallation):
 telemetry: {hot_to_warm: 3mo, warm_to_cold: 6mo, retention: 20y}
 datasets: {views: {class: telemetry, table: Shop.views, time_column: at, unit: 1mo, key: [id]}}
 """
-
-    def dump(self, schema="Shop"):
-        """Leave out the default partition, which has our triggers."""
-        options = ["--schema-only", "--quote-all-identifiers", f'--schema="{schema}"', "--exclude-table=*.others"]
-        text = subprocess.check_output([find_postgres_bin() / "pg_dump", *options, self.setting("hot_pg_url")])
-        lines = text.decode().replace(f'"{schema}"', "s").splitlines()
-        return [line for line in lines if line and not line.startswith(("--", "\\"))]
 
     def move(self):
         self.ok("install")
@@ -190,3 +181,16 @@ def test_it_gets_the_protection_that_its_siblings_got_meanwhile(owner):
     owner.own(PROTECT.format("june"))
     owner.ok("untier", "views")
     assert owner.count_as_tenant() == 20
+
+
+@slow
+def test_its_own_default_does_not_replace_a_late_null(owner):
+    owner.own("ALTER TABLE january ALTER n SET NOT NULL, ALTER n SET DEFAULT 77")
+    owner.move()
+    owner.both("INSERT INTO views VALUES (500, '2025-01-20Z')")
+    owner.ok("run", "merge", "--at", NOW)
+    owner.tiering("untier", "views")
+    owner.assert_same_answer("views")
+    owner.own("ALTER TABLE january ALTER n DROP NOT NULL")
+    owner.ok("untier", "views")
+    owner.assert_all_in_place("views")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from contextlib import closing, contextmanager
 
 import psycopg2
 
 from tests.support.setups.installation import NOW, Installation
+from tiering.embedded.binaries import find_postgres_bin
 
 TABLES = """
 CREATE TABLE customers (id int PRIMARY KEY);
@@ -102,6 +104,13 @@ class OrdersInstallation(Installation):
 
     def query(self, statement):
         return [tuple(row) for row in self.ok("query", statement, "--json").json["rows"]]
+
+    def dump(self, schema="Shop"):
+        """Dump a schema's definitions, without a default partition named `others`, which has our triggers."""
+        options = ["--schema-only", "--quote-all-identifiers", f'--schema="{schema}"', "--exclude-table=*.others"]
+        text = subprocess.check_output([find_postgres_bin() / "pg_dump", *options, self.setting("hot_pg_url")])
+        lines = text.decode().replace(f'"{schema}"', "s").splitlines()
+        return [line for line in lines if line and not line.startswith(("--", "\\"))]
 
     def assert_same_answer(self, *datasets):
         """Compare `tiering query` with the twins, in all of their columns."""

@@ -237,7 +237,8 @@ def _insert_missing_rows(
     columns = [
         name for name, generated_kind in partitions.generated_kinds(connection, target).items() if not generated_kind
     ]
-    not_null = {name for name, _, is_not_null in partitions.described_columns(connection, target) if is_not_null}
+    parent = dataset.hot_table  # a late row may have a real NULL where only the partition forbids one
+    not_null = {name for name, _, is_not_null in partitions.described_columns(connection, parent) if is_not_null}
     defaults = {name: text for name, text in partitions.column_defaults(connection, target).items() if name in not_null}
     values = (sql.SQL("coalesce({}, {})").format(sql.Identifier(n), sql.SQL(defaults.get(n, "NULL"))) for n in columns)
     statement = sql.SQL(

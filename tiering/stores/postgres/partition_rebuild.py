@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import psycopg2
 from psycopg2 import sql
+from psycopg2.errorcodes import INSUFFICIENT_PRIVILEGE
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset, Unit
@@ -217,7 +218,8 @@ class PartitionRebuild:
             try:
                 execute(connection, f"{statement}; RELEASE rebuild")
             except psycopg2.Error as exc:
-                if not (exc.pgcode or "").startswith(_OUTDATED):
+                # A privilege can be granted for the next attempt, whereas a skipped trigger or owner stays lost.
+                if exc.pgcode == INSUFFICIENT_PRIVILEGE or not (exc.pgcode or "").startswith(_OUTDATED):
                     raise
                 execute(connection, "ROLLBACK TO rebuild; RELEASE rebuild")
                 log.warning("not restored on %s: %s. It was: %s", self.name, exc.diag.message_primary, statement)

@@ -22,8 +22,8 @@ from tiering.stores.postgres.partitions import regclass
 
 FORMAT_VERSION = 1
 
-INDEX_METHOD = r"substring(pg_get_indexdef(indexrelid) FROM ' (USING \w+ [(].*)')"
-"""What follows the table's name in CREATE INDEX."""
+INDEX_METHOD = """substring(pg_get_indexdef(indexrelid) FROM '^(?:[^"(]|"[^"]*")* (USING .*)')"""
+"""What follows the table's name in CREATE INDEX. A quoted name may contain anything."""
 
 STORAGE = "CASE attstorage WHEN 'p' THEN 'PLAIN' WHEN 'e' THEN 'EXTERNAL' WHEN 'm' THEN 'MAIN' ELSE 'EXTENDED' END"
 COMPRESSION = "CASE attcompression WHEN 'p' THEN 'pglz' WHEN 'l' THEN 'lz4' ELSE 'DEFAULT' END"
