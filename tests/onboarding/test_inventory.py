@@ -63,6 +63,8 @@ PARTITIONED_TABLE = {
         INSERT INTO {t} SELECT generate_series(1, 5000), '2023-01-01Z';
         CREATE TRIGGER audit AFTER DELETE ON {t} FOR EACH ROW EXECUTE FUNCTION pass()""",
     "rule frozen": "CREATE RULE frozen AS ON UPDATE TO {leaf} DO INSTEAD NOTHING",
+    "views read it directly: recent": "CREATE VIEW recent AS TABLE {leaf}",
+    "because rule forward": "CREATE TABLE {t}_in (); CREATE RULE forward AS ON DELETE TO {t}_in DO DELETE FROM {leaf}",
     "unlogged": "ALTER TABLE {leaf} SET UNLOGGED",
     "sequence": "CREATE SEQUENCE {t}_numbers OWNED BY {leaf}.n",
     "publication": "CREATE PUBLICATION {t} FOR TABLE {leaf}",
@@ -117,7 +119,8 @@ def test_a_new_obstacle_pauses_moves_and_nothing_else(fresh_settings, tmp_path, 
     site.sql("SELECT lo_create(0)")
     assert "vacuumlo" in site.run("t").err
     assert list_alerts(site) == [("MovesPaused", "t")]
-    for command in (["install"], ["doctor"], ["plan", "--at", NOW], ["plan", "--apply", "plan.json", "--at", NOW]):
+    assert "vacuumlo" in site.ok("install").err  # containers start their services only if it succeeds
+    for command in (["doctor"], ["plan", "--at", NOW], ["plan", "--apply", "plan.json", "--at", NOW]):
         ran = site.tiering(*command, "--json")
         assert "vacuumlo" in ran.out + ran.err, command
     site.assert_all_in_place("t")
@@ -134,6 +137,17 @@ def test_a_new_obstacle_pauses_moves_and_nothing_else(fresh_settings, tmp_path, 
     site.ok("reconcile")
     site.ok("untier", "t")
     site.assert_all_in_place("t")
+
+
+@pytest.mark.slow
+def test_a_delete_does_not_cascade_through_a_key_to_one_partition(fresh_settings, tmp_path):
+    site = OneTableApplication.create(without_mongo(fresh_settings), tmp_path, "v int", "n", is_partitioned=True)
+    site.ok("install")
+    site.own("""CREATE TABLE tags AS SELECT id, at FROM t_new;
+                ALTER TABLE tags ADD FOREIGN KEY (id, at) REFERENCES t_new ON DELETE CASCADE""")
+    refusal = site.tiering("delete", "t", "--where", "id = 305", "--reason", "wrong").err
+    assert site.count("tags") == 10
+    assert "tags_id_at_fkey" in refusal
 
 
 @pytest.mark.slow

@@ -95,9 +95,10 @@ _PRESERVED_KINDS = (
     *("uses pg_proc", "uses pg_operator", "uses pg_opclass", "relkind r", "persistence p", "generated s"),
     *("option fillfactor", "option toast", "option parallel", "option autovacuum", "option vacuum", "option log"),
     *("typtype b", "typtype c", "typtype d", "typtype e", "typtype m", "typtype r", "inherited constraint"),
+    *("uses pg_ts_config", "uses pg_ts_dict"),  # in PostgreSQL 14, by a generated column
 )
 _TIED_KINDS = (
-    *("own sequence", "own pg_rewrite", "own pg_publication_rel", "other pg_proc"),
+    *("own sequence", "own pg_rewrite", "own pg_publication_rel", "other pg_rewrite", "other pg_proc"),
     *("other pg_trigger", "other pg_constraint", "other pg_attrdef", "other pg_class", "other pg_type"),
     *("row type", "typed table", "uses pg_extension"),
 )
@@ -168,8 +169,7 @@ KINDS = {
     "foreign key": ItemKind(
         (HARMLESS, OBSTACLE, OBSTACLE), "foreign keys refer to {table}, whose rows will move to other tiers: {name}",
         "Drop the constraints; their columns can stay."),
-    "other pg_rewrite": ItemKind(
-        _OF_PARTITION, "views read it directly: {name}", "Let them read the partitioned table."),
+    "view": ItemKind(_OF_PARTITION, "views read it directly: {name}", "Let them read the partitioned table."),
     "other pg_policy": ItemKind(
         (WARNING, WARNING, OBSTACLE), "the {name} reads {table}, and will not find rows that have left",
         "Make sure that it then grants no further access, and that it names no single partition."),
@@ -213,6 +213,9 @@ KINDS = {
     "other owner": ItemKind(
         (HARMLESS, OBSTACLE, OBSTACLE), "{table} belongs to another role, and only its owner can detach a partition",
         "Run `GRANT {detail} TO {name}`, or change the owner.", is_of_role=True),
+    "privilege to return": ItemKind(
+        _OF_PARTITION, "the role {name} lacks {detail}, which its return needs", "Run `GRANT {detail} TO {name}`.",
+        "you grant that before `tiering untier`", "{detail}", is_of_role=True),
     "other statistics": ItemKind(
         _OF_PARTITION, "its extended statistics {name} belong to another role", "Give them the table's owner.",
         is_of_role=True),
@@ -255,7 +258,7 @@ def evaluate_items(
             )
         partition = item.table if part is TablePart.PARTITION else ""
         if partition:
-            cause = f"{partition} can never move, because {cause}"
+            cause = f"{partition} cannot move, because {cause}"
         is_blocking = verdict is OBSTACLE or (verdict is DOUBT and not is_installed)
         # A trigger is reported once, and not for each partition or chunk that inherits it.
         obstacles.setdefault(

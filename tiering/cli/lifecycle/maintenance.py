@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, DataClassOption, Json, Yes, actor, confirm_future, parse_time_option
 from tiering.context import lint_policies, load_policies, open_current_stores, select_datasets
@@ -81,8 +82,10 @@ def install(
             unusual_expiry.record_retention(stores, dataset)
             adopted = install.prepare_units(stores, dataset, now)
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
-        for dataset in datasets:  # last, so that a paused dataset keeps no other from being updated
-            require_movable(stores, dataset)
+            try:
+                require_movable(stores, dataset)
+            except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
+                output.note(f"The moves of {dataset.name} are paused: {exc.cause}. {exc.hint}")
         live_policies.require_applicable_policies(stores, datasets)
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
     output.emit({"installed": rows}, as_json, table)

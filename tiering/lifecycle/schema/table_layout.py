@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.schema import late_writes
 from tiering.model import Column, Dataset, Form, Reason
 from tiering.model.text import plural
@@ -28,7 +30,8 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.footprint import default_partition_problems
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
-from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.rows.catalog import moves_by_rows, referencing_keys
+from tiering.stores.postgres.rows.links import drop_constraints_hint
 from tiering.stores.postgres.rows.obstacles import find_key_obstacles
 from tiering.stores.postgres.rows.sealed import create_companions
 
@@ -175,8 +178,7 @@ class OwnerPartitions(TableLayout):
             take_advisory_lock(connection, "tiering.install")
             if not partitions.relation_exists(connection, late := partitions.late_partition(connection, dataset)):
                 lock_briefly(connection, dataset.table, *owner_partitions.referenced_tables(connection, dataset.table))
-                execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, dataset.table)
-                owner_partitions.copy_owner(connection, late, dataset.table)
+                owner_partitions.create_default_partition(connection, late, dataset.table)
 
 
 class OrdinaryRows(TableLayout):
@@ -232,8 +234,12 @@ def find_family_obstacles(connection: Connection, dataset: Dataset) -> list[Obst
 def require_admissible(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch if a new dataset has obstacles. An installed one stays readable and repairable with them."""
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        if not inventory.is_installed(connection, dataset):
-            reject_blocking("install", dataset.name, find_family_obstacles(connection, dataset))
+        if inventory.is_installed(connection, dataset):
+            return
+        obstacles = [obstacle for obstacle in find_family_obstacles(connection, dataset) if obstacle.is_blocking]
+    # After a restore without our tables, or without the ledger, a dataset with moved rows only looks new.
+    if obstacles and not stores.ledger.units(dataset.name, fingerprints=False) and not marks.find_divergences(stores):
+        reject_blocking("install", dataset.name, obstacles)
 
 
 def require_movable(stores: Stores, dataset: Dataset) -> None:
@@ -265,7 +271,11 @@ def require_deletable(stores: Stores, dataset: Dataset) -> None:
     """Raise SchemaMismatch for the obstacles that cannot be acknowledged: a DELETE might cascade, or miss rows."""
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         obstacles = find_family_obstacles(connection, dataset)
-    reject_blocking("take rows from", dataset.name, (obstacle for obstacle in obstacles if not obstacle.name))
+        reject_blocking("take rows from", dataset.name, (obstacle for obstacle in obstacles if not obstacle.name))
+        # A key to a single partition does not pause the dataset, but cascades like any other.
+        if not moves_by_rows(connection, dataset) and (keys := referencing_keys(connection, dataset.hot_table)):
+            cause = f"foreign keys refer to partitions of {dataset.hot_table}"
+            raise errors.SchemaMismatch("take rows from", dataset.name, cause, f"Run {drop_constraints_hint(keys)}.")
 
 
 def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:

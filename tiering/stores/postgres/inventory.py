@@ -24,10 +24,13 @@ _FEW_RELATIONS_MAX = 50
 # An object is the relation's own if it is dropped with it. The relations that depend on the whole of `c` in that way
 # are its TOAST table, its columns, indexes without a column, and its partitions, which have an inventory of their own.
 _DEPENDENCIES = """
-    SELECT kind, pg_describe_object(classid, objid, 0), '' FROM (
+    SELECT kind, CASE kind WHEN 'view' THEN (SELECT ev_class::regclass::text FROM pg_rewrite WHERE oid = objid)
+                           ELSE pg_describe_object(classid, objid, 0) END, '' FROM (
         SELECT classid, objid, CASE
             WHEN classid = 'pg_constraint'::regclass AND (SELECT conparentid FROM pg_constraint WHERE oid = objid) <> 0
                 THEN 'inherited constraint'
+            WHEN classid = 'pg_rewrite'::regclass AND (SELECT rulename FROM pg_rewrite WHERE oid = objid) = '_RETURN'
+                THEN 'view'
             WHEN NOT bool_or(deptype IN ('a', 'i', 'P', 'S')) THEN 'other ' || classid::regclass
             WHEN classid = 'pg_class'::regclass THEN (
                 SELECT CASE WHEN relkind = 'S' THEN 'own sequence' WHEN relkind IN ('i', 'I') THEN 'own index'
@@ -76,6 +79,20 @@ _OF_PARTITION = """
                   WHERE adrelid = %(root)s AND p.attname = a.attname AND p.attgenerated <> '')
     UNION ALL SELECT 'partition subscription', subname::text, ''
               FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE srrelid = c.oid"""
+
+# What PostgreSQL checks when a partition is created and given to its owner.
+_RETURN_PRIVILEGES = """
+    SELECT 'privilege to return', quote_ident(role), privilege FROM (
+        SELECT pg_get_userbyid(c.relowner), 'CREATE ON SCHEMA ' || c.relnamespace::regnamespace
+        WHERE NOT has_schema_privilege(c.relowner, c.relnamespace, 'CREATE')
+        UNION ALL SELECT current_user, 'CREATE ON TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace
+                  WHERE oid = c.reltablespace AND NOT has_tablespace_privilege(oid, 'CREATE')
+        UNION ALL SELECT current_user, 'EXECUTE ON FUNCTION ' || tgfoid::regprocedure FROM pg_trigger
+                  WHERE tgrelid = c.oid AND NOT has_function_privilege(tgfoid, 'EXECUTE')
+        UNION ALL SELECT current_user, 'REFERENCES ON ' || confrelid::regclass FROM pg_constraint
+                  WHERE conrelid IN (c.oid, %(root)s) AND contype = 'f' AND conparentid = 0
+                    AND NOT has_any_column_privilege(confrelid, 'REFERENCES')) missing (role, privilege)
+    WHERE pg_has_role(c.relowner, 'USAGE') AND current_setting('is_superuser') = 'off'"""
 
 # The bits of tgtype are 1 for ROW, 2 for BEFORE, 4 for INSERT and 8 for DELETE. PostgreSQL 14 calls an inherited
 # trigger internal, and TimescaleDB's ts_insert_blocker never sees a row. A child's row leaves only with the parent row
@@ -154,7 +171,7 @@ _HIDDEN_SLOTS = "SELECT 'hidden slots', quote_ident(current_user), '' WHERE curr
 
 _STAYING_BRANCHES = f"""{_DEPENDENCIES} UNION ALL {_SETTINGS} UNION ALL {_WRITES}
     UNION ALL SELECT * FROM ({_COLUMNS} UNION ALL {_ROLE}) of_root (kind, name, detail) WHERE c.oid = %(root)s"""
-_PARTITION_BRANCHES = f"{_DEPENDENCIES} UNION ALL {_SETTINGS} UNION ALL {_OF_PARTITION}"
+_PARTITION_BRANCHES = f"{_DEPENDENCIES} UNION ALL {_SETTINGS} UNION ALL {_OF_PARTITION} UNION ALL {_RETURN_PRIVILEGES}"
 
 
 def is_installed(connection: Connection, dataset: Dataset) -> bool:

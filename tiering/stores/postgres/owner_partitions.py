@@ -71,6 +71,20 @@ def copy_owner(connection: Connection, table: str, like: str) -> None:
     execute_format(connection, "ALTER TABLE {} OWNER TO {}", table, role)
 
 
+def create_default_partition(connection: Connection, table: str, parent: str) -> None:
+    """Create a default partition in the schema `hot`. It gets its parent's owner, whose migrations must reach it."""
+    execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", table, parent)
+    statement = """SELECT pg_get_userbyid(relowner), has_schema_privilege(relowner, 'hot', 'CREATE')
+                   FROM pg_class WHERE oid = %s::regclass"""
+    [(owner, can_create)] = fetch(connection, statement, (regclass(parent),))
+    # Only a superuser can give a table to a role that could not have created it. No other session sees this grant.
+    if not can_create:
+        execute_format(connection, "GRANT CREATE ON SCHEMA hot TO {}", sql.Identifier(owner))
+    copy_owner(connection, table, parent)
+    if not can_create:
+        execute_format(connection, "REVOKE CREATE ON SCHEMA hot FROM {}", sql.Identifier(owner))
+
+
 def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
     """Yield the settings of pg_partman and TimescaleDB that lose data beside tiering, each with its remedy."""
     configuration = fetch_value(
