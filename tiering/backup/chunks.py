@@ -77,7 +77,7 @@ class ChunkWriter:
         with ThreadPoolExecutor(THREADS, "chunks") as pool:
             uploads: deque[Future[StoredObject]] = deque()
             for chunk in split_chunks(blocks, self._gear):
-                uploads.append(pool.submit(self._put_chunk, chunk))
+                uploads.append(pool.submit(self.put_chunk, chunk))
                 if len(uploads) > THREADS:
                     self._append_to_table(uploads.popleft().result())
             for future in uploads:
@@ -106,7 +106,8 @@ class ChunkWriter:
         self.table.append(stored)
         self._ends.append((self._ends[-1] if self._ends else 0) + stored.size_bytes)
 
-    def _put_chunk(self, chunk: bytes) -> StoredObject:
+    def put_chunk(self, chunk: bytes) -> StoredObject:
+        """Store one chunk unless the vault has it, without adding it to the table."""
         digest = hashlib.blake2b(chunk, key=self._key, digest_size=32).hexdigest()
         name = base = f"{self._place}{digest[:2]}/{digest}"
         number = 0

@@ -164,3 +164,35 @@ def test_backup_in_the_old_format_is_restored_continued_and_expired(lake):
     assert expire_before(lake, old) == []
     assert expire_before(lake, new) == [old_chunk]
     check(lake, new, reads_all=True)
+
+
+@pytest.mark.parametrize("deleted_key", "abc")
+def test_deleted_object_leaves_the_vault_although_it_shared_a_chunk(lake, deleted_key):
+    lake.take("unrelated")
+    first = check(lake, lake.take(*"abc"))
+    contents = (lake.bucket.root / deleted_key).read_bytes()
+    lake.bucket.delete([deleted_key])
+    lake.pop_reads("")
+    second = lake.take()
+    third = lake.take()
+    [shared_chunk] = lake.pop_reads("chunks/")
+    assert second.facts["copied"] == 0, "its neighbors may be in deep archive"
+    check(lake, second)
+    check(lake, third)
+    assert expire_before(lake, first) == []
+
+    assert expire_before(lake, second) == [shared_chunk]
+
+    assert not any(contents in lake.vault.read(stat.key) for stat in lake.vault.list_objects("chunks/"))
+    assert LakeBackups(lake.catalogue).prove(third, lake.now + timedelta(hours=1))["bytes"] == 3000
+
+
+def test_damaged_chunk_of_a_deleted_object_blocks_no_backup(lake, caplog):
+    [name] = chunk_names(lake, check(lake, lake.take("a", "b")))
+    lake.damage(name)
+    lake.bucket.delete(["a"])
+    damaged = lake.take()
+    assert "tiering verify" in caplog.text
+    with pytest.raises(errors.CorruptCopy):
+        check(lake, damaged)
+    assert check(lake, lake.take(), reads_all=True).facts["copied"] == 1

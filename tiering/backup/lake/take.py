@@ -5,8 +5,7 @@ the others are stored in shared chunks. The pointers are read before the buckets
 everything that they reference.
 
 An object in deep archive that was never copied is listed but not copied, so restoring it needs the original bucket. As
-in every backup, an erased person's rows remain in older inventories until those expire. A chunk is kept whole while
-any object in it is.
+in every backup, an erased person's rows remain in older inventories until those expire.
 """
 
 from __future__ import annotations
@@ -26,6 +25,7 @@ from typing import IO, cast
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.chunks import ChunkWriter, chunk_prefix, corrupt_chunks
 from tiering.backup.lake.inventory import Inventory, InventoryVersion, put_inventory, read_inventory
+from tiering.backup.lake.repack import repack_chunks
 from tiering.backup.listing import CHANGES, LIST
 from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
@@ -83,6 +83,7 @@ def take_inventory(
         copies |= transfer.run(partial(_match_archived_versions, buckets, new_versions, stream.done, copies))
         listing = _with_attributes(buckets, listing, earlier.versions, transfer)
         inventory = _assemble_inventory(listing, copies, stream.done, writer)
+        inventory = repack_chunks(vault, writer, inventory, progress)
         versions = inventory.versions
         parts = put_inventory(vault, prefix + LIST, inventory)
         change_parts: tuple[StoredObject, ...] = ()

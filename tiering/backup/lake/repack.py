@@ -1,0 +1,60 @@
+"""Rewrite the chunks that hold bytes of deleted objects, so that erased rows expire with the backups that list them.
+
+Objects share chunks, and retention keeps a chunk while any of them lives. The remaining pieces are read from the vault
+and not from the bucket, where their objects may be large or in deep archive.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+
+from tiering.backup.catalogue import Progress
+from tiering.backup.chunks import ChunkRange, ChunkWriter
+from tiering.backup.lake.inventory import Inventory
+from tiering.backup.vault.encrypted import Vault
+from tiering.errors import CorruptCopy, KeyMissing, NotFound
+
+log = logging.getLogger(__name__)
+
+
+def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progress: Progress) -> Inventory:
+    """Return the inventory with new chunks in place of those that it uses only in part."""
+    pieces_by_chunk: dict[int, set[ChunkRange]] = defaultdict(set)
+    for version in inventory.versions:
+        for piece in version.pieces:
+            pieces_by_chunk[piece.chunk].add(piece)
+    table = list(inventory.table)
+    moved: dict[ChunkRange, ChunkRange] = {}
+    for number, chunk in enumerate(inventory.table):
+        pieces = sorted(pieces_by_chunk[number])
+        if _covered_until(pieces) == chunk.size_bytes:
+            continue
+        try:
+            data = vault.fetch(chunk)
+        except (CorruptCopy, KeyMissing, NotFound) as exc:  # once a check has recorded it, its objects are copied again
+            log.warning("a chunk of the lake backups is unreadable. Run `tiering verify --store lake`: %s", exc)
+            continue
+        kept = bytearray()
+        for piece in pieces:
+            moved[piece] = replace(piece, begin=len(kept))
+            kept += data[piece.begin : piece.begin + piece.length]
+        table[number] = writer.put_chunk(bytes(kept))
+        progress(len(kept), chunk.name)
+    if not moved:
+        return inventory
+    versions = []
+    for version in inventory.versions:
+        versions.append(replace(version, pieces=tuple(moved.get(piece, piece) for piece in version.pieces)))
+    return Inventory(table, versions)
+
+
+def _covered_until(pieces: Sequence[ChunkRange]) -> int:
+    """Return the offset of the first byte that none of these sorted pieces has."""
+    end = 0
+    for piece in pieces:
+        if piece.begin <= end:
+            end = max(end, piece.begin + piece.length)
+    return end
