@@ -24,8 +24,10 @@ from tiering.backup.catalogue import Catalogue, new_backup_id
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
+from tiering.backup.postgres.backups import PostgresBackups
+from tiering.backup.postgres.wal.archive import LogArchive
 from tiering.backup.postgres.wal.fetch import fetch_wal_file
-from tiering.backup.postgres.wal.watch import ArchiveWatch
+from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
 from tiering.backup.stores.postgres.wal import read_system_id, segment_name
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_text
@@ -65,6 +67,19 @@ class CountedObjects(DirectoryObjects):
         self.counts.clear()
         action(*arguments)
         return +self.counts
+
+
+@dataclass(frozen=True)
+class LateObjects(DirectoryObjects):
+    """The upload of each of `late_names` ends just after a listing has passed it."""
+
+    late_names: set[str] = field(default_factory=set)
+
+    def list(self, prefix="", *, after=""):
+        for stat in super().list(prefix, after=after):
+            if stat.key not in self.late_names:
+                yield stat
+            self.late_names.discard(stat.key)
 
 
 def catalogue_of(objects):
@@ -157,6 +172,32 @@ def test_idle_watcher_does_not_list_the_archive(world, tmp_path):
         assert watch.check().problems == ()
         costs.append(objects.count(watch.check))
     assert costs == [{"listings": 4}] * 2, "the backups, the window, and the archive's end to check and to merge"
+
+
+def test_overtaken_upload_is_no_gap(world, tmp_path):
+    objects = LateObjects(tmp_path)
+    catalogue = catalogue_of(objects)
+    system_id = read_system_id(world.data)
+    backup = backup_record(PG, system_id, "0/28")
+    catalogue.publish(backup)
+
+    def put_range(begins, ends):
+        return catalogue.put_log(PG, SOURCE, system_id, 1, begins, ends, b"")
+
+    put_range("0/0", "0/30")
+    late_name = put_range("0/30", "0/40")
+    put_range("0/40", "0/50")
+    objects.late_names.add(late_name)
+    assert PostgresBackups(catalogue, SOURCE).find_gaps(backup) == []
+    objects.late_names.add(late_name)
+    assert LogArchive(catalogue, SOURCE, system_id, SEGMENT_BYTES).covered_until(0) == 0x50
+
+    put_range("0/50", "F/0")
+    put_range("F/10", "F/20")  # written after the check began
+    objects.late_names.add(late_name)
+    assert check_wal_archive(catalogue, world.url, SOURCE, patience_seconds=60).problems == ()
+    objects.delete([late_name])
+    assert check_wal_archive(catalogue, world.url, SOURCE, patience_seconds=0.1).report.needs_full
 
 
 def test_locked_wal_is_not_deleted_again_and_again(world, tmp_path):

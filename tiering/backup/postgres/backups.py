@@ -41,7 +41,7 @@ from tiering.backup.postgres.restore import (
 )
 from tiering.backup.postgres.take import take_backup
 from tiering.backup.postgres.timelines import read_timelines
-from tiering.backup.postgres.wal.archive import LogArchive, read_histories, segment_bytes_of
+from tiering.backup.postgres.wal.archive import LogArchive, read_histories, segment_bytes_of, with_late_uploads
 from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.primary import confirm_primary, find_primary
@@ -271,7 +271,7 @@ class PostgresBackups(StoreBackups):
         entries = self.catalogue.readable_entries(self.store, self.source)
         try:
             history_files = read_histories(self.catalogue, self.source, system_id)
-            ranges = self.catalogue.covered_ranges(self.store, self.source, system_id)
+            ranges = with_late_uploads(self.catalogue, self.catalogue.covered_ranges(self.store, self.source, system_id))
             path = choose_path(ranges, history_files, self._timeline_number())
         except NotFound as exc:
             return [str(exc)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -21,6 +22,8 @@ from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_te
 
 STORE = StoreName.POSTGRESQL
 READERS = 8
+IN_FLIGHT_BYTES_MAX = 12 << 20
+_UPLOAD_SECONDS = 2.0
 _TAKE_BACKUP = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
 NEW_TIMELINE = (
     "If this server is the primary, give it a new timeline: stop it, create standby.signal in its data directory, "
@@ -148,7 +151,7 @@ class LogArchive:
 
     def _list_ranges(self) -> None:
         if self.begins is None:
-            self.ranges = self.catalogue.logs(STORE, self.source, self.incarnation)
+            self.ranges = with_late_uploads(self.catalogue, self.catalogue.logs(STORE, self.source, self.incarnation))
         else:
             self.ranges = list(self._list_segment(self.begins))
         self.spans = wal.merge_spans(self.ranges)
@@ -166,6 +169,23 @@ class LogArchive:
             yield span
             if lsn_number(span.begins) >= begins + self.segment_bytes:
                 return
+
+
+def with_late_uploads(catalogue: Catalogue, ranges: list[LogRange]) -> list[LogRange]:
+    """Complete one system's listing if it has a gap near its end: the receiver's parallel uploads end in any order."""
+    if not ranges:
+        return ranges
+    last = ranges[-1]
+    *earlier_spans, (last_begins, archive_end) = wal.merge_spans(ranges)[last.timeline]
+    gap_starts = [ends for _, ends in earlier_spans if archive_end - ends <= IN_FLIGHT_BYTES_MAX]
+    if not gap_starts:
+        return ranges
+    time.sleep(_UPLOAD_SECONDS)
+    by_name = {span.stored.name: span for span in ranges}
+    for span in catalogue.logs_from(STORE, last.source, last.incarnation, last.timeline, lsn_text(gap_starts[0])):
+        if lsn_number(span.begins) < last_begins:  # the newer ones may have such gaps again
+            by_name[span.stored.name] = span
+    return [by_name[name] for name in sorted(by_name)]
 
 
 def stored_until(catalogue: Catalogue, source: str, incarnation: str, timeline: int, begins: int) -> int:

@@ -27,7 +27,7 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.postgres.wal.admit import admit_server
-from tiering.backup.postgres.wal.archive import STORE, LogArchive, store_history
+from tiering.backup.postgres.wal.archive import IN_FLIGHT_BYTES_MAX, STORE, LogArchive, store_history
 from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import (
     HISTORY_NAME,
@@ -50,7 +50,7 @@ BATCH_BYTES = 1 << 20
 BATCH_SECONDS = 0.2
 MARK_SECONDS = 30.0
 _UPLOAD_THREADS = 4
-_WAITING_MAX = 12
+_WAITING_MAX = IN_FLIGHT_BYTES_MAX // BATCH_BYTES
 _CONFIRM_SECONDS = 5.0
 _RETRY_SECONDS = 0.5
 

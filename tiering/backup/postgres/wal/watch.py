@@ -82,6 +82,7 @@ def check_wal_archive(
         path = parse_history(position.timeline, stream.history(position.timeline) if position.timeline > 1 else "")
     segment_bytes = WalServer(url).segment_bytes()
     rewind = partial(_segment_start, segment_bytes)
+    checked_until = (position.timeline, position.flushed)
     deadline = time.monotonic() + patience_seconds
     stop = stop or threading.Event()
     pause_seconds = _POLL_SECONDS
@@ -92,12 +93,15 @@ def check_wal_archive(
         bases = bases_of_window(usable_bases(entries, path, position.system_id), window_start)
         since = _first_needed(bases, position)
         ranges = catalogue.poll_covered_ranges(STORE, source, position.system_id, since, rewind)
-        archived_end = _archived_end(ranges, position.timeline, position.flushed)
+        # Parallel uploads end in any order. So newer WAL is left to the next check, and a gap gets time to close.
+        ranges = [span for span in ranges if (span.timeline, lsn_number(span.begins)) <= checked_until]
+        report = evaluate_archive(entries, ranges, path, position.system_id, window_start)
+        archived_end = _archived_end(ranges, position.timeline)
         lag_bytes = max(0, position.flushed - archived_end)
-        if not lag_bytes or time.monotonic() > deadline or stop.wait(pause_seconds):
+        is_incomplete = lag_bytes or (report.gaps and report.needs_full)
+        if not is_incomplete or time.monotonic() > deadline or stop.wait(pause_seconds):
             break
         pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
-    report = evaluate_archive(entries, ranges, path, position.system_id, window_start)
     problems = [_gap_text(gap) for gap in report.gaps]
     if lag_bytes > 0:
         problems.append(
@@ -176,9 +180,9 @@ def _segment_start(segment_bytes: int, lsn: str) -> str:
     return lsn_text(lsn_number(lsn) // segment_bytes * segment_bytes)
 
 
-def _archived_end(ranges: Sequence[LogRange], timeline: int, flushed: int) -> int:
-    """Return the end of the newest range that starts by `flushed`. Older gaps are not lag, and are reported apart."""
-    return max((high for low, high in merge_spans(ranges).get(timeline, ()) if low <= flushed), default=0)
+def _archived_end(ranges: Sequence[LogRange], timeline: int) -> int:
+    """Return the end of the newest range. Older gaps are not lag, and are reported apart."""
+    return max((high for _, high in merge_spans(ranges).get(timeline, ())), default=0)
 
 
 def _gap_text(gap: WalRange) -> str:
