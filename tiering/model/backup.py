@@ -102,6 +102,9 @@ class ChunkTotals:
 CLOCK_AHEAD_MAX = timedelta(hours=24)
 """How far two clocks may differ. A backup that is dated further in the future has an unknown age."""
 
+WAL_ENDS = "wal_ends"
+"""The fact with the LSN up to which a restore to a backup's end time needs WAL. It can be later than `ends`."""
+
 HAS_ALL_BLOCKS = "has_all_blocks"
 """The fact that marks an incremental backup as checked against the server's WAL summaries."""
 

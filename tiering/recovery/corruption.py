@@ -15,7 +15,7 @@ from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.model.recovery import Beat, Window
 from tiering.model.text import plural
-from tiering.recovery.plan.drill import last_good_index, next_candidate, seeded_index
+from tiering.recovery.plan.drill import find_hole, last_good_index, next_candidate, seeded_index
 
 Check = Callable[[RestoredStore], bool]
 """Returns whether the data of a restored store is good."""
@@ -53,6 +53,7 @@ def find_last_good(
     with backups.restore_to_scratch(latest) as restored:
         beats = backups.heartbeats(restored, site) or []
         in_window = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
+        in_window = [beat for beat in in_window if not find_hole([window], beat.at)]
         if not in_window:
             cause = "there is no heartbeat in the recovery window"
             raise errors.NotFound("search", "last good point", cause, "Is `tiering heartbeat` running?")

@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tiering.backup.plan.pgbackrest import find_holes, parse_backups
+from tiering.backup.plan.pgbackrest import parse_backups
 from tiering.backup.plan.retention import plan_retention
-from tiering.backup.plan.wal import parse_history
+from tiering.backup.plan.wal import find_holes, parse_history
 from tiering.errors import PolicyError
 from tiering.model.backup import BackupState, CatalogueEntry, PgBackRestRules, StoreName
 from tiering.policy.backups import parse_strategy

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 from collections import Counter
 from contextlib import closing
@@ -23,14 +24,17 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue, new_backup_id
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo.backups import MongoBackups
-from tiering.backup.plan.wal import RecoveryTarget, TargetKind
+from tiering.backup.plan.wal import RecoveryTarget, TargetKind, consistent_at, parse_target
 from tiering.backup.postgres.backups import PostgresBackups
+from tiering.backup.postgres.take import take_backup
 from tiering.backup.postgres.wal.archive import LogArchive
 from tiering.backup.postgres.wal.fetch import fetch_wal_file
 from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
+from tiering.backup.retention import expire_backups
 from tiering.backup.stores.postgres.wal import read_system_id, segment_name
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.model.backup import Backup, BackupKind, StoreName, lsn_text
+from tiering.model.backup import Backup, BackupKind, BackupState, BackupStrategy, StoreName, StoreStrategy, lsn_text
+from tiering.recovery.recover import plan_recovery
 from tiering.stores.objects.s3 import S3Objects
 
 PG = StoreName.POSTGRESQL
@@ -198,6 +202,33 @@ def test_overtaken_upload_is_no_gap(world, tmp_path):
     assert check_wal_archive(catalogue, world.url, SOURCE, patience_seconds=60).problems == ()
     objects.delete([late_name])
     assert check_wal_archive(catalogue, world.url, SOURCE, patience_seconds=0.1).report.needs_full
+
+
+@pytest.mark.slow
+def test_backup_from_before_the_pitr_window_is_recoverable_to_its_end(world, tmp_path):
+    world = replace(world, catalogue=catalogue_of(DirectoryObjects(tmp_path / "vault")))
+    rows = iter(range(1000, 100_000))
+
+    def commit_row(*_):  # the last call comes after the server has ended the backup
+        world.insert(next(rows), 1)
+
+    old = take_backup(world.catalogue, world.url, SOURCE, BackupKind.FULL, datetime.now(UTC), commit_row)
+    expected = {row for (row,) in world.execute("SELECT id FROM entries")}
+    world.execute("DELETE FROM entries WHERE id >= 1000")
+    new = world.backup()
+    now = datetime.now(UTC) + timedelta(hours=2)
+    world.catalogue.mark_state(new, BackupState.PROVEN, now, {})
+    rules = StoreStrategy(PG, (), {BackupKind.FULL: timedelta(days=1)}, timedelta(hours=1))
+    world.catalogue.put_log(PG, SOURCE, old.incarnation, 1, "0/0", "0/1", b"x")
+    [result] = expire_backups(world.catalogue, BackupStrategy((rules,)), now, "test", apply=True)
+    assert result.plan.removed_logs
+
+    at = consistent_at(old)
+    into = {"postgresql": str(tmp_path / "data")}
+    assert plan_recovery([world.backups], at.isoformat(), into).warnings == ()
+    with pytest.raises(errors.BadArgument, match=re.escape(f"timelines from {at.isoformat()}")):
+        plan_recovery([world.backups], (at + timedelta(microseconds=1)).isoformat(), into)
+    assert world.rows_at(parse_target(at.isoformat())) == expected
 
 
 def test_locked_wal_is_not_deleted_again_and_again(world, tmp_path):

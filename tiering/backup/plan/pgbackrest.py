@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from itertools import pairwise
 from typing import Any
 
 from tiering.backup.plan import wal
@@ -76,14 +75,3 @@ def find_inherited_ranges(segments: Sequence[LogRange], histories: Mapping[int, 
             if lsn_number(segment.begins) < ancestor.ends < lsn_number(segment.ends):
                 inherited.append(replace(segment, timeline=ancestor.timeline, ends=lsn_text(ancestor.ends)))
     return inherited
-
-
-def find_holes(
-    bases: Sequence[Backup], spans: wal.Spans, path: Sequence[wal.WalRange]
-) -> tuple[tuple[datetime, datetime], ...]:
-    """Return the times between two backups that WAL does not connect. `bases` has the newest first."""
-    return tuple(
-        (older.ended_at, newer.ended_at)
-        for newer, older in pairwise(bases)
-        if wal.covered_until(spans, path, lsn_number(older.begins)) < lsn_number(newer.ends)
-    )

@@ -28,6 +28,7 @@ from tiering.backup.plan.clock import detect_clock_jump
 from tiering.backup.plan.clusters import clusters_by_incarnation
 from tiering.backup.plan.timelines import NEVER
 from tiering.model.backup import (
+    WAL_ENDS,
     Backup,
     BackupKind,
     BackupState,
@@ -407,7 +408,8 @@ def _reason_to_keep_range(
 
 
 def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
-    return backup.backup_id, backup.incarnation, encode_position(backup.begins), encode_position(backup.ends)
+    ends = str(backup.facts.get(WAL_ENDS, backup.ends))
+    return backup.backup_id, backup.incarnation, encode_position(backup.begins), encode_position(ends)
 
 
 def _reason_to_keep_all(entries: Sequence[CatalogueEntry], reasons: Mapping[str, Sequence[str]]) -> str:

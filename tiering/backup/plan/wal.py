@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
+from itertools import pairwise
 
 from tiering.backup.plan.timelines import EARLIEST
 from tiering.errors import NotFound
@@ -300,6 +301,17 @@ def bases_of_window(bases: Sequence[Backup], window_start: datetime) -> list[Bac
         if base.ended_at < window_start:
             break
     return kept
+
+
+def find_holes(
+    bases: Sequence[Backup], spans: Spans, path: Sequence[WalRange]
+) -> tuple[tuple[datetime, datetime], ...]:
+    """Return the times between two backups that WAL does not connect. `bases` has the newest first."""
+    return tuple(
+        (consistent_at(older), consistent_at(newer))
+        for newer, older in pairwise(bases)
+        if covered_until(spans, path, lsn_number(older.begins)) < lsn_number(newer.ends)
+    )
 
 
 def evaluate_archive(

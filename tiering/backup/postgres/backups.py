@@ -23,10 +23,10 @@ from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import (
     RecoveryTarget,
     TargetKind,
-    bases_of_window,
     choose_path,
     consistent_at,
     evaluate_archive,
+    find_holes,
     parse_target,
     target_too_early_error,
     usable_bases,
@@ -203,7 +203,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        """The window spans from the oldest backup whose later WAL is kept to the last archived commit or backup."""
+        """The window spans from the end of the oldest backup to the last archived commit or backup."""
         with self._open_scan(self.choose_cluster(None)) as scan:
             timelines = read_timelines(scan)
             followed = timelines.by_name(str(self._timeline_number())) if self.timeline else timelines.current
@@ -214,7 +214,7 @@ class PostgresBackups(StoreBackups):
                     raise target_too_early_error(bases, RecoveryTarget(TargetKind.LATEST))
                 commit = branch.last_commit(lsn_number(bases[0].begins))
         ends = max(consistent_at(bases[0]), commit.ended_at if commit else EARLIEST)
-        begins = min(map(consistent_at, bases_of_window(bases, self._window_start())))
+        begins = min(map(consistent_at, bases))
         abandoned = timelines.abandoned_intervals(followed)
         window = Window(
             self.store, self.source, begins, ends,
@@ -228,9 +228,13 @@ class PostgresBackups(StoreBackups):
 
     def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
         entries = self.catalogue.readable_entries(self.store, self.source)
-        report = evaluate_archive(entries, archive.ranges, archive.path, archive.incarnation, self._window_start())
+        window_start = self._window_start()
+        report = evaluate_archive(entries, archive.ranges, archive.path, archive.incarnation, window_start)
         gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
-        return replace(window, gap=report.needs_full or "; ".join(gaps))
+        # A backup from before the PITR window can still be restored to its own end.
+        bases = usable_bases(entries, archive.path, archive.incarnation)
+        expired = find_holes([base for base in bases if base.ended_at < window_start], archive.spans, archive.path)
+        return replace(window, gap=report.needs_full or "; ".join(gaps), holes=window.holes + expired)
 
     @override
     def timelines(self) -> Timelines:
@@ -271,7 +275,9 @@ class PostgresBackups(StoreBackups):
         entries = self.catalogue.readable_entries(self.store, self.source)
         try:
             history_files = read_histories(self.catalogue, self.source, system_id)
-            ranges = with_late_uploads(self.catalogue, self.catalogue.covered_ranges(self.store, self.source, system_id))
+            ranges = with_late_uploads(
+                self.catalogue, self.catalogue.covered_ranges(self.store, self.source, system_id)
+            )
             path = choose_path(ranges, history_files, self._timeline_number())
         except NotFound as exc:
             return [str(exc)]

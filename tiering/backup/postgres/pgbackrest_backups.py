@@ -16,7 +16,7 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import Details, RestoreResult, side_copy_error
 from tiering.backup.plan import wal
 from tiering.backup.plan.method import PHYSICAL_VERSION_MIN
-from tiering.backup.plan.pgbackrest import current_cluster, find_holes
+from tiering.backup.plan.pgbackrest import current_cluster
 from tiering.backup.postgres.backups import PostgresBackups
 from tiering.backup.postgres.pgbackrest.archive import RepositoryArchive
 from tiering.backup.postgres.pgbackrest.records import RepositoryCatalogue, record_backups
@@ -130,7 +130,7 @@ class PgBackRestBackups(PostgresBackups):
     @override
     def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
         """Only a gap after the newest backup is a defect: `repo-retention-archive` makes the others on purpose."""
-        holes = find_holes(_list_bases(archive), archive.spans, archive.path)
+        holes = wal.find_holes(_list_bases(archive), archive.spans, archive.path)
         return replace(window, gap="; ".join(_describe_gaps(archive)), holes=window.holes + holes)
 
     @override

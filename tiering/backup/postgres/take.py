@@ -26,7 +26,7 @@ from tiering.backup.stores.postgres.external_configuration import read_external_
 from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
-from tiering.model.backup import HAS_ALL_BLOCKS, Backup, BackupKind, StoreName, lsn_text
+from tiering.model.backup import HAS_ALL_BLOCKS, WAL_ENDS, Backup, BackupKind, StoreName, lsn_text
 from tiering.model.text import plural
 
 
@@ -112,7 +112,9 @@ def _stream_base_backup(
             facts[HAS_ALL_BLOCKS] = True
         parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
         manifest_object = catalogue.vault.put(f"{prefix}manifest", manifest_data)
-        keeper.finish(WalRange(wal_range.timeline, wal_range.begins, max(wal_range.ends, flushed)))
+        wal_ends = max(wal_range.ends, flushed)
+        keeper.finish(WalRange(wal_range.timeline, wal_range.begins, wal_ends))
+        facts[WAL_ENDS] = lsn_text(wal_ends)
     ended_at = now + timedelta(seconds=time.monotonic() - started_at)
     facts |= {"timeline": wal_range.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
     new_backup = Backup(
