@@ -71,13 +71,15 @@ def test_the_settings_and_rules_return_without_the_paths_and_no_secret_is_shown(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["no superuser", "a list of names in a file", "a lost object"])
-def test_without_the_rules_it_allows_only_local_logins_and_says_so(catalogue, server, obstacle):
+def test_without_the_rules_it_allows_only_local_logins_and_says_so(catalogue, server, obstacle, caplog):
     server.sql("CREATE UNLOGGED TABLE public.sessions AS SELECT 1")
     if obstacle == "a list of names in a file":
         (server.etc / "pg_hba.conf").write_text("host all @admins 127.0.0.1/32 trust\n")
     backup = back_up(catalogue, server, "backups" if obstacle == "no superuser" else "tiering")
     if obstacle == "a lost object":
         catalogue.vault.discard([f"{backup.prefix}configuration"])
+        PostgresBackups(catalogue).verify(backup, backup.ended_at)
+        assert f"configuration of {backup.backup_id} is lost" in caplog.text
     summary = lose_and_restore(catalogue, server)
     assert "postgres.public.sessions" in summary
     server.start(server.directory / "restored")

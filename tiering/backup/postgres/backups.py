@@ -32,6 +32,7 @@ from tiering.backup.plan.wal import (
     usable_bases,
 )
 from tiering.backup.postgres.clusters import choose_cluster, has_several_clusters, open_wal_scan, read_clusters
+from tiering.backup.postgres.external_configuration import verify_configuration
 from tiering.backup.postgres.restore import (
     RestoredDirectory,
     RestorePurpose,
@@ -79,6 +80,7 @@ class PostgresBackups(StoreBackups):
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
             verify_backup(self.catalogue, backup)
+            verify_configuration(self.catalogue.vault, backup)
             segment_bytes = segment_bytes_of(backup)
             timeline = int(str(backup.facts["timeline"]))
             archive = LogArchive(self.catalogue, backup.source, backup.incarnation, segment_bytes, timeline)

@@ -6,6 +6,7 @@ It is an object of its own, because it may contain passwords, and a backup's fac
 from __future__ import annotations
 
 import json
+import logging
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -20,6 +21,8 @@ from tiering.backup.plan.external_configuration import (
 )
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import Backup
+
+log = logging.getLogger(__name__)
 
 _FACT = "configuration_v1"
 _LOOPBACK_RULES = """\
@@ -45,6 +48,14 @@ def save_configuration(vault: Vault, backup: Backup, configuration: ExternalConf
 def list_left_out(backup: Backup) -> list[str]:
     """Say what a physical backup is known to lack."""
     return cast(list[str], backup.facts.get("left_out", []))
+
+
+def verify_configuration(vault: Vault, backup: Backup) -> None:
+    """Read it back. Damage is only a warning, because a FAILED backup's data would not be restored either."""
+    try:
+        _read_configuration(vault, backup)
+    except (errors.CorruptCopy, errors.NotFound) as exc:
+        log.warning("the saved configuration of %s is lost: %s. Take a new backup.", backup.backup_id, exc.cause)
 
 
 def restore_configuration(vault: Vault, backup: Backup, directory: Path) -> list[str]:
