@@ -21,11 +21,13 @@ def test_no_table_of_ours_or_of_another_schema_is_suggested(shop):
         assert "Did you mean" not in error
 
 
-def test_init_names_the_table_of_a_partition(shop):
+def test_init_names_the_root_of_a_partition_or_an_inheriting_table(shop):
     shop.sql("""CREATE TABLE plans (id int, plan text, at timestamptz, PRIMARY KEY (id, plan)) PARTITION BY LIST (plan);
                 CREATE TABLE free PARTITION OF plans FOR VALUES IN ('free');
                 INSERT INTO plans VALUES (1, 'free', '2025-01-01Z'), (2, 'free', '2026-06-15Z')""")
     assert "partition of public.plans" in shop.tiering("init", "free", "--out", "draft.yaml").err
+    shop.sql("CREATE TABLE person (); CREATE TABLE emp () INHERITS (person); CREATE TABLE boss () INHERITS (emp)")
+    assert "inherits from public.person" in shop.tiering("init", "public.boss", "--out", "draft.yaml").err
     shop.set_policy(("events: {class: shop, table: Shop.events", "free: {class: shop, table: public.free"))
     shop.move("free", "hot-to-warm")
     assert shop.sql("SELECT id FROM plans") == [(2,)]

@@ -73,10 +73,7 @@ def inspect_databases(
             *(sampling.list_collections(server, only) if server else ()),
         ]
         for name in sorted({*only, *time_names}.difference(*map(_accepted_names, all_candidates))):
-            if database and (root := database.find_partitioned_table(name)):
-                hint = f"Name {root} instead. To tier this partition alone, write its dataset by hand."
-                raise errors.BadArgument("inspect", name, f"it is a partition of {root}", hint)
-            raise errors.BadArgument("inspect", name, "no such table or collection", "Letter case counts.")
+            raise _unknown_name_error(database, name)
         stated_times = {
             candidate.name: column
             for name, column in time_names.items()
@@ -99,6 +96,16 @@ def inspect_databases(
                     inspection.inspect_collection(server, candidate)
             progress(candidate.name, len(selection))
     return candidates.resolve_overlaps(selection)
+
+
+def _unknown_name_error(database: DatabaseReflection | None, name: str) -> errors.BadArgument:
+    root = database.find_root_table(name) if database else None
+    if root is None:
+        return errors.BadArgument("inspect", name, "no such table or collection", "Letter case counts.")
+    table, is_partition = root
+    cause = f"it is a partition of {table}" if is_partition else f"it inherits from {table}"
+    hint = f"Name {table} instead. To tier {name} alone, write its dataset by hand."
+    return errors.BadArgument("inspect", name, cause, hint)
 
 
 def _accepted_names(candidate: TieringCandidate) -> set[str]:

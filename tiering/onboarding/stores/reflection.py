@@ -115,15 +115,19 @@ class DatabaseReflection:
                 self._compressed.add(name)
                 self.tables[name].size_bytes = self.tables[name].data_bytes = size
 
-    def find_partitioned_table(self, partition: str) -> str:
-        """Return the owner's table that has a partition of this name, with or without its schema; or else ""."""
-        statement = """SELECT rn.nspname || '.' || r.relname
-                       FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-                       JOIN pg_class r ON r.oid = pg_partition_root(c.oid)
-                       JOIN pg_namespace rn ON rn.oid = r.relnamespace
-                       WHERE c.relispartition AND %s IN (c.relname::text, n.nspname || '.' || c.relname)"""
-        roots = {root for (root,) in fetch(self.connection, statement, (partition,))}
-        return min(roots.intersection(self.tables), default="")
+    def find_root_table(self, name: str) -> tuple[str, bool] | None:
+        """Return the owner's topmost table that a table inherits from, and whether it does so as a partition."""
+        statement = """WITH RECURSIVE ancestors (id, is_partition) AS (
+                           SELECT c.oid, relispartition FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                           WHERE %s IN (relname::text, nspname || '.' || relname)
+                           UNION SELECT inhparent, is_partition FROM pg_inherits JOIN ancestors ON inhrelid = id)
+                       SELECT nspname || '.' || relname, is_partition
+                       FROM ancestors JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = relnamespace
+                       ORDER BY 1"""
+        for table, is_partition in fetch(self.connection, statement, (name,)):
+            if table in self.tables:
+                return table, is_partition
+        return None
 
     def read_keys(self, table: str) -> TableKeys:
         """Reflect a table's keys."""
