@@ -6,8 +6,10 @@ import pytest
 
 from flows.lifecycle import warm_to_cold
 from tests.history.flow_calls import call_flow
-from tests.support.setups.installation import NOW
+from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.shop import FAMILY, OrdersInstallation, write_suite
+from tiering import errors
+from tiering.access import open_sync_access
 
 slow = pytest.mark.slow
 
@@ -85,6 +87,26 @@ def test_a_new_table_inherits_moved_rows_only_on_request(fresh_settings, tmp_pat
 
 
 @slow
+def test_no_former_row_reaches_a_new_table_with_the_same_keys_before_the_answer(fresh_settings, tmp_path):
+    site = TwoTenants.open(fresh_settings, tmp_path, TABLE + PARTITIONS)
+    number = site.ok("delete", "t", "--where", "id = 12", "--json").json["number"]
+    site.own(f"DROP TABLE t; {TABLE} PARTITION BY RANGE (at); CREATE TABLE rest PARTITION OF t DEFAULT")
+    site.own("INSERT INTO t SELECT id, gone, 'second', at FROM twin.t WHERE id >= 20")
+    site.ok("install")
+    assert "tiering install" not in site.tiering("doctor", "--json").out
+    with pytest.raises(Exception, match="dropped or replaced"):
+        site.sql("TABLE live.t")
+    with site.entered(), open_sync_access() as access, pytest.raises(errors.IncompatibleColumns, match="--keep-rows"):
+        access.read("t", days_ago(600), days_ago(400), budget=600)
+    for words in (("undo", "--delete", number), ("undo", "t/2025-01-01"), ("discard", "t")):
+        assert "--discard-rows" in site.tiering(*words).err
+    assert site.count("t") == 10
+    assert site.own("INSERT INTO t (id, at) VALUES (10, '2026-01-01 10:00Z') RETURNING owner") == [(None,)]
+    site.ok("convert", "t", "--keep-rows", "--keep", "owner")
+    assert site.own("INSERT INTO t (id, at) VALUES (11, '2026-01-01 11:00Z') RETURNING owner") == [("first-owner-1",)]
+
+
+@slow
 @pytest.mark.parametrize("has_sample", [True, False])
 def test_a_restore_from_a_dump_is_no_replacement(site, stack, has_sample):
     def restore(*selection):
@@ -136,7 +158,7 @@ def test_a_dropped_table_stops_no_other_dataset(site, session_prefect, caplog):
 
 
 def test_a_discard_respects_holds_can_be_undone_and_ends_the_dataset(site):
-    assert "Drop the table first" in site.tiering("discard", "t").err
+    assert "not the dataset of a dropped table" in site.tiering("discard", "t").err
     site.own("ALTER TABLE t RENAME TO renamed")
     assert site.tiering("discard", "t").code == 2
     assert "renamed" in site.tiering("delete", "t", "--where", "true").err
@@ -231,7 +253,13 @@ def test_a_family_ends_from_a_child_upwards(fresh_settings, tmp_path):
     assert shop.query("SELECT id FROM notes") == shop.sql("TABLE hot.notes_late") == []
     shop.assert_same_answer("orders", "items")
     assert shop.ok("erase", "--user", "buyer-number-1", "--reason", "asked", "--json").json["complete"]
-    shop.own("DROP TABLE orders, items")
+    shop.own("DROP TABLE orders CASCADE")
+    for engine in ("duckdb", "postgres"):
+        answer = shop.ok("query", "--engine", engine, "SELECT max(order_id) FROM items", "--json")
+        assert answer.json["rows"] == [[600]]
+        assert "Shop.orders was dropped" in answer.err
+    shop.ok("fsck", "--deep", "--at", NOW)
+    shop.own("DROP TABLE items")
     join = "SELECT count(*) FROM orders o JOIN items ON order_id = o.id WHERE o.id <= 600 AND buyer <> 'buyer-number-1'"
     assert shop.query(join) == shop.twin(join)
     for command in ("install", "status", "plan", "reconcile", "discard orders", f"fsck --at {NOW.isoformat()}"):

@@ -180,7 +180,8 @@ class DatasetDirectory:
             key = await self._hot.fetch(_KEY, hot_table(dataset), seconds=seconds, subject=table)
             key = key or [(name,) for name in dataset.key if dataset.table]  # hypertables often have none
             if not columns or not key:
-                raise errors.NotFound("describe", table, "no such table, or no primary key", "Run `tiering install`.")
+                hint = "Run `tiering install`. The moved rows of a dropped table are read by `tiering query`."
+                raise errors.NotFound("describe", table, "no such table, or no primary key", hint)
             writable = tuple((row[0], row[1]) for row in columns if not row[6])
             types = tuple(ColumnType(*row[:6]) for row in columns)
             names = tuple(row[0] for row in key)

@@ -22,6 +22,7 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
+from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.lifecycle.undo.undo_requests import UndoableMove, block_erasures
 from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add_span
@@ -77,6 +78,7 @@ def undo_deletes(
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     read_layout = cache(partial(record_layout, stores, actor=actor))
     EFFECTS[dataset.form].prepare(stores, dataset, read_layout)
+    require_not_replaced(stores, dataset, "undo")
 
     def undo_delete(entry: UndoableMove) -> UndoableMove:
         context = MoveContext(stores, dataset, stores.ledger.read_move(entry.move_id), now, actor, read_layout)

@@ -191,9 +191,10 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     require_tierable(stores, dataset, layout.live)
     table_layout = read_table_layout(stores, dataset)
     table_layout.prepare_table(stores)
-    layout, _ = record_changes(stores, dataset)
+    layout, evidence = record_changes(stores, dataset)
     follow_columns(stores, dataset, layout)
-    table_layout.install_late_guard(stores, layout.live)
+    if not evidence.state.is_replaced:  # the triggers would complete a new row with the former table's values
+        table_layout.install_late_guard(stores, layout.live)
     pin_definition(stores, dataset, check)
     return layout.live
 

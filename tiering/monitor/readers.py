@@ -14,9 +14,8 @@ from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_d
 from tiering.lifecycle.schema.dropped_tables import (
     GUIDE,
     describe_drop,
-    find_dropped,
     find_dropped_relative,
-    is_dropped,
+    find_dropped_source,
 )
 from tiering.model import ColdRows, Dataset, Kind, Tier
 from tiering.model.text import plural
@@ -49,6 +48,8 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
     yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
+    if value_changes.read_state(stores, dataset).is_replaced:  # its views stay closed, also after `install`
+        return
     if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
         is_guarded = security.is_enabled or dataset.cold_rows is not ColdRows.OMIT
@@ -90,16 +91,17 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
 def _describe_dropped_table(stores: Stores, dataset: Dataset, dropped: Dataset) -> DoctorRemark:
     """Say what is left to do for a member of a family in which a table was dropped."""
     remark = partial(DoctorRemark, dataset.hot_table, "table")
-    if not is_dropped(stores, dataset):
+    source = find_dropped_source(stores, dataset)
+    if source is None:
         text = f"no row moves while the policy has {dropped.name}, whose table was dropped"
         return remark(DoctorVerdict.PROBLEM, text, GUIDE)
     if list_remaining_units(stores, dataset):
-        return remark(DoctorVerdict.LIMIT, *describe_drop(find_dropped(stores, [dataset]) or dropped))
+        return remark(DoctorVerdict.LIMIT, *describe_drop(source))
     if stores.ledger.trash(dataset.name):
         remedy = f"Keep {dataset.name} in the policy file until the sweep has destroyed that."
-        return remark(DoctorVerdict.LIMIT, "it was dropped, and only its trash is left", remedy)
+        return remark(DoctorVerdict.LIMIT, f"{source.hot_table} was dropped, and only trash is left", remedy)
     remedy = f"Remove {dataset.name} from the policy file."
-    return remark(DoctorVerdict.LIMIT, "it was dropped, and nothing is left of its rows", remedy)
+    return remark(DoctorVerdict.LIMIT, f"{source.hot_table} was dropped, and nothing is left of the moved rows", remedy)
 
 
 def _check_lake_files(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> Iterator[DoctorRemark]:

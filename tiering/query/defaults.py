@@ -10,7 +10,7 @@ from tiering import errors
 from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, default_row, describe_unknown_default, exact_defaults
-from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped
+from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_source
 from tiering.model.table_time import time_literal
 from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, quote_identifier
 from tiering.query.plan.syntax import BadQuery
@@ -69,8 +69,8 @@ def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
     """Warn if a scan reads moved values that a migration has not reached. If it fails on them, name the remedy."""
     dataset, state = scan.dataset, value_changes.read_state(stores, scan.dataset)
     reads_history = bool(state.facts.columns) and scan.overlaps(None, state.horizon)
-    if find_dropped(stores, [dataset]):
-        scan.warn(". ".join(describe_drop(dataset)))
+    if dropped := find_dropped_source(stores, dataset):
+        scan.warn(". ".join(describe_drop(dropped)))
         if names := read_layout(stores, dataset).untyped:
             scan.warn(
                 f"The types of {', '.join(names)} were dropped: cold rows have text there, and others may have NULL."

@@ -17,6 +17,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
 from tiering.model.table_time import epoch_number, is_epoch, time_literal
@@ -88,6 +89,7 @@ class ResultSelection:
 
 def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSelection, now: datetime) -> pa.Table:
     """Read a table's rows from all tiers, each once and in order. The last column is `_exact`. Raises like `query`."""
+    require_not_replaced(stores, dataset, "read")  # an application would not see a warning
     names = {*selection.columns, *dataset.key, *(equality.column for equality in selection.filters)}
     columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in names}
     types = {name: without_schema(column.pg_type) for name, column in columns.items()}

@@ -37,7 +37,7 @@ from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, column_list, execute, identifier
 from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.row_security import require_every_row
-from tiering.stores.postgres.rows.children import columns_equal, hot_relation
+from tiering.stores.postgres.rows.children import columns_equal, has_ancestors, hot_relation
 from tiering.stores.warm.rehydrate import list_copies
 from tiering.stores.warm.segments import Segments, array_columns, series_columns
 
@@ -164,7 +164,7 @@ def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Itera
     if not scan.dataset.parent:
         yield from map(identifier, late)
         return
-    if not partitions.relation_exists(hot, scan.dataset.table):
+    if not partitions.relation_exists(hot, scan.dataset.table) or not has_ancestors(hot, scan.dataset):
         yield from (column_aligner(hot, table, scan.columns)(identifier(table)) for table in late)
         return
     yield (owner_rows := hot_relation(hot, scan.dataset))

@@ -27,7 +27,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import drop_companions
-from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.install import follow_columns, install_dataset
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.maintenance.convert_unit import convert_unit, preview_unit, retry_while_moving
@@ -110,6 +110,8 @@ def convert(
             marks.advance_marks(stores)
         layout, _ = record_changes(stores, dataset)
         follow_columns(stores, dataset, layout)  # the views refuse queries during a conversion
+        if request.discards_rows is not None:
+            install_dataset(stores, dataset)  # a new table gets its triggers only now
         for name in {dataset.name, dataset.root.name}:  # a child's change also stops the topmost table
             for move in stores.ledger.moves(name, [State.QUARANTINED]):
                 if "tiering convert" in move.problem:

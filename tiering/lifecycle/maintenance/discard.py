@@ -38,7 +38,10 @@ def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Reside
         HeldError, ObjectLocked: a unit is protected.
     """
     if not is_dropped(stores, dataset):
-        hint = f"Drop the table first, or choose the rows with `tiering delete {dataset.name}`. {GUIDE}"
+        hint = (
+            f"If a new table has its name, run `tiering convert {dataset.name} --discard-rows`. "
+            f"To choose rows, use `tiering delete`. {GUIDE}"
+        )
         raise errors.BadArgument("discard", dataset.name, "it is not the dataset of a dropped table", hint)
     residences = []
     for member in dataset.family:

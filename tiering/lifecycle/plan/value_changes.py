@@ -136,11 +136,18 @@ class TableComparison:
         pg_repack keeps a table's identity. A restore from a dump and pg_upgrade change that of our tables too.
         """
         before = self.state.facts
-        if before.identity in ("", self.facts.identity) or len(self.pairs) > self.sample_size / 2:
+        if before.identity in ("", self.facts.identity) or self._has_sampled_rows():
             return False
         if not before.sealed_identity:  # release 0.4.0 did not record it
             return self.sample_size > 0
         return before.sealed_identity == self.facts.sealed_identity
+
+    def _has_sampled_rows(self) -> bool:
+        """Return whether most sampled rows exist with their values. Two tenants' daily totals have the same keys."""
+        if len(self.pairs) <= self.sample_size / 2:
+            return False
+        field_ids = self.state.facts.columns.keys() & self.facts.columns.keys()
+        return all(len(self._compare(field_id).changed) <= len(self.pairs) / 2 for field_id in field_ids)
 
     def _is_truncated(self) -> bool:
         """Return whether the table has a new file without the sampled rows, of which a few may have been inserted anew.

@@ -40,11 +40,16 @@ def find_dropped_relative(stores: Stores, dataset: Dataset) -> Dataset | None:
     return find_dropped(stores, select_families(stores.policies, [dataset.name]))
 
 
-def is_dropped(stores: Stores, dataset: Dataset) -> bool:
-    """Return whether a dataset's table was dropped, or that of an ancestor, which gave its rows their time."""
+def find_dropped_source(stores: Stores, dataset: Dataset) -> Dataset | None:
+    """Like `find_dropped`, among a dataset and its ancestors, which gave its rows their time."""
     if find_dropped(stores, [dataset]):
-        return True
-    return dataset.parent is not None and is_dropped(stores, dataset.parent)
+        return dataset
+    return find_dropped_source(stores, dataset.parent) if dataset.parent else None
+
+
+def is_dropped(stores: Stores, dataset: Dataset) -> bool:
+    """Return whether a dataset's table was dropped, or that of an ancestor."""
+    return find_dropped_source(stores, dataset) is not None
 
 
 def _is_created_by_owner(dataset: Dataset) -> bool:
@@ -68,7 +73,8 @@ def _was_dropped(stores: Stores, dataset: Dataset) -> bool:
 
 def describe_drop(dataset: Dataset) -> tuple[str, str]:
     """Return the cause and the remedy for a dropped table."""
-    cause = f"{dataset.hot_table} was dropped, so {dataset.name} has only the rows that had moved"
+    names = ", ".join(member.name for member in dataset.family)
+    cause = f"{dataset.hot_table} was dropped, so queries of {names} find only the rows that had moved"
     return cause, f"Restore the table, or delete those rows too with `tiering discard {dataset.name}`. {GUIDE}"
 
 

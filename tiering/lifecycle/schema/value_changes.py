@@ -231,6 +231,14 @@ def require_converted(
         raise errors.IncompatibleColumns(operation, dataset.name, cause, remedy)
 
 
+def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> None:
+    """Raise IncompatibleColumns if a run has found a new table, and the owner has not said whose the moved rows are."""
+    state = read_state(stores, dataset)
+    if state.is_replaced:
+        cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
+        raise errors.IncompatibleColumns(operation, dataset.name, cause, remedy)
+
+
 def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) -> None:
     """Warn if the rows that a move has trashed may be from before a migration."""
     state = read_state(stores, dataset)

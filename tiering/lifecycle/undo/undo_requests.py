@@ -19,6 +19,7 @@ from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
 from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
 from tiering.lifecycle.schema.dropped_tables import is_dropped
+from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.policy.spans import add_span, subtract_span
@@ -163,6 +164,7 @@ def undo_moves(
     """
     marks.require_reconciled(stores, "undo", marks.stores_of(stores, dataset))
     install.install_dataset(stores, dataset)
+    require_not_replaced(stores, dataset, "undo")
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     results = []
     with block_erasures(stores, dataset):
