@@ -79,6 +79,8 @@ def test_the_views_have_every_tier_and_recent_rows_need_no_service(site, service
     service.close()
     assert site.sql(f"{COUNT} WHERE ts > %s", (COLD + timedelta(days=1),)) == [(6,)]
     assert site.sql(f"{COUNT} WHERE ts > now() + (%s - now())", (days_ago(30),)) == [(4,)]
+    prepared = f"SET plan_cache_mode = force_generic_plan; PREPARE recent AS {COUNT} WHERE ts > $1; EXECUTE recent(%s)"
+    assert site.sql(prepared, (days_ago(30),)) == [(4,)]
     assert site.sql(f"SET tiering.cold_rows = omit; {COUNT}") == [(7,)]
     with pytest.raises(UNREACHABLE):
         site.sql(COUNT)

@@ -90,7 +90,7 @@ def shop(saved_stores, tmp_path, service):
     ],
     ids=["parent", "view", "policy", "function", "dynamic"],
 )
-def test_a_policy_that_reads_a_tiered_table_is_refused(shop, condition):
+def test_a_policy_that_reads_a_tiered_table_is_refused(shop, condition, caplog):
     shop.both(f"""{OWN_ORDERS}; CREATE VIEW secret AS SELECT id FROM orders WHERE id % 10 = 0;
         CREATE TABLE shares AS SELECT generate_series(1, 20) id; ALTER TABLE shares ENABLE ROW LEVEL SECURITY;
         CREATE POLICY own ON shares USING (id IN (SELECT id FROM orders));
@@ -99,10 +99,14 @@ def test_a_policy_that_reads_a_tiered_table_is_refused(shop, condition):
         CREATE FUNCTION is_listed(n int, OUT listed bool) LANGUAGE plpgsql SET search_path FROM CURRENT
             AS $$ BEGIN EXECUTE format('SELECT %s IN (TABLE %ss)', n, 'share') INTO listed; END $$;
         ALTER TABLE items ENABLE ROW LEVEL SECURITY; CREATE POLICY by_order ON items USING ({condition})""")
-    refusal = shop.tiering("install")
+    shop.ok("install")  # or an upgrade would keep the workers and archivers from starting
     shop.assert_refused(DENIED, "policy by_order .* tiered table", AS_TENANT + "; SELECT count(*) FROM {}", "items")
+    assert "by_order" in caplog.text
+    shop.sql("DROP VIEW history.items")
+    refusal = shop.tiering("install")
     assert refusal.code == 1
     assert "by_order" in refusal.err
+    assert shop.sql("SELECT to_regclass('history.items')") == [(None,)]
 
 
 @slow
@@ -167,6 +171,37 @@ def test_a_domain_stays_in_an_earlier_view_that_cannot_be_dropped(shop):
     shop.sql("DROP VIEW report")
     shop.ok("install")
     assert shop.sql("SELECT DISTINCT pg_typeof(size)::text FROM history.orders") == [("integer",)]
+
+
+@slow
+def test_the_readers_settings_change_no_value(shop):
+    shop.sql("CREATE TYPE offer AS (tags text[], price money)")
+    shop.both("""ALTER TABLE items ADD offer public.offer DEFAULT '("{a,NULL}",12.5)'""")
+    shop.ok("install")
+    select = "SELECT id, (offer).* FROM {} WHERE (offer).price > 0::money ORDER BY id"
+    error = psycopg2.errors.ObjectNotInPrerequisiteState
+    shop.assert_same(select, "items")
+    shop.assert_refused(error, "SET array_nulls", f"SET array_nulls = off; {select}", "items")
+    quoting = "SET quote_all_identifiers"
+    shop.assert_refused(psycopg2.NotSupportedError, f"{quoting} = off", f"{quoting} = on; {select}", "items")
+    in_pesos = "SET lc_monetary = 'es_CL.utf8'"
+    try:
+        shop.sql(in_pesos)
+    except psycopg2.errors.InvalidParameterValue:
+        return  # few machines have the locale
+    shop.assert_refused(error, "SET lc_monetary", f"{in_pesos}; {select}", "items")
+    shop.assert_same(in_pesos + "; SELECT count(*) FROM {}", "items")
+
+
+@slow
+def test_the_catalog_has_no_key_bounds_under_row_security(shop):
+    bounds = """SELECT FROM pg_constraint
+                WHERE conrelid::regclass::text ~ '^tiering_cold..orders' AND pg_get_constraintdef(oid) ~ '>='"""
+    assert shop.sql(bounds)
+    shop.both(OWN_ORDERS)
+    shop.ok("install")
+    assert shop.sql(bounds) == []
+    shop.assert_same(AS_TENANT + "; SELECT id FROM {} WHERE id IN (3, 6)")
 
 
 def test_the_password_alone_opens_no_rows(shop, service):

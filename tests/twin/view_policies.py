@@ -1,4 +1,4 @@
-"""Give both tables a policy that refers to another table. The history view applies it, or `install` refuses it."""
+"""Give both tables a policy that refers to another table. The history view applies it, or refuses the reader."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def compare_under_policy(pair, reader, begin, end, random):
     _run_on_both(pair, _CREATE.format(source=source, condition=random.choice(_CONDITIONS)))
     statement = f"SELECT t::text FROM {{}} t WHERE {pair.in_range(begin, end)} ORDER BY ts, symbol, n"
     try:
-        installed = world.tiering("install", "--at", time_of(0))
+        pair.command("install", "--at", time_of(0))
         world.execute(f"SET ROLE {_LIMITED_ROLE}")
         ours = world.fetch(statement.format(f"history.{pair.hot.partition('.')[2]}"))
-        require(not installed.code, "install refuses a policy that the view applies", installed.err)
+        require(not _SOURCES[source], "the view applies a policy that reads the tiered table", source)
         return require_same(f"{reader} differs", ours, world.fetch(statement.format(TWIN)), detail=source)
     except asyncpg.InsufficientPrivilegeError as error:
-        require(_SOURCES[source] and installed.code, f"{reader} is refused", error)
+        require(_SOURCES[source] and "would miss its moved rows" in str(error), f"{reader} is refused", error)
         pair.counts["by design: policy-reads-tiered"] += 1
         return REFUSED
     finally:

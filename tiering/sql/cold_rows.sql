@@ -43,10 +43,14 @@ END $$;
 GRANT EXECUTE ON FUNCTION tiering_cold.list_files, tiering_cold.require_lake_known, tiering_cold.new_scan_id TO PUBLIC;
 
 -- A condition that the integer and UUID keys of all cold rows in a range meet (stores/ledger/key_ranges.py). Every role
--- can read a constraint, so the bounds are rounded outward, and a single number gets none.
+-- can read a constraint, so the bounds are rounded outward, and a single number gets none. Nor does a table with
+-- row-level security, which its token table mirrors: the bounds would describe other tenants' rows.
 CREATE OR REPLACE FUNCTION tiering_cold.key_condition(of_dataset text, begins timestamptz, ends timestamptz) RETURNS text
 LANGUAGE plpgsql STABLE AS $$
 BEGIN
+    IF (SELECT relrowsecurity FROM pg_class WHERE oid = to_regclass(format('tiering_cold.%I', of_dataset || ' token'))) THEN
+        RETURN NULL;
+    END IF;
     RETURN (
         WITH unit AS (
             SELECT fingerprint -> 'key_ranges' AS ranges FROM tiering.unit

@@ -25,6 +25,13 @@ BEGIN
     RAISE EXCEPTION USING ERRCODE = 'datatype_mismatch', MESSAGE = message, HINT = hint;
 END $$;
 
+CREATE OR REPLACE FUNCTION live.refuse_setting(name text, needed text) RETURNS boolean
+LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+BEGIN
+    RAISE EXCEPTION 'moved rows would have other values with % = %', name, pg_catalog.current_setting(name)
+        USING ERRCODE = 'object_not_in_prerequisite_state', HINT = pg_catalog.format('SET %s = %L', name, needed);
+END $$;
+
 CREATE OR REPLACE FUNCTION live.warn(message text, hint text) RETURNS boolean
 LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
 BEGIN
@@ -125,7 +132,7 @@ BEGIN
           AND refobjid IN (to_regnamespace('tier_trash'), to_regnamespace('tiering_stage'))
           AND CASE WHEN xmax = 0 THEN false ELSE
               pg_partition_root(objid) = ANY (parents)
-              OR (pg_identify_object(classid, objid, 0)).identity ~ ('^warm\.' || dataset || '_[0-9]') END
+              OR (pg_identify_object(classid, objid, 0)).identity ~ ('^warm[.]' || dataset || '_[0-9]') END
     ) OR EXISTS (
         -- Altered, which the digests of columns and policies cannot see. `next_xid` supplies the epoch.
         SELECT FROM (SELECT xmax FROM pg_attribute WHERE attrelid = hot
@@ -141,4 +148,5 @@ BEGIN
 END $$;
 
 GRANT EXECUTE ON FUNCTION live.check_snapshot, live.deny, live.warn, live.refuse_omission, live.check_policies,
-    live.check_privilege, live.refuse_outdated, live.digest_columns, live.take_snapshot, live.is_snapshot_latest TO PUBLIC;
+    live.check_privilege, live.refuse_outdated, live.digest_columns, live.take_snapshot, live.is_snapshot_latest,
+    live.refuse_setting TO PUBLIC;

@@ -75,6 +75,7 @@ def install(
         require_capable_buckets(buckets, stores.ownership.installation_id())  # those that are probed by their claim
         holds.reapply_holds(stores, actor())
         erased.synchronize_records(stores)
+        live_policies.require_applicable_policies(stores, datasets)
         rows = []
         for dataset in datasets:
             columns = install.install_dataset(stores, dataset)
@@ -86,7 +87,6 @@ def install(
                 require_movable(stores, dataset)
             except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
                 output.note(f"The moves of {dataset.name} are paused: {exc.cause}. {exc.hint}")
-        live_policies.require_applicable_policies(stores, datasets)
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
     output.emit({"installed": rows}, as_json, table)
 

@@ -170,6 +170,8 @@ def parse_statement(text: str, parameters: Sequence[str | None] = ()) -> Stateme
     for pattern, statement in _FIXED_STATEMENTS.items():
         if re.fullmatch(pattern, text):
             return statement
+    if 'SELECT "f' in text:
+        raise Refusal(SqlState.NOT_SUPPORTED, "the statement has quoted columns", "SET quote_all_identifiers = off")
     raise _unsupported("the statement is not a scan of a slice")
 
 

@@ -16,7 +16,7 @@ from tiering.model.migration import MigrationState
 from tiering.stores.postgres import history_views
 from tiering.stores.postgres.connection import fetch_value
 from tiering.stores.postgres.rows.children import hot_columns
-from tiering.stores.postgres.views import read_base_types
+from tiering.stores.postgres.views import find_columns_parsed_by, read_base_types
 
 
 def unaltered_condition(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> sql.Composable:
@@ -57,6 +57,13 @@ def converted_condition(dataset: Dataset, columns: Sequence[Column], state: Migr
     if dataset.cold_rows is ColdRows.READ and any(change.field_id in key_ids for change in state.changes):
         return _refusal(f"the keys of {dataset.hot_table} have changed", "`tiering doctor` names the remedy.")
     return sql.SQL("true")
+
+
+def array_nulls_condition(connection: Connection, columns: Sequence[Column]) -> sql.Composable:
+    """Return a condition that raises if the reader would take a NULL in a compressed or cold array for a string."""
+    if not find_columns_parsed_by(connection, columns, "array_nulls"):
+        return sql.SQL("true")
+    return sql.SQL("(current_setting('array_nulls')::boolean OR live.refuse_setting('array_nulls', 'on'))")
 
 
 def _refusal(cause: str, hint: str) -> sql.Composable:

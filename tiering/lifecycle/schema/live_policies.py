@@ -18,7 +18,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import ColdRows, Column, Dataset, Form
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
+from tiering.stores.postgres import history_views, partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.policy_reads import find_tiered_read
 from tiering.stores.postgres.row_security import RowSecurity, RowSecurityPolicy, read_row_security
@@ -112,14 +112,17 @@ def find_refused_policies(
 
 
 def require_applicable_policies(stores: Stores, datasets: Sequence[Dataset]) -> None:
-    """Raise SchemaMismatch if a history view refuses some of the roles that may read its table.
+    """Raise SchemaMismatch if a new history view would refuse some of the roles that may read its table.
 
-    `install_dataset` only warns, because an erasure or `untier` must work in spite of such a policy.
+    Of an existing one, `install_dataset` only warns. An erasure or `untier` must work in spite of such a policy, and
+    containers start the workers and archivers only after `tiering install` has succeeded.
     """
     causes: list[str] = []
     for dataset in datasets:
         if dataset.cold_rows is ColdRows.READ:
             with stores.hot.transaction("read policies of", dataset.name, read_only=True) as connection:
+                if history_views.list_views(connection, dataset.name):
+                    continue
                 security = read_row_security(connection, dataset)
                 causes += find_refused_policies(stores, connection, dataset, security).values()
     if causes:

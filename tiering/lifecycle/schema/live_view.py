@@ -245,12 +245,13 @@ def _define_view(
 def _current_condition(
     stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], has_hot: bool
 ) -> sql.Composable:
-    """Return the condition that raises if the snapshot or the view is out of date. A subquery runs only once."""
-    return sql.SQL("(SELECT (live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {})").format(
+    """Return the condition that raises for an outdated snapshot or view, or a wrong setting. A subquery runs once."""
+    return sql.SQL("(SELECT (live.is_snapshot_latest() OR live.check_snapshot({}, {})) AND {} AND {} AND {})").format(
         hot_regclass(dataset) if has_hot else sql.NULL,
         sql.Literal(dataset.name),
         live_columns.unaltered_condition(connection, dataset, columns) if has_hot else sql.SQL("true"),
         live_columns.converted_condition(dataset, columns, value_changes.read_state(stores, dataset)),
+        live_columns.array_nulls_condition(connection, columns),
     )
 
 

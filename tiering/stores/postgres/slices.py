@@ -28,6 +28,7 @@ from tiering.stores.postgres.connection import (
     typed_literal,
 )
 from tiering.stores.postgres.lake_server import SERVER, token_query, token_table
+from tiering.stores.postgres.views import find_columns_parsed_by
 
 SCHEMA = "tiering_cold"
 
@@ -35,6 +36,9 @@ _PLAIN_TYPES = re.compile(r"smallint|integer|bigint|uuid|text|character varying(
 _STATISTICS_VERSION = 180000
 """From this version on, the owner of a foreign table can set its statistics."""
 _INTEGER_BITS = {Kind.INT4: 31, Kind.INT8: 63}
+_CHECKED_MONEY = """CASE WHEN (SELECT cash_send('$1.23'::text::money) = int8send(123)
+                                      OR live.refuse_setting('lc_monetary', 'C')) THEN {} END"""
+"""The lake has money as in the locale C. Others, such as es_CL, parse that text as another amount."""
 
 
 def cold_table(dataset: str) -> str:
@@ -123,10 +127,13 @@ def add_cold_rows(
     table = cold_table(dataset.name)
     time = _time_column(dataset, columns)
     time_type = _time_type(connection, time)
+    money_columns = find_columns_parsed_by(connection, columns, "lc_monetary")
     values = []
     for column in columns:
-        pg_type = sql.SQL(time_type if column is time else column.pg_type)
-        values.append(sql.SQL("{}::{} AS {}").format(_field(column), pg_type, sql.Identifier(column.name)))
+        value = sql.SQL("{}::{}").format(_field(column), sql.SQL(time_type if column is time else column.pg_type))
+        if column.name in money_columns:
+            value = sql.SQL(_CHECKED_MONEY).format(value)
+        values.append(sql.SQL("{} AS {}").format(value, sql.Identifier(column.name)))
     select_list = sql.SQL(", ").join(values)
     template = sql.SQL("SELECT *, 'local'::text, NULL::text, ''::text FROM ({}) tier")
     # `omit` works by pruning, because postgres_fdw connects even for a partition that it never scans.

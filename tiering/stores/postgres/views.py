@@ -9,7 +9,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Dataset
+from tiering.model import Column, Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, qualified_names
@@ -34,6 +34,17 @@ _BASE_TYPES = """
                                                                  AND e.typcategory <> 'A'))
     SELECT DISTINCT ON (name) name, format_type(type, modifier) || suffix FROM resolved WHERE depth > 0
     ORDER BY name, depth DESC"""
+_PARSING_SETTINGS = """
+    WITH RECURSIVE used (name, id) AS (
+        SELECT name, to_regtype(pg_type)::oid FROM unnest(%s::text[], %s::text[]) c (name, pg_type)
+        UNION SELECT name, unnest((
+            SELECT ARRAY[typbasetype, typelem]
+                || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0)
+                || ARRAY(SELECT rngsubtype FROM pg_range WHERE id IN (rngtypid, rngmultitypid))
+            FROM pg_type WHERE oid = id)) FROM used)
+    SELECT name, (SELECT CASE WHEN typcategory = 'A' THEN 'array_nulls'
+                              WHEN id = 'money'::regtype THEN 'lc_monetary' END
+                  FROM pg_type WHERE oid = id) FROM used"""
 
 
 def replace_view(connection: Connection, name: str, rows: sql.Composable, *, is_barrier: bool) -> None:
@@ -96,6 +107,12 @@ def read_base_types(connection: Connection, types: Mapping[str, str], views: Seq
     """
     with qualified_names(connection):
         return dict(fetch(connection, _BASE_TYPES, (list(types), list(types.values()), list(map(regclass, views)))))
+
+
+def find_columns_parsed_by(connection: Connection, columns: Sequence[Column], setting: str) -> set[str]:
+    """Name the columns whose text is parsed according to `array_nulls` or `lc_monetary`, also inside another type."""
+    rows = fetch(connection, _PARSING_SETTINGS, ([c.name for c in columns], [c.pg_type for c in columns]))
+    return {name for name, used_setting in rows if used_setting == setting}
 
 
 def read_owner(connection: Connection, name: str) -> str:
