@@ -72,6 +72,7 @@ def site(fresh_settings, tmp_path):
 )
 def test_a_new_table_inherits_moved_rows_only_on_request(fresh_settings, tmp_path, answer, table):
     site = TwoTenants.open(fresh_settings, tmp_path, table)
+    number = site.ok("delete", "t", "--where", "id = 25", "--json").json["number"]
     site.drop()
     site.create_again(table)
     assert site.is_asking()
@@ -81,6 +82,9 @@ def test_a_new_table_inherits_moved_rows_only_on_request(fresh_settings, tmp_pat
     with pytest.raises(Exception, match="dropped or replaced"):
         site.sql("TABLE live.t")
     site.ok("convert", "t", answer)
+    if answer == "--discard-rows":
+        assert "--discard-rows" in site.tiering("undo", "--delete", number).err
+        site.ok("undo", "--delete", site.ok("delete", "t", "--where", "id = 1", "--json").json["number"])
     assert len(site.sql("TABLE live.t")) == (2 if answer == "--discard-rows" else 12)
     site.ok("untier", "t")
     assert site.count("t") == (2 if answer == "--discard-rows" else 22)
@@ -213,9 +217,35 @@ def test_cold_values_outlive_a_type_that_was_dropped_with_the_table(fresh_settin
         assert "types of state were dropped" in answer.err
     site.ok("delete", "t", "--where", "id % 5 = 0")
     site.create_again(table)
-    site.ok("convert", "t", "--keep-rows")
+    assert "--keep state" in site.tiering("convert", "t", "--keep-rows").err
+    site.ok("convert", "t", "--keep-rows", "--keep", "state")
     site.ok("untier", "t")
     assert site.own("SELECT count(*), count(state) FROM t") == [(18, 10)]
+
+
+@slow
+@pytest.mark.parametrize("runs_meanwhile", [False, True])
+def test_a_restored_table_fails_until_the_loss_of_a_column_is_accepted(fresh_settings, tmp_path, runs_meanwhile):
+    table = f"CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD state state, ALTER state SET DEFAULT 'new'"
+    site = TwoTenants.open(fresh_settings, tmp_path, table)
+    site.drop()
+    if runs_meanwhile:
+        site.ok("install")
+    site.own(f'CREATE SCHEMA "Shop"; {table}; {ROWS} WHERE n >= 20')
+    site.own("INSERT INTO t (id, at) VALUES (30, '2026-11-10Z')")  # the warm unit is then due
+    query = ("query", "SELECT count(state) FROM t")
+    move = ("run", "warm-to-cold", "--dataset", "t", "--at", days_ago(-150))
+    for words in (query, move, (*query, "--engine", "postgres"), ("untier", "t")):
+        refused = site.tiering(*words)
+        assert refused.code, words
+        assert "--keep state" in refused.err
+    with pytest.raises(Exception, match="lost its values"):
+        site.sql("TABLE live.t")
+    assert site.query("SELECT count(id) FROM t") == [(31,)]
+    site.ok("convert", "t", "--keep", "state")
+    site.ok(*move)
+    site.ok("untier", "t")
+    assert site.own("SELECT count(*), count(state) FROM t") == [(31, 21)]
 
 
 @slow

@@ -1,5 +1,8 @@
 """What `install`, `init` and `plan` say to someone who sets up an application's tables."""
 
+import secrets
+from urllib.parse import urlsplit
+
 import pytest
 
 from tests.support.setups.installation import NOW
@@ -31,6 +34,30 @@ def test_init_names_the_root_of_a_partition_or_an_inheriting_table(shop):
     shop.set_policy(("events: {class: shop, table: Shop.events", "free: {class: shop, table: public.free"))
     shop.move("free", "hot-to-warm")
     assert shop.sql("SELECT id FROM plans") == [(2,)]
+
+
+def test_init_does_not_advise_lifting_forced_row_security(shop):
+    role = f"owner_{secrets.token_hex(4)}"
+    shop.own(f"""CREATE ROLE {role} LOGIN PASSWORD 'secret'; GRANT USAGE ON SCHEMA "Shop" TO {role};
+                 ALTER TABLE events OWNER TO {role}, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY""")
+    url = urlsplit(shop.setting("hot_pg_url"))
+    settings = shop.directory / ".env"
+    settings.write_text(settings.read_text().replace(url.netloc, f"{role}:secret@{url.hostname}:{url.port}"))
+    report = shop.tiering("init", "Shop.events", "--out", "draft.yaml", "--json").out
+    assert "BYPASSRLS" in report
+    assert "NO FORCE" not in report
+
+
+def test_a_primary_key_in_another_order_is_named_before_a_row_moves(shop, caplog):
+    shop.sql("CREATE TABLE hot.t (id int, at timestamptz, PRIMARY KEY (at, id)) PARTITION BY RANGE (at)")
+    entry = "datasets:\n  t: {class: shop, time_column: at, key: [id, at], unit: 1mo}"
+    shop.set_policy(("datasets:", entry))
+    assert "key: [at, id]" in shop.ok("install", "--at", NOW).err + caplog.text
+    shop.sql("INSERT INTO hot.t VALUES (1, '2026-01-01Z'), (2, '2026-06-01Z')")
+    assert "key: [at, id]" in shop.run("t").err
+    shop.set_policy(("datasets:", entry.replace("id, at", "at, id")))
+    shop.move("t", "hot-to-warm")
+    assert shop.sql("SELECT tier, row_count FROM tiering.unit") == [("warm", 1)]
 
 
 def test_a_plan_counts_the_children(shop):

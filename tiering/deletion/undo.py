@@ -22,7 +22,7 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.schema.value_changes import require_not_replaced
+from tiering.lifecycle.schema.value_changes import read_state, require_not_replaced
 from tiering.lifecycle.undo.undo_requests import UndoableMove, block_erasures
 from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add_span
@@ -42,12 +42,15 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         return []
     tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
     held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
+    discard_number = read_state(stores, dataset).discard_number
     entries = []
     for item, move in zip(items, stores.ledger.read_moves([item.move_id for item in items]), strict=True):
         if move.details.is_given_back:
             continue
         tier, name, refusal = tiers.get(item.begin, Tier.HOT), plan.unit_name(move.unit), ""
-        if tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
+        if move.move_id < discard_number:
+            refusal = "its rows are from before `tiering convert --discard-rows`, which has no undo"
+        elif tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
             refusal = "it has expired since; undo the expiry first"
         until = None if held_begins & {None, item.begin} else add_span(item.trashed_at, stores.policies.undo_window)
         entry = UndoableMove(

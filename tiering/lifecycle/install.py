@@ -38,7 +38,7 @@ from tiering.lifecycle.schema.table_layout import (
     require_deletable,
     table_layout_of,
 )
-from tiering.lifecycle.schema.value_changes import read_state, record_changes
+from tiering.lifecycle.schema.value_changes import read_state, record_changes, record_lost_columns
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
@@ -186,6 +186,8 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     if dropped := find_dropped_relative(stores, dataset):
         if dropped.name == dataset.name:
             log.warning("%s. %s", *describe_drop(dropped))
+        if not layout.is_dropped:  # it may have been restored before its relative
+            record_lost_columns(stores, dataset)
         follow_columns(stores, dataset, layout)
         return layout.live
     require_tierable(stores, dataset, layout.live)
@@ -226,6 +228,8 @@ def _install_files(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> None:
     """Create a table's companions and views, or give them the columns of its layout."""
     parent = partitions.hot_parent(dataset)
+    if layout.is_dropped:
+        record_lost_columns(stores, dataset)
     # The readers of a new table must not get the former one's rows, and a view cannot warn them.
     has_views = not layout.is_dropped and not read_state(stores, dataset).is_replaced
 

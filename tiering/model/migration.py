@@ -10,6 +10,9 @@ TRUNCATED = "was truncated"
 REPLACED = "was replaced by another table"
 """The causes of a change of ROWS."""
 
+LOST = "lost its values in the warm rows when its type was dropped"
+"""The cause of a change of VALUES in a table that was dropped together with its types."""
+
 
 class ChangeKind(StrEnum):
     """How a migration has made the moved rows differ from the hot table's."""
@@ -123,6 +126,8 @@ class MigrationState:
         copied_from: field id → that of the column from which a conversion has filled it.
         ignored: the field ids that the application updates in bulk as a matter of course.
         conversion: the latest one.
+        lost: the field ids that get a change with the cause LOST once the dropped table exists again.
+        discard_number: that of the last conversion that discarded the moved rows.
     """
 
     facts: TableFacts = field(default_factory=TableFacts)
@@ -132,6 +137,8 @@ class MigrationState:
     copied_from: dict[int, int] = field(default_factory=dict)
     ignored: frozenset[int] = frozenset()
     conversion: Conversion = field(default_factory=Conversion)
+    lost: frozenset[int] = frozenset()
+    discard_number: int = 0
 
     @property
     def is_replaced(self) -> bool:

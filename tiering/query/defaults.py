@@ -11,6 +11,7 @@ from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, default_row, describe_unknown_default, exact_defaults
 from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_source
+from tiering.model.migration import LOST
 from tiering.model.table_time import time_literal
 from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, quote_identifier
 from tiering.query.plan.syntax import BadQuery
@@ -85,6 +86,8 @@ def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
     else:
         cause, remedy = value_changes.describe_unfinished(dataset)
     field_ids = {0, *(column.field_id for column in scan.columns)}
+    if any(change.cause == LOST and change.field_id in field_ids for change in state.changes):
+        raise errors.IncompatibleColumns("query", dataset.name, cause, remedy)
     if not state.conversion.is_finished or any(change.field_id in field_ids for change in state.changes):
         scan.warn(f"{cause}. {remedy}")
     try:

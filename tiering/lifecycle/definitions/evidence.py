@@ -20,13 +20,9 @@ from tiering.stores.ledger.definitions import count_dependent_units
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import fetch
+from tiering.stores.postgres.rows.catalog import read_primary_key
 
 log = logging.getLogger(__name__)
-
-_PRIMARY_KEY = """SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k(number, place), pg_attribute
-                  WHERE indrelid = to_regclass(%s) AND indisprimary AND (attrelid, attnum) = (indrelid, number)
-                  ORDER BY place"""
 
 
 def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
@@ -63,7 +59,7 @@ def _read_pinned_columns(
 ) -> tuple[PinnedColumn, ...]:
     """Return the hot table's columns by which a companion table is partitioned, or that are its primary key."""
     if is_key:
-        names = [name for (name,) in fetch(connection, _PRIMARY_KEY, (partitions.regclass(table),))]
+        names = read_primary_key(connection, table)
     else:
         names = list(filter(None, [partitions.partition_column(connection, table)]))
     names_by_id, table_identity = tagged_columns(connection, table), without_timeline(source)

@@ -298,6 +298,8 @@ def _record_request(
         if rebuilds:
             number = conversion.number or takeover.new_move_id(connection)
             state = replace(state, conversion=replace(conversion, number=number))
+            if conversion.discards_rows:
+                state = replace(state, discard_number=number)
             for move in stores.ledger.moves(dataset.name, OPEN_STATES):  # their copies have the old values
                 takeover.take_leases(connection, move.unit, [move.move_id], "convert")
                 takeover.reset_move(connection, move.move_id)

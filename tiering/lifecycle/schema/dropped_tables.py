@@ -6,7 +6,7 @@ and its moved rows keep the columns that the ledger has. maintenance/discard.py 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from psycopg2.extensions import connection as Connection
 
@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.context import select_families
 from tiering.model import Dataset, Form
 from tiering.schemas import is_shipped_table
-from tiering.stores.ledger.columns import find_table_by_identity, known_columns
+from tiering.stores.ledger.columns import find_table_by_identity, has_dropped_column, known_columns, tagged_columns
 from tiering.stores.ledger.definitions import read_definitions
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -69,6 +69,19 @@ def _was_dropped(stores: Stores, dataset: Dataset) -> bool:
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         is_installed_here = partitions.relation_exists(connection, partitions.sealed_parent(dataset.name))
         return is_installed_here and not find_table_by_identity(connection, identity)
+
+
+def find_lost_columns(hot: Connection, dataset: Dataset, field_ids: Collection[int]) -> set[int]:
+    """Return those of the field ids that were dropped, with their types, from a table of ours that has rows."""
+    name = dataset.name
+    tables = [partitions.sealed_parent(name), partitions.warm_parent(name), partitions.compressed_parent(name)]
+    if dataset.parent:
+        tables.append(partitions.late_partition(hot, dataset))
+    lost_ids: set[int] = set()
+    for table in tables:
+        if has_dropped_column(hot, table) and partitions.has_rows(hot, table):
+            lost_ids |= set(field_ids) - tagged_columns(hot, table).keys()
+    return lost_ids
 
 
 def describe_drop(dataset: Dataset) -> tuple[str, str]:

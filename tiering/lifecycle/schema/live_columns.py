@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.live_policies import hot_regclass
 from tiering.model import ColdRows, Column, Dataset
-from tiering.model.migration import MigrationState
+from tiering.model.migration import LOST, MigrationState
 from tiering.stores.postgres import history_views
 from tiering.stores.postgres.connection import fetch_value
 from tiering.stores.postgres.rows.children import hot_columns
@@ -50,10 +50,12 @@ def _has_columns(connection: Connection, dataset: Dataset, names: list[str]) -> 
 
 
 def converted_condition(dataset: Dataset, columns: Sequence[Column], state: MigrationState) -> sql.Composable:
-    """Return a condition that raises if the moved rows are half converted, or if a lookup would skip their old keys."""
+    """Return a condition that raises if moved rows are half converted, lack values, or have keys that lookups skip."""
     key_ids = {column.field_id for column in columns if column.name in dataset.key}
     if not state.conversion.is_finished:
         return _refusal(*value_changes.describe_unfinished(dataset))
+    if any(change.cause == LOST for change in state.changes):
+        return _refusal(f"a column of {dataset.name} {LOST}", "`tiering doctor` names the remedy.")
     if dataset.cold_rows is ColdRows.READ and any(change.field_id in key_ids for change in state.changes):
         return _refusal(f"the keys of {dataset.hot_table} have changed", "`tiering doctor` names the remedy.")
     return sql.SQL("true")

@@ -30,7 +30,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.footprint import default_partition_problems
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
-from tiering.stores.postgres.rows.catalog import moves_by_rows, referencing_keys
+from tiering.stores.postgres.rows.catalog import moves_by_rows, read_primary_key, referencing_keys
 from tiering.stores.postgres.rows.links import drop_constraints_hint
 from tiering.stores.postgres.rows.obstacles import find_key_obstacles
 from tiering.stores.postgres.rows.sealed import create_companions
@@ -247,6 +247,18 @@ def require_movable(stores: Stores, dataset: Dataset) -> None:
     if dataset.form is Form.TABLE and not dataset.parent:  # a child's own moves do not touch the owner's table
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
             reject_blocking("move rows of", dataset.name, find_family_obstacles(connection, dataset))
+            if stores.is_one_database and not dataset.table:
+                _require_same_key_order(connection, dataset)
+
+
+def _require_same_key_order(connection: Connection, dataset: Dataset) -> None:
+    """A partition keeps its primary key when it is attached to the warm table, which has the policy's."""
+    key = read_primary_key(connection, dataset.hot_table)
+    is_reordered = tuple(key) != dataset.key and set(key) == set(dataset.key)
+    if is_reordered and partitions.partition_column(connection, partitions.warm_parent(dataset.name)):
+        cause = f"the primary key of {dataset.hot_table} has another column order than `key`"
+        hint = f"Write `key: [{', '.join(key)}]` in the policy file, and run `tiering install`."
+        raise errors.SchemaMismatch("move rows of", dataset.name, cause, hint)
 
 
 def require_batches_movable(connection: Connection, dataset: Dataset) -> None:

@@ -23,8 +23,9 @@ from tiering.lifecycle.plan.value_changes import (
     spans_days,
 )
 from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_layout, record_layout, warm_columns
+from tiering.lifecycle.schema.dropped_tables import find_lost_columns
 from tiering.model import Column, Dataset, Tier
-from tiering.model.migration import REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
+from tiering.model.migration import LOST, REPLACED, ChangeKind, MigrationState, SampledRow, ValueChange
 from tiering.stores.ledger import table_evidence as ledger
 from tiering.stores.ledger.columns import relabel_initial_default, table_identity, without_timeline
 from tiering.stores.opening import Stores
@@ -83,6 +84,8 @@ def inspect_table(
         if [column[1:3] for column in hot_columns(connection, dataset)] != [(c.name, c.pg_type) for c in layout.live]:
             raise errors.CommitConflict("sample", dataset.hot_table, "it was altered meanwhile", "Run it again.")
         identity = without_timeline(table_identity(connection, dataset.hot_table))
+        if state.lost or state.facts.identity not in ("", identity):
+            state = _with_lost_columns(connection, dataset, state)
         facts = table_facts.read_facts(connection, dataset, identity, layout.stored)
         sealed_identity = without_timeline(table_identity(connection, partitions.sealed_parent(dataset.name)))
         facts = replace(facts, sealed_identity=sealed_identity)
@@ -125,6 +128,25 @@ def inspect_table(
         )
     state = _next_state(stores, dataset, comparison, has_lake_files=Tier.COLD in tiers)
     return TableEvidence(version, replace(state, horizon=horizon), new_sample)
+
+
+def _with_lost_columns(hot: Connection, dataset: Dataset, state: MigrationState) -> MigrationState:
+    lost_ids = state.lost | find_lost_columns(hot, dataset, state.facts.columns)
+    changes = [ValueChange(ChangeKind.VALUES, field_id, LOST) for field_id in sorted(lost_ids)]
+    return replace(state, changes=(*state.changes, *changes), lost=frozenset())
+
+
+def record_lost_columns(stores: Stores, dataset: Dataset) -> None:
+    """Record which columns of the moved rows were dropped with the table, before adding them again hides it."""
+    field_ids = read_state(stores, dataset).facts.columns
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        lost_ids = find_lost_columns(connection, dataset, field_ids)
+    while lost_ids:
+        with stores.warm.transaction("record evidence of", dataset.name) as connection:
+            version, state = ledger.read_state(connection, dataset.name)
+            sample = ledger.read_sample(connection, dataset.name) or []
+            if ledger.put_state(connection, dataset.name, version, replace(state, lost=state.lost | lost_ids), sample):
+                return
 
 
 def _is_representative(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
@@ -213,7 +235,7 @@ def require_converted(
     kinds: Collection[ChangeKind] = (ChangeKind.VALUES, ChangeKind.ROWS),
     operation: str = "move rows of",
 ) -> None:
-    """Raise IncompatibleColumns if a change of these kinds is open, or a conversion is unfinished.
+    """Raise IncompatibleColumns if a change of these kinds or a loss is open, or a conversion is unfinished.
 
     Rows are read only if the catalog has changed, or if sampled rows are about to move.
     """
@@ -226,7 +248,7 @@ def require_converted(
         state = record_changes(stores, dataset, LOCK_TIMEOUT_MS)[1].state
     if not state.conversion.is_finished:
         raise errors.IncompatibleColumns(operation, dataset.name, *describe_unfinished(dataset))
-    if any(change.kind in kinds for change in state.changes):
+    if any(change.kind in kinds or change.cause == LOST for change in state.changes):
         cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
         raise errors.IncompatibleColumns(operation, dataset.name, cause, remedy)
 
@@ -274,7 +296,10 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
         causes.append(f"column {column.name} of {dataset.name} {change.cause}")
         if change.kind is ChangeKind.TYPE and column.name in layout.identifying:
             notes.append(f"The type of {column.name} changes only after `tiering untier {dataset.root.name}`.")
-        if not change.is_certain:
+        if change.cause == LOST:
+            command.append(f"--keep {shlex.quote(column.name)}")
+            notes.append("That accepts the loss. Only a backup of the whole database has the values.")
+        elif not change.is_certain:
             predecessor, expression = find_predecessor(column, layout.stored), "EXPRESSION"
             if predecessor and change.cause.endswith(predecessor.name):
                 expression = _column_sql(predecessor)
@@ -285,6 +310,8 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
                 )
             notes.append("For a column whose moved values are right, give --keep COLUMN instead.")
     remedy = " ".join([f"Run `{' '.join(dict.fromkeys(command))}`.", *dict.fromkeys(notes), GUIDE])
+    if any(change.cause == LOST for change in changes):
+        return "; ".join(causes), remedy
     return f"{'; '.join(causes)}, but the rows that had moved are unchanged", remedy
 
 

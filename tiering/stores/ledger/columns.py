@@ -180,6 +180,12 @@ def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
     return dict(rows)
 
 
+def has_dropped_column(connection: Connection, table: str) -> bool:
+    """Return whether a companion has ever lost a column. We drop none, but `CASCADE` does with its type."""
+    statement = "SELECT FROM pg_attribute WHERE attrelid = to_regclass(%s) AND attisdropped"
+    return bool(fetch(connection, statement, (regclass(table),)))
+
+
 def would_change_types(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
     """Return whether `sync_columns` would change a column's type, which fails while a view depends on the column."""
     types = {name: kind for _, name, kind, _ in numbered_columns(connection, table)}

@@ -148,6 +148,10 @@ def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
         return errors.StoreUnavailable(operation, subject, cause, stalls.HINT)
     code = exc.pgcode or ""
     detail = " ".join(str(exc).split()) or type(exc).__name__
+    if code == "42501" and exc.diag.source_function == "check_enable_rls":
+        # The server's own hint, NO FORCE, would show every row to an application that connects as the owner.
+        hint = "Use a role of its own for tiering, and run `ALTER ROLE … BYPASSRLS` for it."
+        return errors.AccessDenied(operation, subject, str(exc.diag.message_primary), hint)
     if code:
         family, hint = classify_sqlstate(code, _describe_server(exc))
         return family(operation, subject, detail, hint)

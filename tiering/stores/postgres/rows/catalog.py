@@ -86,6 +86,14 @@ def has_brin(connection: Connection, table: str, column: str) -> bool:
     return bool(fetch(connection, statement, (regclass(table), column)))
 
 
+def read_primary_key(connection: Connection, table: str) -> list[str]:
+    """Return the columns of a table's primary key, in its order."""
+    statement = """SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k(number, place), pg_attribute
+                   WHERE indrelid = to_regclass(%s) AND indisprimary AND (attrelid, attnum) = (indrelid, number)
+                   ORDER BY place"""
+    return [name for (name,) in fetch(connection, statement, (partitions.regclass(table),))]
+
+
 def count_pages(connection: Connection, table: str) -> int:
     """Count the heap pages of a table with its partitions or chunks; 0 if it does not exist."""
     statement = f"{TREE} SELECT sum(pg_relation_size(id))::bigint / current_setting('block_size')::integer FROM tree"
