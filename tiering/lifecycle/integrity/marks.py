@@ -24,6 +24,7 @@ from tiering.lifecycle.plan.marks import Divergence as Divergence
 from tiering.lifecycle.stores import mark_ledger
 from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, open_mark_holders
 from tiering.model import Dataset, Form
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 
@@ -170,8 +171,11 @@ def skip_used_ids(stores: Stores) -> None:
     _MarkCheck(stores, EVERY_STORE, is_thorough=True).skip_used_ids()
 
 
-def settle_divergences(stores: Stores, actor: str) -> None:
+def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | None = None) -> None:
     """Accept the stores' present state, and let moves and the sweep run again. Can be killed and repeated.
+
+    A reconciliation's `summary` is audited in the same transaction. If moves resumed without that row, the next
+    reconciliation would repeat this one's deletes on newer rows.
 
     Raises:
         TieringError: a configured store is unreachable. The divergence stays.
@@ -189,6 +193,8 @@ def settle_divergences(stores: Stores, actor: str) -> None:
         mark_ledger.mark_settled(connection, mark.number)
         if check.found or abandoned:
             anchors.accept_abandoned(connection, actor, [divergence.text for divergence in check.found], abandoned)
+        if summary is not None:
+            append_audit(connection, actor, "reconcile", "", None, summary)
 
 
 def outdated_keys(stores: Stores) -> list[str]:

@@ -25,7 +25,6 @@ from tiering.recovery.reconcile.tables import TableReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.ledger.objects import relocate_lake
 from tiering.stores.ledger.takeover import restart_moves
-from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stubs.check import reconcile_stubs
@@ -131,11 +130,7 @@ def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], re
     if new_texts := [diff.text for diff in marks.record_divergences(stores) if (diff.store, diff.kind) not in seen]:
         raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new_texts[0]}", "Run it again.")
     invalidate_cache(stores)
-    marks.settle_divergences(stores, actor)
-    with stores.warm.transaction("record", "the reconciliation") as connection:
-        append_audit(
-            connection, actor, "reconcile", "", None, {"repairs": len(result.repairs), "lost_rows": result.lost_rows}
-        )
+    marks.settle_divergences(stores, actor, {"repairs": len(result.repairs), "lost_rows": result.lost_rows})
 
 
 def _repair_datasets(
