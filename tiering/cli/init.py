@@ -77,6 +77,9 @@ def init(
     if not candidates:
         output.note(f"No table or collection has {megabytes_min:g} MB. Name one, or lower --min-mb.")
         return
+    if not any(candidate.is_ready for candidate in candidates):
+        output.note(f"Wrote {file} with 0 datasets. Remove the obstacles, and run `tiering init` again with --force.")
+        return
     count_text = plural(sum(len(candidate.family) for candidate in candidates if candidate.is_ready), "dataset")
     output.note(f"Wrote {file} with {count_text}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
 

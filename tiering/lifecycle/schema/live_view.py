@@ -139,7 +139,8 @@ def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, vie
 
 def release_tables(connection: Connection, dataset: Dataset) -> None:
     """Until `create_view`, replace the views by ones that keep their grants, depend on no table, and raise."""
-    _disable_views(connection, dataset, "is out of date", "Run `tiering install`.", keeps_types=True)
+    hint = "Run `tiering install`. If a column has a new type, also run `tiering convert`."
+    _disable_views(connection, dataset, "is out of date", hint, keeps_types=True)
 
 
 def close_views(connection: Connection, dataset: Dataset) -> None:
