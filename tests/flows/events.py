@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from prefect.client.orchestration import get_client
@@ -9,13 +10,16 @@ from prefect.client.orchestration import get_client
 from tests.support.wait import wait_until
 
 
-def events(name: str, count: int) -> list[dict[str, Any]]:
-    """Read the events of a name once so many have come: the server takes them in its own time."""
-    wanted = {"filter": {"event": {"name": [name]}}}
+def events(prefix: str, count: int, since: datetime) -> list[dict[str, Any]]:
+    """Wait for `count` events whose names have this prefix, which the server stores asynchronously.
+
+    All tests share the server, so `since` excludes the events of earlier ones.
+    """
+    wanted = {"filter": {"event": {"prefix": [prefix]}, "occurred": {"since": since.isoformat()}}}
     with get_client(sync_client=True) as client:
 
         def enough() -> list[dict[str, Any]]:
             found = list(client.request("POST", "/events/filter", json=wanted).json()["events"])
             return found if len(found) >= count else []
 
-        return wait_until(enough, f"{count} events {name}")
+        return wait_until(enough, f"{count} events {prefix}")

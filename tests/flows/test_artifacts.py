@@ -21,7 +21,6 @@ from tests.flows.events import events
 from tests.support.difficult import TEXTS, acting, covers, demand_harmless, rendered
 from tests.support.setups.flow_runs import artifact, run
 from tests.support.setups.table_dataset import InstalledTable, days_ago
-from tests.support.wait import wait_until
 from tests.text.outputs import drill_report
 from tiering.backup.api import LogGap
 from tiering.cli.commands import run as run_command
@@ -139,6 +138,7 @@ def test_approval_form_is_escaped() -> None:
 @covers("tasks/backup.py:report_failure", "tasks/backup.py:report_gaps", "tasks/restores.py:report_changes")
 def test_events_carry_text_unchanged() -> None:
     """Where an automation puts them, they are text: Prefect fills them in after its templates are read."""
+    began_at = datetime.now(UTC)
     for text in SHORT:
         backup.report_failure(StoreName.MONGODB, "main", text)
     backup.report_gaps([LogGap(StoreName.MONGODB, "main", text) for text in SHORT])
@@ -147,10 +147,10 @@ def test_events_carry_text_unchanged() -> None:
     )
     restores.report_changes([RestoreChange(replace(record, key=text), RestoreState.REQUESTED) for text in SHORT])
     for name in (backup.FAILED_EVENT, backup.GAP_EVENT):
-        assert {told["payload"]["problem"] for told in events(name, len(SHORT))} == set(SHORT)
+        assert {told["payload"]["problem"] for told in events(name, len(SHORT), began_at)} == set(SHORT)
     for text, row in zip(SHORT, artifact("log-gaps"), strict=True):
         demand_harmless(row["problem"], text)
-    told = events(restores.AVAILABLE_EVENT, len(SHORT))
+    told = events(restores.AVAILABLE_EVENT, len(SHORT), began_at)
     assert {one["resource"]["prefect.resource.id"] for one in told} >= {f"tiering.object.s3://files/{t}" for t in SHORT}
 
 
@@ -158,18 +158,13 @@ def test_events_carry_text_unchanged() -> None:
 def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
     values = {Series("silence", text): 400.0 for text in TEXTS.values() if len(text) < 500}
     standings = evaluate_rules({}, values, 0.0)
+    began_at = datetime.now(UTC)
     emit_alert_events(Notification(tuple(standings)), standings)
     emit_alert_events(Notification(resolved=(("StoreSilent", "redis"),)), {})
 
-    def found() -> list[dict[str, str]]:
-        wanted = {"filter": {"event": {"prefix": ["tiering.alert."]}}, "limit": 50}
-        with get_client(sync_client=True) as client:
-            events = client.request("POST", "/events/filter", json=wanted).json()["events"]
-        told = [one["resource"] | {"event": one["event"]} for one in events]
-        return [one for one in told if one["prefect.resource.name"] == "StoreSilent"]  # others are of other tests
-
-    wait_until(lambda: len(found()) == len(values) + 1, "the events")
-    firing = [one for one in found() if one["event"] == "tiering.alert.firing"]
+    emitted = events("tiering.alert.", len(values) + 1, began_at)
+    assert [event["resource"]["prefect.resource.name"] for event in emitted] == ["StoreSilent"] * (len(values) + 1)
+    firing = [event["resource"] for event in emitted if event["event"] == "tiering.alert.firing"]
     assert {one["tiering.of"] for one in firing} == {one_line(series.of) for series in values}
     assert {one["tiering.severity"] for one in firing} == {"critical"}
     assert not acting("".join(one["tiering.of"] for one in firing))

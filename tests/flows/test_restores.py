@@ -74,6 +74,7 @@ def run(flow: Any, **parameters: Any) -> Any:
 def test_archived_files_are_restored_on_request_and_reported(
     files: InstalledFiles, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    began_at = datetime.now(UTC)
     state = run(archive, dataset="charts")
     assert state.name == "Completed"
     assert state.message.startswith("1 unit done; archive: ")
@@ -97,7 +98,7 @@ def test_archived_files_are_restored_on_request_and_reported(
             files.stores.files.stat(row.key)
     assert run(rehydrate_objects).message == "0 restores requested; 2 became readable"
     assert {row["state"] for row in artifact("restores-changed")} == {"AVAILABLE"}
-    told = events(AVAILABLE_EVENT, 2)
+    told = events(AVAILABLE_EVENT, 2, began_at)
     assert {event["payload"]["dataset"] for event in told} == {"charts"}
     assert run(rehydrate_objects).message == "0 restores requested; 0 became readable"
     assert files.body("old1") == b"chart"
