@@ -92,12 +92,12 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     import uuid
 
     from benchmarks.world import YEAR, opened
+    from tiering.context.suite_files import load_suite
     from tiering.lifecycle.checkpoints.plan import unsigned_columns
     from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.postgres.connection import identifier
     from tiering.stores.postgres.fingerprint import hash_sums
     from tiering.stores.postgres.partitions import described_columns
-    from tiering.suite_files import load_suite
 
     data, key, seconds = os.urandom(size_bytes), f"parts/{uuid.uuid4()}", {}
     sha256 = hashlib.sha256(data).hexdigest()
@@ -311,8 +311,8 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
     """`tiering adopt copy`, then `verify`."""
     from benchmarks.world import YEAR, opened
     from tiering.cli.ingest.adopt import limit_heaps
-    from tiering.ingest.platform import api as ops
-    from tiering.ingest.platform.stores.mongo import PlatformServer
+    from tiering.tradingagents.adoption import api as ops
+    from tiering.tradingagents.adoption.stores.mongo import PlatformServer
 
     def quiet(_count: int, _name: str) -> None:
         """Discard progress reports."""
@@ -340,11 +340,11 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
     from datetime import datetime
 
     from benchmarks.world import OWNER, YEAR, opened
-    from tiering.ingest.platform.plan.routes import DATASETS
     from tiering.lifecycle import api as moves
     from tiering.lifecycle.plan.steps import MoveStep, group_moves
     from tiering.lifecycle.steps import run_step
     from tiering.model import Transition
+    from tiering.tradingagents.adoption.plan.routes import DATASETS
 
     at, before, moved = datetime.fromisoformat(now), _work(servers), 0
     with opened(settings_of(values), YEAR) as (stores, _):

@@ -9,10 +9,10 @@ from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
 from tests.support.setups.drill import open_drill_world
 from tiering.embedded import Stack
-from tiering.ingest.seed.api import SeedScale
 from tiering.model.recovery import Incident
 from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import failure_codes
+from tiering.tradingagents.seed.api import SeedScale
 
 SECONDS_MAX = 120.0
 SYMBOLS, DAYS = 20, 4

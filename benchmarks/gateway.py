@@ -13,13 +13,13 @@ from statistics import median
 from benchmarks.gateway_bytes import DATASETS, DAYS, fill_bars, mongo_mb, return_disk_space, settle_datasets, stores_mb
 from benchmarks.ground import BenchmarkContext, peak_mb
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, lower
-from tests.gateway.shapes import symbol_of
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, quiet, read_count, serve
 from tests.support.wait import wait_until
+from tests.tradingagents.gateway.shapes import symbol_of
 from tiering.embedded.ports import is_port_open
-from tiering.ingest.platform import api as adopt
-from tiering.ingest.platform.stores.mongo import PlatformServer, platform_at
+from tiering.tradingagents.adoption import api as adopt
+from tiering.tradingagents.adoption.stores.mongo import PlatformServer, platform_at
 
 KEPT, BYTES, BYTES_LATER, IDLE, RANGE, NEWEST, RECALL, MEMORY = NAMES = (
     *("gateway.kept_share", "gateway.total_mb", "gateway.total_mb_in_january", "gateway.idle_round_examined"),

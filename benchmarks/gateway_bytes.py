@@ -11,8 +11,8 @@ from typing import Any
 from pymongo import IndexModel, MongoClient
 
 from benchmarks.world import OWNER, carry_out
-from tests.gateway.shapes import UNIQUE, symbol_of
 from tests.support.setups.gateway import BARS, NOW, STATE, Db, GatewayWithTwin
+from tests.tradingagents.gateway.shapes import UNIQUE, symbol_of
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.plan.moves import plan_moves

@@ -17,12 +17,12 @@ from benchmarks.ground import BenchmarkContext, as_values
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from benchmarks.world import YEAR, opened
 from tests.support.setups.platform_database import HOURS, identity
-from tiering.ingest.platform.api import install_targets
-from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
+from tiering.tradingagents.adoption.api import install_targets
+from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE
 
 CSV_ROWS, BARS, REPORTS = 5_000_000, 1_250_000, 10_000
 SMALLER = 50

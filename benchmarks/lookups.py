@@ -32,7 +32,7 @@ from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Unit
 from tiering.policy.spans import unit_bounds
-from tiering.service import parse_address
+from tiering.process.service import parse_address
 from tiering.settings import Settings
 from tiering.stores.postgres import copy as pgcopy
 

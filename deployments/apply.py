@@ -24,11 +24,11 @@ from deployments.derive import derive
 from deployments.ownership import InstallationIdentity, choose_pool
 from deployments.runs import reconcile, reconcile_worker
 from tiering import errors
+from tiering.config.prefect_api import BLOCK, TAG, Entry, PrefectServer, is_reference, read_mark
 from tiering.context import load_policies
 from tiering.embedded.processes import ServerCommand, inherited_environment, run_tool
 from tiering.launch import command_of
 from tiering.model.text import one_line
-from tiering.prefect_api import BLOCK, TAG, Entry, PrefectServer, is_reference, read_mark
 from tiering.settings import (
     configured_policies,
     is_plain_setting,

@@ -11,9 +11,9 @@ from prefect.events.schemas.automations import AutomationCore
 from pydantic import ValidationError
 
 from deployments.ownership import AUTOMATION_TAG
+from tiering.config.prefect_api import Entry
 from tiering.errors import SettingsError
 from tiering.launch import PROJECT
-from tiering.prefect_api import Entry
 from tiering.settings import read_text
 
 FILE = Path("deployments", "automations.yaml")

@@ -28,9 +28,9 @@ from deployments.ownership import InstallationIdentity
 from deployments.runs import read_runs
 from deployments.runtime import backup_queue
 from tiering import errors
+from tiering.config.prefect_api import TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.launch import PROJECT, command_of
 from tiering.policy.reader import read_yaml
-from tiering.prefect_api import TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.settings import read_text
 
 CREATED, CHANGED, REMOVED, UNCHANGED, LEFT = "created", "changed", "removed", "unchanged", "left"

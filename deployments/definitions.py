@@ -17,7 +17,7 @@ from prefect.utilities.callables import parameter_schema
 from prefect.utilities.schema_tools import validate
 
 from deployments.ownership import SET_DIRECTORY
-from tiering.prefect_api import Entry
+from tiering.config.prefect_api import Entry
 
 PLAIN = {"name", "description", "tags", "entrypoint", "parameters", "work_pool", "concurrency_limit", "schedules"}
 PLAIN_SCHEDULE = {"cron", "timezone", "slug", "parameters", "active"}

@@ -12,9 +12,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from deployments.ownership import DEFAULT_POOL
+from tiering.config.prefect_api import AUTH_STRING, URL, PrefectServer, find_server, is_embedded
 from tiering.embedded.processes import is_running
 from tiering.embedded.state import StackState, write_private
-from tiering.prefect_api import AUTH_STRING, URL, PrefectServer, find_server, is_embedded
 from tiering.settings import read_text, read_variables
 
 SERVER, WORKER, BACKUP_WORKER = "prefect-server", "prefect-worker", "backup-worker"

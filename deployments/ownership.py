@@ -25,7 +25,7 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from tiering.prefect_api import TAG, Entry, read_mark
+from tiering.config.prefect_api import TAG, Entry, read_mark
 
 ENGINE = "deployments.engine"
 DEFAULT_POOL, SECOND_POOL = "local", "tiering"

@@ -7,8 +7,8 @@ from contextlib import closing
 
 from prefect.settings import get_current_settings
 
+from tiering.config.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer, read_mark
 from tiering.errors import SettingsError
-from tiering.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer, read_mark
 
 RETRY = "AwaitingRetry"
 WORKER_LABEL = "prefect.worker.name"

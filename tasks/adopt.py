@@ -23,17 +23,17 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.ingest.platform.api import FollowRound
-    from tiering.ingest.platform.reading import ConversionCounts
-    from tiering.ingest.platform.stores.mongo import PlatformServer
-    from tiering.ingest.platform.sync import ComparisonResult, Result
+    from tiering.tradingagents.adoption.api import FollowRound
+    from tiering.tradingagents.adoption.reading import ConversionCounts
+    from tiering.tradingagents.adoption.stores.mongo import PlatformServer
+    from tiering.tradingagents.adoption.sync import ComparisonResult, Result
 
 
 @task(name="survey platform", **PLAN)
 @watch_progress()
 def survey() -> list[ConversionCounts]:
     """Read the whole source database without writing anything."""
-    from tiering.ingest.platform import reading
+    from tiering.tradingagents.adoption import reading
 
     with _open_platform() as platform:
         return reading.survey(platform, _ignore_progress)[1]
@@ -42,8 +42,8 @@ def survey() -> list[ConversionCounts]:
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
-    from tiering.ingest.platform import api
     from tiering.lifecycle.retention.past_retention import log_past_retention
+    from tiering.tradingagents.adoption import api
 
     with open_task_stores() as stores, _open_platform() as platform:
         api.install_targets(stores)
@@ -56,8 +56,8 @@ def copy() -> Result:
 @task(name="follow platform", **EFFECT)
 def follow() -> FollowRound | str:
     """Copy what the platform has written since the last round, or return why a scheduled run has nothing to do."""
-    from tiering.ingest.platform import api
-    from tiering.ingest.platform.stores.ledger import read_cutover
+    from tiering.tradingagents.adoption import api
+    from tiering.tradingagents.adoption.stores.ledger import read_cutover
 
     with open_task_stores() as stores, _open_platform() as platform:
         api.install_targets(stores)
@@ -72,7 +72,7 @@ def follow() -> FollowRound | str:
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier. The task fails if they differ."""
-    from tiering.ingest.platform import api, checks
+    from tiering.tradingagents.adoption import api, checks
 
     with open_task_stores() as stores, _open_platform() as platform:
         results, counts = api.verify(stores, platform, _ignore_progress)
@@ -87,7 +87,7 @@ def verify() -> Result:
 
 
 def _open_platform() -> closing[PlatformServer]:
-    from tiering.ingest.platform.stores.mongo import platform_at
+    from tiering.tradingagents.adoption.stores.mongo import platform_at
 
     return closing(platform_at(load_settings().platform_url))
 

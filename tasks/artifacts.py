@@ -16,8 +16,8 @@ from prefect.artifacts import (
     update_progress_artifact,
 )
 
-from tiering.manual import resolve_citations
 from tiering.model.text import Link, log_record, markdown
+from tiering.process.manual import resolve_citations
 
 # Escape log records too: the UI and the worker show them. Every flow imports this module.
 logging.setLogRecordFactory(log_record)

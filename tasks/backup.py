@@ -16,10 +16,10 @@ from tasks.artifacts import artifact_key, publish_table
 from tasks.options import BOUNDED, EFFECT, ONCE, PLAN
 from tasks.outcomes import failed_if, is_scheduled, mark_skipped
 from tasks.watchdog import watch_progress
+from tiering.config.prefect_api import FIRST_BACKUP_TAG
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.text import plural
-from tiering.prefect_api import FIRST_BACKUP_TAG
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from tiering.settings import load_settings
 @watch_progress()
 def list_collections() -> list[str]:
     """List the collections for which an operator has started trimming."""
-    from tiering.gateway import api
+    from tiering.tradingagents.gateway import api
 
     return api.scheduled_collections(load_settings())
 
@@ -26,7 +26,7 @@ def list_collections() -> list[str]:
 @task(name="trim", task_run_name="trim {collection}", **EFFECT)
 def trim(collection: str, now: datetime) -> str:
     """Trim one collection and describe the result."""
-    from tiering.gateway import api
+    from tiering.tradingagents.gateway import api
 
     with open_task_stores() as stores:
         results = api.trim(stores, load_settings(), [collection], now, lambda count, name: None, starts=False)

@@ -12,10 +12,10 @@ from typing import ParamSpec, TypeVar
 from prefect import Flow, get_client, runtime
 from prefect.context import FlowRunContext
 
+from tiering.config.prefect_api import read_mark
 from tiering.context import load_policies
 from tiering.policy.classes import ALL, deployment_name
 from tiering.policy.parameters import complete_parameters
-from tiering.prefect_api import read_mark
 from tiering.settings import configured_policies
 
 P = ParamSpec("P")

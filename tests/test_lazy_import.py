@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tiering.lazy_import import deferred_imports
+from tiering.process.lazy_import import deferred_imports
 
 NAME = "colorsys"  # small, and imported by nothing else
 

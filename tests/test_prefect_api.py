@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from tiering import errors
-from tiering.prefect_api import URL, PrefectServer, _retry_seconds
+from tiering.config.prefect_api import URL, PrefectServer, _retry_seconds
 
 
 @contextmanager

@@ -17,13 +17,9 @@ from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_
 
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "lazy_import", "manual", "prefect_api", "env_file", "shipped_policy"),
-    *("settings", "sql", "service", "policy"),
-    *("schemas", "stores"),
-    "suite_files",
-    *("context", "embedded", "lifecycle", "query", "lake_service", "stubs", "deletion", "backup"),
-    *("onboarding", "originals", "gateway", "recovery", "access"),
-    *("ingest", "erasure", "scaling", "regions", "monitor", "kernels", "cli"),
+    *("model", "errors", "launch", "process", "config", "settings", "sql", "policy", "stores", "context"),
+    *("embedded", "lifecycle", "query", "lake_service", "deletion", "backup", "onboarding", "recovery", "access"),
+    *("ingest", "erasure", "scaling", "regions", "monitor", "tradingagents", "kernels", "cli"),
 )
 LIBRARY = tuple(f"tiering.{package}" for package in ORDER)
 # Path (the longest match counts) → what it may import from this project.
@@ -105,9 +101,21 @@ EXCEPTIONS = {
         "_drop_empty_companions",
     ): "its own tables, locked and without rows",
     ("destroys", "tiering/cli/deletion.py", "delete"): "calls deletion, which keeps the rows in the trash",
-    ("destroys", "tiering/ingest/platform/rederive.py", "rederive"): "calls deletion, which keeps rows in the trash",
-    ("destroys", "tiering/originals/retention.py", "expire_superseded"): "calls deletion, which has a trash",
-    ("destroys", "tiering/originals/retention.py", "discard_unused"): "unused for longer than any backup is kept",
+    (
+        "destroys",
+        "tiering/tradingagents/adoption/rederive.py",
+        "rederive",
+    ): "calls deletion, which keeps rows in the trash",
+    (
+        "destroys",
+        "tiering/tradingagents/originals/retention.py",
+        "expire_superseded",
+    ): "calls deletion, which has a trash",
+    (
+        "destroys",
+        "tiering/tradingagents/originals/retention.py",
+        "discard_unused",
+    ): "unused for longer than any backup is kept",
     ("destroys", "tiering/access/client.py", "delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/access/write/deleting.py", "run_delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/lifecycle/tables/stored_rows.py", "_empty_unit_table"): "its own temporary table",

@@ -17,13 +17,13 @@ from typing import Annotated, Any, TypeVar, cast
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
-from tiering import prefect_api
-from tiering.env_file import EnvFile, shared_env_file, with_live_secrets
+from tiering.config import prefect_api
+from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
+from tiering.config.shipped_policy import UNRECORDED_RELEASE, policy_of_release, recorded_release
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.buckets import check_endpoint, normalize_location
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
-from tiering.shipped_policy import UNRECORDED_RELEASE, policy_of_release, recorded_release
 
 ENV_FILE = Path(".env")
 

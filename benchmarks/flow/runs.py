@@ -26,10 +26,10 @@ from deployments.runtime import bringup
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.progress import measure_work
-from tiering.ingest.seed import api as history
 from tiering.model import State, Unit
 from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
+from tiering.tradingagents.seed import api as history
 
 DEPLOYMENT = "hot-to-warm/market-data"
 UP = ("flow.up_first_s", "flow.up_again_s")

@@ -18,12 +18,12 @@ from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import DATASET, DAY, POLICIES, YEAR, begin, carry_out, opened
 from tests.support.servers.timescale import Timescale, find_missing_program
+from tiering.context.schemas import shipped_script
 from tiering.embedded.errors import StackError
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_bounds
-from tiering.schemas import shipped_script
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import SESSION_SETTINGS, execute, fetch_one, identifier

@@ -12,7 +12,6 @@ from psycopg2 import sql
 from deployments.demo.expectations import scale_of
 from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
-from tiering.ingest.seed import api as seed_api
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
@@ -22,6 +21,7 @@ from tiering.query.api import query
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch, identifier
+from tiering.tradingagents.seed import api as seed_api
 
 HOUR = "%Y-%m-%dT%H"
 

@@ -14,12 +14,12 @@ from functools import lru_cache
 from typing import Any
 
 from deployments.demo.report import DemoFailed
-from tiering.ingest.seed import documents, users
-from tiering.ingest.seed.api import SEEDABLE, SeedScale, units_to_seed
-from tiering.ingest.seed.samples import SHAPES, user_name
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
 from tiering.policy.spans import subtract_span
+from tiering.tradingagents.seed import documents, users
+from tiering.tradingagents.seed.api import SEEDABLE, SeedScale, units_to_seed
+from tiering.tradingagents.seed.samples import SHAPES, user_name
 
 SEED = 2026
 SYMBOLS, DAYS = 20, 4

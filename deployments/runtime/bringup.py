@@ -45,6 +45,7 @@ from deployments.runtime.prefect_settings import (
 )
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
+from tiering.config.prefect_api import URL, PrefectServer, ui_address
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
 from tiering.embedded.ports import reclaim_port
 from tiering.embedded.processes import (
@@ -64,7 +65,6 @@ from tiering.embedded.scratch.directories import configured_scratch_dir, remove_
 from tiering.embedded.stack import Report, ignore_report
 from tiering.errors import PolicyError, TransientError
 from tiering.policy.backups import parse_strategy
-from tiering.prefect_api import URL, PrefectServer, ui_address
 from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
 
 PROJECT = Path(launch.PROJECT)

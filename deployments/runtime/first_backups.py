@@ -14,10 +14,10 @@ from datetime import UTC, datetime, timedelta
 from deployments.changes import CREATED, ServerChange
 from tiering.backup import api
 from tiering.backup.sources import sources_to_back_up
+from tiering.config.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.errors import TieringError
 from tiering.model.backup import StoreName
-from tiering.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, PrefectServer, read_mark
-from tiering.service import Reporter
+from tiering.process.service import Reporter
 from tiering.settings import Settings, load_settings, require_prefect_server
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 
 from tiering.context import load_policies
+from tiering.context.schemas import is_shipped_table
 from tiering.errors import NotFound, PolicyError, TieringError
 from tiering.model import Dataset, Tier
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
-from tiering.schemas import is_shipped_table
 from tiering.settings import configured_policies, load_settings
 from tiering.stores.ledger.definitions import has_been_installed
 from tiering.stores.postgres.connection import Postgres

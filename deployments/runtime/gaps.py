@@ -13,7 +13,7 @@ from flows.backup import ARCHIVE_LAG_MAX
 from tiering.backup import api
 from tiering.backup.catalogue import Catalogue, open_catalogue
 from tiering.errors import TieringError
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 from tiering.settings import Settings, load_settings
 
 EVERY_SECONDS = 60.0

@@ -15,7 +15,7 @@ from deployments.runtime.logs import rotate_logs
 from deployments.runtime.lost_runs import LostRuns
 from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
 from tiering.errors import TieringError
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 from tiering.settings import read_variables
 
 EVERY_SECONDS = 120.0

@@ -20,7 +20,7 @@ from prefect.client.schemas.objects import FlowRun, StateType
 from prefect.client.schemas.sorting import FlowRunSort
 from prefect.states import Cancelled
 
-from tiering.prefect_api import read_mark
+from tiering.config.prefect_api import read_mark
 
 LATE = timedelta(seconds=60)
 

@@ -19,7 +19,7 @@ from deployments.runs import (
     mark_crashed,
     read_runs,
 )
-from tiering.prefect_api import UNFINISHED, Entry, PrefectServer
+from tiering.config.prefect_api import UNFINISHED, Entry, PrefectServer
 
 SILENCE_MAX = timedelta(minutes=10)
 """Twenty heartbeats, and twice the time after which an automation reschedules a run that has not started."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tiering.embedded.ports import reclaim_port
 from tiering.embedded.state import StackState, write_private
-from tiering.service import parse_address
+from tiering.process.service import parse_address
 from tiering.settings import read_variables
 
 MONITOR = "monitor"

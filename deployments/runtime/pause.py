@@ -12,8 +12,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from tiering.config.prefect_api import UNFINISHED, PrefectServer
 from tiering.errors import AccessDenied, StoreUnavailable, TimedOut
-from tiering.prefect_api import UNFINISHED, PrefectServer
 
 POLL_SECONDS, WAIT_SECONDS_MAX = 1.0, 3600.0
 

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from deployments.runtime.memory import release_memory_periodically
-from tiering.lazy_import import deferred_imports
+from tiering.process.lazy_import import deferred_imports
 
 
 def run_prefect(arguments: Sequence[str]) -> None:

@@ -21,7 +21,7 @@ from deployments.runtime.service_status import ServiceStatus, write_statuses
 from tiering.errors import TieringError, TransientError
 from tiering.model.backup import StoreName
 from tiering.model.text import lines
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 
 NAMES = (
     *("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror"),
@@ -58,7 +58,7 @@ def make_service(name: str, log: Reporter) -> Service:
 
             return MirrorService(log, waits=True)
         case "gateway":
-            from tiering.gateway.service import Gateway
+            from tiering.tradingagents.gateway.service import Gateway
 
             return Gateway(log)
         case "lake-service":

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tiering.cli.commands import run
-from tiering.manual import CITATION, resolve_citations
+from tiering.process.manual import CITATION, resolve_citations
 
 ROOT = Path(__file__).parents[2]
 

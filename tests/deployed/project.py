@@ -12,8 +12,8 @@ from dotenv import dotenv_values
 from tests.deployed.sources import Files
 from tests.faults.power_cuts import CrashableInstallation
 from tests.support.setups.installation import Installation
+from tiering.config.prefect_api import PrefectServer
 from tiering.policy.parser import parse_policies
-from tiering.prefect_api import PrefectServer
 
 CREATE_TWIN = "CREATE TABLE twin (dataset text, id bigint, at timestamptz)"
 

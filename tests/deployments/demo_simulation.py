@@ -11,13 +11,13 @@ from random import Random
 
 from deployments.demo import expectations
 from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, compute_expectations, scale_of, tier_by_age
-from tiering.ingest.seed.api import units_to_seed
-from tiering.ingest.seed.documents import FILES
-from tiering.ingest.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_days
 from tiering.lifecycle.plan.moves import next_storage, plan_moves
 from tiering.lifecycle.plan.storage_class import tier_of
 from tiering.model import Dataset, Form, Move, Policies, Residence, StorageClass, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
+from tiering.tradingagents.seed.api import units_to_seed
+from tiering.tradingagents.seed.documents import FILES
+from tiering.tradingagents.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_days
 
 FIRST = datetime(2026, 12, 18, tzinfo=UTC)
 DAYS = 3 * 365 + 1

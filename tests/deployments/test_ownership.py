@@ -14,10 +14,10 @@ from deployments.external import find_external, remove_embedded_variables
 from deployments.ownership import InstallationIdentity, choose_pool, is_our_unmarked_deployment
 from deployments.runtime import bringup
 from tiering import errors
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.ports import choose_port
 from tiering.monitor.orchestration import examine_prefect
-from tiering.prefect_api import PrefectServer
 from tiering.settings import load_prefect_server, load_settings
 
 THEIRS = "https://prefect.example/api"

@@ -11,7 +11,7 @@ from deployments.runtime.services import NAMES, SupervisedService, make_service
 from tests.deployments.projects import PROTECTED, SHIPPED
 from tests.support.wait import wait_until
 from tiering.errors import StoreUnavailable
-from tiering.service import Service
+from tiering.process.service import Service
 
 SMAPS = """\
 7f0000000000-7f0000001000 r-xp 00000000 fd:00 12 /usr/lib/libone.so

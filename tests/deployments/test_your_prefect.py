@@ -34,11 +34,11 @@ from tests.support.servers.shared_prefect import (
 )
 from tests.support.setups.flow_runs import PROJECT, environment
 from tests.support.wait import wait_until
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded import Stack
 from tiering.embedded.processes import ServerCommand, spawn, stop_process
 from tiering.embedded.state import env_line
 from tiering.launch import command_of
-from tiering.prefect_api import PrefectServer
 
 pytestmark = pytest.mark.slow
 

@@ -24,22 +24,22 @@ from typing import Any
 
 from tests.faults.rows import OUT, merge
 from tests.faults.verdict import Verdict
-from tests.originals.contents import contents
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.adoption import Adoption, open_adoption, quiet
 from tests.support.setups.platform_database import AGGREGATED, HOURS, LATE, identity
 from tests.support.setups.table_dataset import POLICIES
+from tests.tradingagents.originals.contents import contents
 from tiering.embedded import Stack
-from tiering.ingest.platform import api
-from tiering.ingest.platform.api import follow_once, switch, undo_switchover
-from tiering.ingest.platform.stores import ledger as migration
-from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.kernels import compile_all
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import fetch
+from tiering.tradingagents.adoption import api
+from tiering.tradingagents.adoption.api import follow_once, switch, undo_switchover
+from tiering.tradingagents.adoption.stores import ledger as migration
+from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, PlatformServer
 
 COPY, FOLLOW, SWITCH, RESTORE = "copy", "follow", "switch", "restore"
 RESTORE_KILLS = 3

@@ -138,8 +138,15 @@ CAMPAIGNS = (
     Campaign("rewrite.kill", "tests.faults.rewrite_kills", "--kills 12", part("--kills", 200, 12)),
     Campaign("access.web", "tests.faults.access.web", "--requests 2000", part("--requests", 20_000, 2000)),
     Campaign("adopt.kill", "tests.faults.adopt_kills", "--kills 3", part("--kills", 200, 5)),
-    Campaign("gateway.differential", "tests.gateway.differential", "--commands 400", part("--commands", 10_000, 400)),
-    Campaign("gateway.fuzz", "tests.gateway.fuzz", "50000", lambda s: [str(scaled(2_000_000, s))], writes=False),
+    Campaign(
+        "gateway.differential",
+        "tests.tradingagents.gateway.differential",
+        "--commands 400",
+        part("--commands", 10_000, 400),
+    ),
+    Campaign(
+        "gateway.fuzz", "tests.tradingagents.gateway.fuzz", "50000", lambda s: [str(scaled(2_000_000, s))], writes=False
+    ),
     Campaign("regions.scaler", "tests.scaling.plan.series", "--series 300", part("--series", 20_000, 100)),
     Campaign("regions.aborts", "tests.regions.test_abort", "150", lambda s: [str(scaled(5000, s, 150))], writes=False),
     Campaign("regions.cuts", "tests.faults.regions.cuts", "--events 6", part("--events", 200, 10)),

@@ -31,10 +31,10 @@ from deployments.runtime import bringup
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.wait import wait_until
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded import Stack
 from tiering.embedded.processes import ProcessIdentity, find_descendants, is_running, read_start_token
 from tiering.policy.parser import parse_policies
-from tiering.prefect_api import PrefectServer
 from tiering.stores.opening import Stores, open_stores
 
 WORKER, RESIDENT, COMMAND, KEEPER, RUN = "worker", "resident process", "command", "keeper", "run"

@@ -31,12 +31,12 @@ from tests.support.setups.installation import Installation
 from tests.support.wait import IDLE_SECONDS_MAX, run_program
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import open_vault
+from tiering.config.prefect_api import UNFINISHED, Entry, PrefectServer
 from tiering.embedded import Stack
 from tiering.embedded.processes import ProcessIdentity, find_descendants, inherited_environment, is_running, send_signal
 from tiering.embedded.progress import WaitProgress
 from tiering.launch import command_of
 from tiering.model.backup import StoreName
-from tiering.prefect_api import UNFINISHED, Entry, PrefectServer
 from tiering.settings import RecoverySettings
 
 POLICY = """\

@@ -13,9 +13,9 @@ from flows.adopt import adopt
 from tests.support.setups.adoption import Adoption, assert_migrated, open_adoption
 from tests.support.setups.flow_runs import artifact, environment, failed_tasks
 from tests.support.setups.platform_database import LATE
-from tiering.ingest.platform.plan.routes import is_volatile
-from tiering.originals.store import lock_originals
 from tiering.settings import Settings
+from tiering.tradingagents.adoption.plan.routes import is_volatile
+from tiering.tradingagents.originals.store import lock_originals
 
 pytestmark = pytest.mark.slow
 

@@ -29,6 +29,7 @@ from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering.backup import api as backups
 from tiering.cli import commands
+from tiering.config.prefect_api import FIRST_BACKUP_TAG, TAG, URL, Entry, PrefectServer
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.lifecycle import api as lifecycle
@@ -42,7 +43,6 @@ from tiering.monitor.plan.alerts import BY_NAME
 from tiering.monitor.polling import Poller
 from tiering.monitor.runs import PAGE_RUNS, RunCollector
 from tiering.monitor.stores.silences import put_silence
-from tiering.prefect_api import FIRST_BACKUP_TAG, TAG, URL, Entry, PrefectServer
 from tiering.settings import load_settings
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import execute

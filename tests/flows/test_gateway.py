@@ -7,11 +7,11 @@ import json
 import pytest
 
 from flows.gateway import trim
-from tests.gateway.shapes import fill
 from tests.support.setups.flow_runs import environment
 from tests.support.setups.gateway import APP, BARS, NOW, GatewayWithTwin
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
+from tests.tradingagents.gateway.shapes import fill
 from tiering.cli.commands import run
 from tiering.model.watched import Series
 from tiering.monitor.api import open_targets

@@ -25,6 +25,7 @@ from tests.support.setups.flow_runs import PROJECT
 from tests.support.setups.installation import Installation
 from tests.support.setups.table_dataset import NOW
 from tests.support.wait import wait_until
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded.processes import (
     ProcessIdentity,
     ServerCommand,
@@ -34,7 +35,6 @@ from tiering.embedded.processes import (
     spawn,
     stop_process,
 )
-from tiering.prefect_api import PrefectServer
 
 DEPLOYMENT = "hot-to-warm/market-data"
 ENDS = (StateType.COMPLETED, StateType.FAILED, StateType.CRASHED)

@@ -17,6 +17,7 @@ from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
 from tests.support.builders import dataset, unit
 from tests.support.pieces import shorten_pieces, split_in_session
 from tests.support.seeds import choose_seed
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints import gx, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES, CheckOperation, plan_checks
@@ -27,7 +28,6 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.hash_buckets import PIECES_PER_BUCKET
 from tiering.stores.postgres.pieces import split_relation
-from tiering.suite_files import load_suite
 
 FRIDAY = unit("2024-01-05")
 TABLE = sql.Identifier("public", "drawn")

@@ -14,7 +14,7 @@ from tests.support.setups.installation import NOW, SHIPPED, Installation, days_a
 from tiering import errors
 from tiering.access import open_access
 from tiering.context import open_current_stores
-from tiering.ingest.platform.api import install_targets
+from tiering.tradingagents.adoption.api import install_targets
 
 POLICY = """\
 telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}

@@ -14,6 +14,7 @@ from tests.support.setups.document_dataset import open_documents
 from tests.support.setups.table_dataset import POLICIES, days_ago
 from tiering import errors
 from tiering.context import lint_policies
+from tiering.context.suite_files import SHIPPED_DIR
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.checkpoints import gx
@@ -25,7 +26,6 @@ from tiering.monitor.doctor import run_checks
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute
-from tiering.suite_files import SHIPPED_DIR
 
 GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "checkpoints.md"
 

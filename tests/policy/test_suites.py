@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.builders import dataset, unit
 from tiering.context import lint_policies
+from tiering.context.suite_files import SHIPPED_DIR, load_suite
 from tiering.errors import PolicyError
 from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES, compile_expectation, unsigned_columns
 from tiering.lifecycle.checkpoints.trial import lint_suites
@@ -24,7 +25,6 @@ from tiering.policy.suites import (
     parse_suite,
     row_count_floor,
 )
-from tiering.suite_files import SHIPPED_DIR, load_suite
 
 FILE = Path(__file__).parents[2] / "deployments" / "policies.yaml"
 FRIDAY, SATURDAY, SUNDAY = (unit(day) for day in ("2024-01-05", "2024-01-06", "2024-01-07"))

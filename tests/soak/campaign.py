@@ -23,9 +23,9 @@ from tests.soak.scenario import (
 from tests.soak.stack import SupervisedInstallation
 from tests.soak.verdicts import BAD_STATES, Fault, Notification, Row, Run, Write
 from tests.soak.writers import Documents, Tables, Writer, create_tables
+from tiering.config.prefect_api import UNFINISHED
 from tiering.embedded.progress import WaitProgress
 from tiering.errors import TieringError
-from tiering.prefect_api import UNFINISHED
 
 POLL_SECONDS = 2
 AIM_SECONDS = 60

@@ -35,7 +35,7 @@ EXCUSED = {
             "deployments/pool.py": ("",),
             "deployments/runtime/restart.py": ("log_to_stderr",),
             "tasks/backup.py": ("check_monitor_liveness",),
-            "tiering/ingest/seed/api.py": ("_load_unit",),
+            "tiering/tradingagents/seed/api.py": ("_load_unit",),
         },
         "typed, for this system's own readers": {
             "tiering/access/read/arrow_results.py": ("to_ipc_stream",),

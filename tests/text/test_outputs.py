@@ -45,12 +45,12 @@ from tiering.monitor.plan.state import MonitorState
 from tiering.monitor.polling import Poller
 from tiering.monitor.web import MonitorServer
 from tiering.policy.parser import parse_policies
+from tiering.process.service import Reporter, Service
 from tiering.query.export import files
 from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, send_notification
 from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, RecoveryStep
-from tiering.service import Reporter, Service
 
 each = pytest.mark.parametrize("text", [*TEXTS.values(), NUL, HALF], ids=[*TEXTS, "NUL", "half a character"])
 

@@ -12,10 +12,10 @@ import yaml
 from infra.make_env import COMPOSE, make_lines
 from tests.support.wait import run_program
 from tests.upgrade.releases import RELEASES, check_out
+from tiering.config.shipped_policy import is_released_policy
 from tiering.embedded import Stack
 from tiering.launch import PROJECT
 from tiering.settings import configured_policies, load_settings
-from tiering.shipped_policy import is_released_policy
 
 CURRENT, RELEASED = (Path(PROJECT, "deployments", name) for name in ("policies.yaml", "policies-0.3.yaml"))
 COPIES = [yaml.safe_load(file.read_text()) for file in CURRENT.parent.glob("policies-*.yaml")]
@@ -96,14 +96,20 @@ def test_a_copy_of_the_shipped_file_is_the_owners(env):
 
 
 def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
-    for name in ("tiering/__init__.py", "tiering/launch.py", "tiering/shipped_policy.py"):
+    for name in (
+        "tiering/__init__.py",
+        "tiering/launch.py",
+        "tiering/config/__init__.py",
+        "tiering/config/shipped_policy.py",
+    ):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(Path(PROJECT, name), tmp_path / name)
     (tmp_path / "deployments").mkdir()
     for file in CURRENT.parent.glob("policies-*.yaml"):
         shutil.copy(file, tmp_path / "deployments")
     pulled = CURRENT.with_name("policies-0.4.yaml").read_text() + "# A comment is no edit.\n"
-    code = "from tiering.shipped_policy import *; print(policy_of_release(Path('deployments/policies.yaml'), '0.3'))"
+    code = "from tiering.config.shipped_policy import *\n"
+    code += "print(policy_of_release(Path('deployments/policies.yaml'), '0.3'))"
     for retention, expected in (("10y", RELEASED), ("20y", CURRENT)):
         (tmp_path / "deployments/policies.yaml").write_text(pulled.replace("10y", retention))
         assert Path(run_program([sys.executable, "-c", code], tmp_path).stdout.strip()).name == expected.name

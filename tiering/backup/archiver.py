@@ -15,7 +15,7 @@ from tiering.backup.sources import sources_of
 from tiering.model.backup import StoreName
 from tiering.policy.backups import parse_strategy
 from tiering.policy.parser import parse_policies
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings, read_policies
 
 POLICY_SECONDS = 5.0

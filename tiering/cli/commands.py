@@ -22,7 +22,7 @@ from typer.main import get_command
 
 from tiering import errors
 from tiering.cli import output
-from tiering.manual import resolve_citations
+from tiering.process.manual import resolve_citations
 
 SECTIONS = {
     "Set up and run": {

@@ -21,7 +21,7 @@ from tiering.policy.instants import parse_instant
 from tiering.policy.spans import unit_bounds
 
 if TYPE_CHECKING:
-    from tiering.service import Service
+    from tiering.process.service import Service
     from tiering.stores.opening import Stores
 
 Json = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]

@@ -31,7 +31,7 @@ def serve(
         tiering gateway
     """
     if context.invoked_subcommand is None:
-        from tiering.gateway.service import Gateway
+        from tiering.tradingagents.gateway.service import Gateway
 
         document = run_in_foreground(Gateway(output.note, listen))
         output.emit(document, as_json, output.record_table("", document))
@@ -56,8 +56,8 @@ def trim(
         tiering gateway trim tradingagents.stock_daily_quotes
     """
     from tiering.context import open_current_stores
-    from tiering.gateway import api
     from tiering.settings import load_settings
+    from tiering.tradingagents.gateway import api
 
     now = parse_time_option(at)
     if unprotected:
@@ -90,8 +90,8 @@ def recall(
         tiering gateway recall
     """
     from tiering.context import open_current_stores
-    from tiering.gateway import api
     from tiering.settings import load_settings
+    from tiering.tradingagents.gateway import api
 
     with open_current_stores() as stores, output.progress("recalling") as advance:
         results = api.recall_all(stores, load_settings(), collections or (), advance, may_lose=accept_loss)
@@ -117,9 +117,9 @@ def rebuild(
         tiering gateway rebuild
     """
     from tiering.context import open_current_stores
-    from tiering.gateway import api
-    from tiering.gateway.rebuild import RebuildOptions
     from tiering.settings import load_settings
+    from tiering.tradingagents.gateway import api
+    from tiering.tradingagents.gateway.rebuild import RebuildOptions
 
     if complete and dumped_at is not None:
         raise typer.BadParameter("give only one of them", param_hint="--dumped-at and --complete")
@@ -140,11 +140,11 @@ def status(as_json: Json = False) -> None:
     Examples:
         tiering gateway status
     """
-    from tiering.gateway.status import compare_status
-    from tiering.gateway.stores.server import UpstreamServer
     from tiering.settings import load_settings
     from tiering.stores.postgres.connection import Postgres
-    from tiering.stubs.plan.comparison import REBUILD_HINT
+    from tiering.tradingagents.gateway.status import compare_status
+    from tiering.tradingagents.gateway.stores.server import UpstreamServer
+    from tiering.tradingagents.stubs.plan.comparison import REBUILD_HINT
 
     settings = load_settings()
     with (

@@ -6,9 +6,10 @@ from typing import Annotated
 
 import typer
 
-from tiering import errors, manual
+from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Json
+from tiering.process import manual
 
 
 def docs(

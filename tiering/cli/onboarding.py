@@ -46,11 +46,11 @@ def untier(
         tiering untier market_bars --from 2024-01-01 --to 2024-02-01
         tiering untier market_bars --resume-tiering
     """
-    from tiering.gateway.api import windows_of
     from tiering.lifecycle.planning.survey import require_dataset
     from tiering.onboarding import untier
     from tiering.onboarding.subscribers import find_subscriber_conflicts
     from tiering.settings import load_settings
+    from tiering.tradingagents.gateway.api import windows_of
 
     if resume and dry_run:
         raise typer.BadParameter("it cannot be combined with --dry-run", param_hint="--resume-tiering")

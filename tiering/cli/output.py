@@ -17,9 +17,9 @@ import typer
 from tiering import errors
 from tiering.cli.table import Table as Table
 from tiering.cli.table import print_tables
-from tiering.manual import resolve_citations
 from tiering.model.plain import plain as plain
 from tiering.model.text import PROGRESS_LOGGER, lines, log_record, one_line
+from tiering.process.manual import resolve_citations
 
 FAILED, BAD_ARGUMENTS, DIFFERENCES = 1, 2, 3
 PIPE_COLUMNS = 200

@@ -354,8 +354,8 @@ def change_secrets(
 
 def _is_external(name: str, directory: Path) -> bool:
     """Return whether a secret is the user's, in the environment or a Secret block, rather than the stack's."""
+    from tiering.config.prefect_api import is_reference
     from tiering.embedded import find_given_services
-    from tiering.prefect_api import is_reference
     from tiering.settings import ENV_FILE, read_variables
 
     if name == "prefect":

@@ -58,10 +58,10 @@ def uninstall(
 
 
 def _has_trimmed(stores: Stores) -> bool:
-    from tiering.gateway.status import compare_status
-    from tiering.gateway.stores.server import UpstreamServer
-    from tiering.originals.stores.ledger import has_trimmed
     from tiering.settings import load_settings
+    from tiering.tradingagents.gateway.status import compare_status
+    from tiering.tradingagents.gateway.stores.server import UpstreamServer
+    from tiering.tradingagents.originals.stores.ledger import has_trimmed
 
     if (url := load_settings().platform_url) is None:
         return has_trimmed(stores)

@@ -10,7 +10,7 @@ from tiering.model import Dataset, Unit
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy_text import encode_rows
-from tiering.stubs.check import named_rows
+from tiering.tradingagents.stubs.check import named_rows
 
 
 def require_untrimmed(stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime) -> None:

@@ -6,9 +6,9 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from tiering.config.shipped_policy import RELEASE_VARIABLE
 from tiering.embedded.state import env_line, write_private
 from tiering.settings import read_text
-from tiering.shipped_policy import RELEASE_VARIABLE
 
 BACKUP_KEY, DATABASE_URL = "TIERING_BACKUP_KEY", "TIERING_HOT_PG_URL"
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tiering.config.prefect_api import is_reference
 from tiering.embedded.env_file import is_embedded_url
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.state import StackState
-from tiering.prefect_api import is_reference
 from tiering.settings import read_variables
 
 # A service is external, and is not started here, if the environment has its URL.

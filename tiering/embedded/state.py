@@ -19,10 +19,10 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, TextIO
 
+from tiering.config.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ProcessIdentity, is_running
-from tiering.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 
 log = logging.getLogger(__name__)
 

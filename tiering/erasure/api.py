@@ -28,7 +28,6 @@ from tiering.erasure.stores.ledger import RunningErasure, RunningErasures
 from tiering.erasure.verification import ErasureProof
 from tiering.erasure.verification import TraceSearch as TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
-from tiering.ingest.platform.stores.ledger import lock_migration
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
@@ -37,6 +36,7 @@ from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
+from tiering.tradingagents.adoption.stores.ledger import lock_migration
 
 WAIT_SECONDS = 600.0
 

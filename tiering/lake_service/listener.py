@@ -19,7 +19,7 @@ from tiering.lake_service.limits import ServiceUsage
 from tiering.lake_service.plan.wire import Refusal, SqlState, error_response
 from tiering.lake_service.session import Session
 from tiering.lake_service.tls import generate_certificate, load_certificate
-from tiering.service import Reporter, parse_address
+from tiering.process.service import Reporter, parse_address
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.lake_server import is_loopback, read_password

@@ -11,7 +11,7 @@ from typing_extensions import override
 from tiering.context import load_policies
 from tiering.lake_service.limits import ServiceLimits, ServiceUsage
 from tiering.model import ColdRows
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import Stores, open_stores
 

@@ -12,7 +12,7 @@ from tiering.lake_service.engines import EnginePool
 from tiering.lake_service.limits import SMALL_MESSAGE_BYTES, Cancellation, ServiceUsage
 from tiering.lake_service.plan import statements, wire
 from tiering.lake_service.plan.wire import Refusal, SqlState
-from tiering.service import Reporter
+from tiering.process.service import Reporter
 from tiering.stores.opening import Stores
 
 QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"

@@ -21,9 +21,8 @@ from tiering.backup.api import backed_up_stores
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import open_vault
+from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
-from tiering.gateway.status import collect_gateway
-from tiering.gateway.stores.server import UpstreamServer
 from tiering.model.backup import StoreName
 from tiering.model.trading import (
     has_trading_hours,
@@ -57,18 +56,19 @@ from tiering.monitor.stores.collectors import (
 )
 from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import MonitorServer
-from tiering.originals.stores.ledger import has_trimmed
-from tiering.prefect_api import ui_address
+from tiering.process.service import Reporter, Service
 from tiering.recovery.evidence import last_passed_at, signers_of
 from tiering.recovery.notify import Notice
 from tiering.regions.status import open_lag_collector
-from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_prefect_server, load_settings, read_variables
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.directory import INCOMING
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
+from tiering.tradingagents.gateway.status import collect_gateway
+from tiering.tradingagents.gateway.stores.server import UpstreamServer
+from tiering.tradingagents.originals.stores.ledger import has_trimmed
 
 POLL_SECONDS, TIMEOUT_SECONDS = 15.0, 5.0
 MINUTE_POLLS, ARCHIVE_POLLS, DATA_POLLS, DRILL_POLLS = 4, 8, 20, 240

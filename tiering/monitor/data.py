@@ -19,13 +19,13 @@ from tiering.monitor.hot_tiers import HotTier, hot_tier_of
 from tiering.monitor.plan.alerts import BAR_AGE_MAX
 from tiering.monitor.plan.freshness import FreshnessTracker, NewestRow
 from tiering.monitor.stores.units import quarantine_counts
-from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.expiries import count_kept_units
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
 from tiering.stores.postgres.connection import fetch
+from tiering.tradingagents.originals.stores.ledger import followed_until
 
 
 def collect_data(

@@ -16,13 +16,13 @@ from urllib.parse import parse_qsl, unquote, urlencode
 
 from tiering import errors
 from tiering.context import load_policies
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints import data_docs
 from tiering.lifecycle.integrity import validation_results
 from tiering.monitor.pages.rendering import render_multiline
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
 from tiering.stores.postgres.connection import Postgres
-from tiering.suite_files import load_suite
 
 HTML = "text/html; charset=utf-8"
 PAGE_ROWS = 50

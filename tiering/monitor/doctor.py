@@ -13,7 +13,7 @@ from pathlib import Path
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
-from tiering import errors, suite_files
+from tiering import errors
 from tiering.access.plan.bypass import (
     UNAVAILABLE,
     bypass_reason,
@@ -23,7 +23,7 @@ from tiering.access.stores.cache.diagnosis import find_bypass_cause
 from tiering.backup.api import backed_up_stores
 from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
 from tiering.backup.sources import sources_to_back_up
-from tiering.context import lint_policies
+from tiering.context import lint_policies, suite_files
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.lifecycle.checkpoints import trial

@@ -7,11 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tiering import errors
-from tiering.embedded.processes import is_running
-from tiering.embedded.state import StackState
-from tiering.model.text import plural
-from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
-from tiering.prefect_api import (
+from tiering.config.prefect_api import (
     BLOCK,
     URL,
     PrefectServer,
@@ -21,6 +17,10 @@ from tiering.prefect_api import (
     parse_version,
     read_mark,
 )
+from tiering.embedded.processes import is_running
+from tiering.embedded.state import StackState
+from tiering.model.text import plural
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.settings import load_prefect_server, read_block, read_variables
 
 PREFECT, SECRETS = "prefect", "secrets"

@@ -6,8 +6,8 @@ import time
 from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
 
+from tiering.config.prefect_api import Entry, PrefectServer
 from tiering.model.watched import Sample, Series
-from tiering.prefect_api import Entry, PrefectServer
 
 METRICS = {"FAILED": "run_failed", "CRASHED": "run_crashed"}
 SCHEDULED_AGE_MAX, MANUAL_AGE_MAX = timedelta(days=35), timedelta(days=1)

@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from tiering import errors
+from tiering.config.prefect_api import Entry, PrefectServer
 from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
 from tiering.model import Dataset, Transition
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
@@ -23,7 +24,6 @@ from tiering.monitor.plan.schedules import (
 )
 from tiering.monitor.runs import PAGE_RUNS, lacks_installation
 from tiering.monitor.stores.units import last_released_at, move_times, waits_for_budget
-from tiering.prefect_api import Entry, PrefectServer
 from tiering.settings import load_prefect_server
 from tiering.stores.opening import Stores
 

@@ -27,9 +27,9 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat, next_beat, plan_resume
 from tiering.context import load_policies
 from tiering.model.recovery import Beat
+from tiering.process.service import Reporter, Service
 from tiering.recovery.baseline import update_baseline
 from tiering.recovery.notify import Notice, send_notification
-from tiering.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres

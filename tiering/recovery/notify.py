@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 import apprise
 from pydantic import SecretStr
 
-from tiering.manual import resolve_citations
 from tiering.model.text import lines, one_line
+from tiering.process.manual import resolve_citations
 
 log = logging.getLogger(__name__)
 

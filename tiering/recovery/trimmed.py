@@ -15,8 +15,8 @@ from tiering.model.text import markdown, plural
 from tiering.policy.spans import EPOCH
 from tiering.recovery.return_to_service import LiveDestinations, open_configured_stores
 from tiering.settings import load_settings
-from tiering.stubs.plan.manifest import MICROSECOND, manifest_of
-from tiering.stubs.stores.server import ABSENT, open_stubs
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, manifest_of
+from tiering.tradingagents.stubs.stores.server import ABSENT, open_stubs
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def recall_later_originals(live: LiveDestinations, at: datetime) -> None:
     """Recall those documents if that is still possible. The reconciliation reports the others as lost."""
     try:
         if later := _count_later_originals(live.settings.platform_url, at):
-            from tiering.gateway.api import recall_stubs  # deferred: it loads the query engine
+            from tiering.tradingagents.gateway.api import recall_stubs  # deferred: it loads the query engine
 
             with _running_postgres(live), open_configured_stores(live.settings) as stores:
                 count = recall_stubs(stores, live.settings, [key for counts in later.values() for key in counts])

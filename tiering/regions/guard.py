@@ -30,13 +30,13 @@ from typing_extensions import override
 from tiering.backup.stores.postgres.wal import addresses_of
 from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError
 from tiering.model.regions import Decide
+from tiering.process.service import Reporter, Service
 from tiering.regions.config import RegionConfiguration, read_regions
 from tiering.regions.failover import Failover, open_failover, run_switch
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.plan.failover import automatic_refusals, choose_successor
 from tiering.regions.servers import open_fences
 from tiering.regions.stores.fence import WriteFence
-from tiering.service import Reporter, Service
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 
 RENEW_EVERY, FENCE_AFTER = timedelta(seconds=5), timedelta(seconds=30)

@@ -24,11 +24,11 @@ from tiering.backup.mongo.standalone import GATEWAY
 from tiering.cli.commands import run
 from tiering.context import open_current_stores
 from tiering.model.backup import BackupKind, BackupState
-from tiering.originals.store import lock_originals
 from tiering.recovery.api import backed_up_sources
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS, drop_user_databases
+from tiering.tradingagents.originals.store import lock_originals
 
 
 def now():

@@ -28,7 +28,7 @@ from tests.infra.compose_site import ComposeInstallation
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.installation import SHIPPED
 from tests.support.wait import wait_until
-from tiering.prefect_api import PrefectServer
+from tiering.config.prefect_api import PrefectServer
 
 MONDAY = SUNDAY + timedelta(days=1)
 BACKUPS = {

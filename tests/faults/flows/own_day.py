@@ -35,10 +35,10 @@ from tests.support.servers.prefect_server import serve
 from tests.support.servers.shared_prefect import LOGIN, SharedPrefectServer, add_other_project
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, spawn, stop_process
-from tiering.prefect_api import PrefectServer
 
 POLICY = """\
 telemetry: {hot_to_warm: 7d, compression: 9d, warm_to_cold: 6mo, retention: 5y}

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.builders import dataset
+from tiering.context.suite_files import load_suite
 from tiering.ingest.files.api import validate_files
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, ParseProblems, parse_notation
 from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import LoadTarget
-from tiering.suite_files import load_suite
 
 PRICES = ("open", "high", "low", "close")
 TARGET = LoadTarget(

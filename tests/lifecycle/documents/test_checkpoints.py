@@ -13,13 +13,13 @@ from tests.support.builders import dataset, unit
 from tests.support.pieces import split_in_session
 from tests.support.setups.document_dataset import open_documents
 from tests.support.setups.table_dataset import days_ago
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows
 from tiering.lifecycle.checkpoints.plan import compile_expectation
 from tiering.model import Column, Kind, State, Transition
 from tiering.settings import Settings
-from tiering.suite_files import load_suite
 
 VALUES = (-math.inf, -1.5, -1.0, -0.5, -0.0, 0.0, 0.5, 1.0, 1.0000001, math.inf, math.nan, None)
 BROKEN = {

@@ -15,12 +15,12 @@ from psycopg2.extensions import connection as Connection
 import tiering.sql
 from tests.support.builders import BAR_COLUMNS, bars, dataset, unit
 from tests.support.servers.timescale import Timescale, find_missing_program
+from tiering.context.schemas import shipped_script
 from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.lifecycle.stores import table_space
 from tiering.model import Dataset, Span, Tier, Unit
-from tiering.schemas import shipped_script
 from tiering.stores.ledger.columns import WantedColumn, sync_columns
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions

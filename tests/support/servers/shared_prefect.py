@@ -11,8 +11,8 @@ from pathlib import Path
 from prefect.workers.process import ProcessWorker
 
 from tests.support.commands import run_in_process
+from tiering.config.prefect_api import PrefectServer
 from tiering.embedded.processes import inherited_environment
-from tiering.prefect_api import PrefectServer
 
 LOGIN = "admin:s3cr3t-login"
 VOLATILE = ("estimated_run_time", "estimated_start_time_delta")

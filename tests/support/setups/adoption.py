@@ -13,14 +13,14 @@ from pymongo import MongoClient
 
 from tests.support.setups.platform_database import PASSWORD, STAYING, Expected, PlatformDatabase
 from tests.support.setups.table_dataset import POLICIES
-from tiering.ingest.platform.api import install_targets
-from tiering.ingest.platform.set_aside import ASIDE
-from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import fetch
+from tiering.tradingagents.adoption.api import install_targets
+from tiering.tradingagents.adoption.set_aside import ASIDE
+from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, PlatformServer
 
 
 @dataclass

@@ -26,7 +26,6 @@ from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
-from tiering.ingest.seed import api as seed
 from tiering.lifecycle import install
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
@@ -36,6 +35,7 @@ from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
+from tiering.tradingagents.seed import api as seed
 
 log = logging.getLogger(__name__)
 POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
@@ -121,7 +121,7 @@ def _fill(stores: Stores, scale: seed.SeedScale) -> None:
     index_bars = stores.policies.dataset("index_bars")  # it stays empty
     assert index_bars is not None
     install.install_dataset(stores, index_bars)
-    from tiering.ingest.seed import users as seed_users
+    from tiering.tradingagents.seed import users as seed_users
 
     seed_users.load_state(stores, now, 20, 7)
     _archive_a_day(stores, now)

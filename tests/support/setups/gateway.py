@@ -27,11 +27,11 @@ from tests.support.children import Child
 from tests.support.wait import wait_until
 from tiering.context import load_policies
 from tiering.embedded.ports import choose_port, is_port_open
-from tiering.gateway import api
-from tiering.gateway.rebuild import RebuildOptions, RebuildResult
-from tiering.gateway.service import Gateway
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
+from tiering.tradingagents.gateway import api
+from tiering.tradingagents.gateway.rebuild import RebuildOptions, RebuildResult
+from tiering.tradingagents.gateway.service import Gateway
 
 POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
 NOW = datetime(2025, 1, 1, tzinfo=UTC)

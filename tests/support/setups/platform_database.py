@@ -9,7 +9,7 @@ from typing import Any
 from bson import ObjectId
 from pymongo import MongoClient
 
-from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
+from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE
 
 EARLY, LATE = datetime(2025, 9, 1, tzinfo=UTC), datetime(2025, 12, 1, tzinfo=UTC)
 PASSWORD = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8"

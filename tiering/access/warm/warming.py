@@ -24,9 +24,9 @@ from tiering.access.preload.plan.model import KeyPrediction
 from tiering.access.read.by_key import Budgets
 from tiering.access.stores.cache.memory import CacheEntryInfo, measure_entries, read_memory
 from tiering.access.warm.interest import TABLES, find_interest
+from tiering.context.schemas import trading_datasets
 from tiering.model import Policies
 from tiering.model.text import plural
-from tiering.schemas import trading_datasets
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 

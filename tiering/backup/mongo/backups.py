@@ -42,7 +42,7 @@ from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.schema_shapes import mongo_shape
-from tiering.stubs.stores.server import open_stubs
+from tiering.tradingagents.stubs.stores.server import open_stubs
 
 BEATS_MAX = 200_000
 LAG_FACTOR = 4
@@ -341,7 +341,9 @@ def _product_name(facts: Mapping[str, object]) -> str:
 def _check_stubs(url: SecretStr, backup: Backup, now: datetime) -> None:
     with open_stubs(url) as stubs:
         if stubs.namespaces():
-            from tiering.stubs.check import require_resolvable  # deferred: other backups need no query engine
+            from tiering.tradingagents.stubs.check import (
+                require_resolvable,  # deferred: other backups need no query engine
+            )
 
             require_resolvable(stubs, backup.backup_id, now)
 

@@ -14,7 +14,7 @@ from tiering.backup.mongo import oplog
 from tiering.backup.mongo.take import take_backup
 from tiering.backup.sources import choose_source
 from tiering.model.backup import StoreName
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.mongo.server.connection import MongoServer
 

@@ -14,7 +14,7 @@ from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.sources import choose_source
 from tiering.errors import TieringError
 from tiering.model.backup import BackupKind, StoreName
-from tiering.service import Reporter, Service
+from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.operators.patroni import Patroni, open_patroni
 

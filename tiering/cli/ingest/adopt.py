@@ -19,11 +19,11 @@ from tiering.context import open_current_stores
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
-    from tiering.ingest.platform.reading import ConversionCounts
-    from tiering.ingest.platform.stores.mongo import PlatformServer
-    from tiering.ingest.platform.sync import ComparisonResult
     from tiering.lifecycle.plan.past_retention import PastRetention
     from tiering.stores.opening import Stores
+    from tiering.tradingagents.adoption.reading import ConversionCounts
+    from tiering.tradingagents.adoption.stores.mongo import PlatformServer
+    from tiering.tradingagents.adoption.sync import ComparisonResult
 
 app = typer.Typer(
     help="Follow, restore or migrate the database of TradingAgents-CN.\n\nSee docs/tradingagents/adopting.md.",
@@ -50,7 +50,7 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt survey ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import reading
+    from tiering.tradingagents.adoption import reading
 
     began = time.monotonic()
     with _connect(platform) as source, output.progress("reading") as advance:
@@ -109,7 +109,7 @@ def follow(
     Examples:
         tiering adopt follow ../TradingAgents-CN/.env --every 30
     """
-    from tiering.ingest.platform import api
+    from tiering.tradingagents.adoption import api
 
     limit_heaps()
     with _connect(platform) as source, open_current_stores() as stores, _stop_on_signal() as stop:
@@ -175,7 +175,7 @@ def restore(
     Examples:
         tiering adopt restore ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import api
+    from tiering.tradingagents.adoption import api
 
     limit_heaps()
     kept_at = None if at is None else parse_time_option(at)
@@ -205,8 +205,8 @@ def rederive(
     Examples:
         tiering adopt rederive ../TradingAgents-CN/.env --dry-run
     """
-    from tiering.ingest.platform import api
-    from tiering.ingest.platform.rederive import rederive
+    from tiering.tradingagents.adoption import api
+    from tiering.tradingagents.adoption.rederive import rederive
 
     limit_heaps()
     with _connect(platform) as source, open_current_stores() as stores, output.progress("converting") as advance:
@@ -227,7 +227,7 @@ def switch(platform: Source = None, at: At = None, as_json: Json = False) -> Non
     Examples:
         tiering adopt switch ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import api
+    from tiering.tradingagents.adoption import api
 
     limit_heaps()
     now = parse_time_option(at)
@@ -253,7 +253,7 @@ def back(platform: Source = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt back ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import api
+    from tiering.tradingagents.adoption import api
 
     with _connect(platform) as source, open_current_stores() as stores:
         cutover, new_rows = api.undo_switchover(stores, source)
@@ -263,8 +263,8 @@ def back(platform: Source = None, as_json: Json = False) -> None:
 
 
 def _connect(platform: str | None) -> closing[PlatformServer]:
-    from tiering.ingest.platform.stores.mongo import platform_at, platform_of
     from tiering.settings import load_settings
+    from tiering.tradingagents.adoption.stores.mongo import platform_at, platform_of
 
     return closing(platform_at(load_settings().platform_url) if platform is None else platform_of(platform))
 
@@ -279,7 +279,7 @@ def limit_heaps() -> None:
 
 
 def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False) -> bool:
-    from tiering.ingest.platform import api, checks
+    from tiering.tradingagents.adoption import api, checks
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"

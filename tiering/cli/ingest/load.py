@@ -97,8 +97,8 @@ def load(
     from tiering.ingest.files.plan.columns import ColumnOptions
     from tiering.ingest.files.plan.values import parse_notation
     from tiering.ingest.files.plan.zones import require_zone
-    from tiering.ingest.platform.detect import collections_in
     from tiering.lifecycle.retention.past_retention import find_past_retention
+    from tiering.tradingagents.adoption.detect import collections_in
 
     limit_heaps()
     is_zone_given, is_dataset_given = (_is_option_given(context, name) for name in ("zone", "dataset"))
@@ -197,10 +197,10 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
-    from tiering.ingest.platform import exports
-    from tiering.ingest.platform.api import install_targets
-    from tiering.ingest.platform.plan.routes import DATASET_OF
-    from tiering.ingest.platform.reading import survey
+    from tiering.tradingagents.adoption import exports
+    from tiering.tradingagents.adoption.api import install_targets
+    from tiering.tradingagents.adoption.plan.routes import DATASET_OF
+    from tiering.tradingagents.adoption.reading import survey
 
     with (
         open_current_stores() as stores,
@@ -350,7 +350,7 @@ def seed(
         tiering seed
         tiering seed --symbols 500 --rows 2000000 --seed 42
     """
-    from tiering.ingest.seed import api
+    from tiering.tradingagents.seed import api
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("seeding") as advance:

@@ -106,7 +106,7 @@ def fsck(
         tiering fsck --deep --json
     """
     from tiering.lifecycle import fsck
-    from tiering.stubs.check import check_stubs
+    from tiering.tradingagents.stubs.check import check_stubs
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("checking") as advance:

@@ -20,6 +20,7 @@ from pathlib import Path
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.context.suite_files import load_suite
 from tiering.ingest.cache_invalidation import invalidate_on_exit
 from tiering.ingest.files.cache_keys import record_changed_rows
 from tiering.ingest.files.feed import Progress, ignore_progress, try_copy_in, try_copy_raw
@@ -40,7 +41,6 @@ from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import identifier, map_errors
-from tiering.suite_files import load_suite
 
 CONFLICTS = ("refuse", "skip", "replace")
 FILES_SHOWN = 10

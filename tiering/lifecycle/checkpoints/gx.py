@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tiering.lazy_import import deferred_imports
+from tiering.process.lazy_import import deferred_imports
 
 Json = dict[str, Any]
 """An expectation or a validation result, in the JSON form of Great Expectations."""

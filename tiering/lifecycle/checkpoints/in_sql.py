@@ -21,6 +21,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.plan import (
     AGGREGATES,
@@ -47,7 +48,6 @@ from tiering.policy.suites import KEY_UNIQUE
 from tiering.stores.postgres.connection import column_list, fetch
 from tiering.stores.postgres.hash_buckets import map_buckets
 from tiering.stores.postgres.pieces import SplitRelation
-from tiering.suite_files import load_suite
 
 Samples = list[dict[str, str | None]]
 

@@ -10,6 +10,13 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering import errors
+from tiering.context.suite_files import (
+    bad_suite_finding,
+    describe_missing_columns,
+    load_suite,
+    suite_path,
+    suite_remedy,
+)
 from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.in_arrow import can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES, compile_expectation, missing_columns
@@ -20,7 +27,6 @@ from tiering.policy.suites import Expectation, Suite
 from tiering.stores.arrow.types import batch_type
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.postgres.connection import Postgres, execute, map_errors, typed_literal
-from tiering.suite_files import bad_suite_finding, describe_missing_columns, load_suite, suite_path, suite_remedy
 
 PROBLEMS_SHOWN = 5
 RETRY_SECONDS = 30

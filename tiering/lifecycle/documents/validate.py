@@ -28,6 +28,7 @@ from functools import cached_property
 
 import pyarrow as pa
 
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
@@ -37,7 +38,6 @@ from tiering.model import Transition
 from tiering.policy.suites import INSIDE_UNIT
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import to_lake_batch
-from tiering.suite_files import load_suite
 
 
 class DocumentValidator:

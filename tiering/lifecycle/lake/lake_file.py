@@ -22,6 +22,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
 from tiering.lifecycle.lake.key_ranges import measure_key_ranges
 from tiering.lifecycle.move_context import (
@@ -53,7 +54,6 @@ from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.progress import Progress
 from tiering.stores.scratch_space import require_scratch_space
 from tiering.stores.warm.segments import Segments, array_columns
-from tiering.suite_files import load_suite
 
 
 def lake_key(unit: Unit, length: Span, sha256: str) -> str:

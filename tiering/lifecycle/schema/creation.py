@@ -6,12 +6,12 @@ import logging
 from collections.abc import Sequence
 
 from tiering import errors
+from tiering.context.schemas import read_schema
 from tiering.lifecycle.schema.dropped_tables import find_dropped
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.model.buckets import IF_NONE_MATCH
 from tiering.model.text import plural
-from tiering.schemas import read_schema
 from tiering.stores.mongo.errors import missing_url_error
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import FILES

@@ -12,8 +12,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.context import select_families
+from tiering.context.schemas import is_shipped_table
 from tiering.model import Dataset, Form
-from tiering.schemas import is_shipped_table
 from tiering.stores.ledger.columns import find_table_by_identity, has_dropped_column, known_columns, tagged_columns
 from tiering.stores.ledger.definitions import read_definitions
 from tiering.stores.opening import Stores

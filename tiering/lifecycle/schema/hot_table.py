@@ -11,11 +11,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.context.schemas import is_shipped_table
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import ColdRows, Column, Dataset, Kind
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
-from tiering.schemas import is_shipped_table
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.history_views import view_name

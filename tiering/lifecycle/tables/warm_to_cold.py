@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pyarrow as pa
 
+from tiering.context.suite_files import load_suite
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
@@ -20,7 +21,6 @@ from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.pieces import split_relation
-from tiering.suite_files import load_suite
 
 
 class ExportValidator:

@@ -9,10 +9,10 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from tiering.lifecycle.integrity import validation_results
-from tiering.manual import resolve_citations
 from tiering.model.text import format_bytes, lines, one_line, plural, significant
 from tiering.monitor.plan.data_map import TIERS
 from tiering.monitor.plan.metrics import format_metric, format_seconds
+from tiering.process.manual import resolve_citations
 
 
 def render(template: str, **values: object) -> str:

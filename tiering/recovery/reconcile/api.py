@@ -27,7 +27,7 @@ from tiering.stores.ledger.objects import relocate_lake
 from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stubs.check import reconcile_stubs
+from tiering.tradingagents.stubs.check import reconcile_stubs
 
 log = logging.getLogger(__name__)
 

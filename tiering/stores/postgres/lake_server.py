@@ -14,7 +14,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
-from tiering.service import parse_address
+from tiering.process.service import parse_address
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import (
     execute,

@@ -40,7 +40,7 @@ from tiering.backup.stores.postgres.wal import (
 )
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError, TieringError, TransientError
 from tiering.model.backup import lsn_text
-from tiering.service import Reporter
+from tiering.process.service import Reporter
 
 log = logging.getLogger(__name__)
 

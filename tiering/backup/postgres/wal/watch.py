@@ -34,7 +34,7 @@ from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
 from tiering.errors import TieringError
 from tiering.model.backup import Backup, LogRange, lsn_number, lsn_text
-from tiering.service import Reporter
+from tiering.process.service import Reporter
 
 log = logging.getLogger(__name__)
 

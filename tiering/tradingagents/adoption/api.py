@@ -1,0 +1,291 @@
+"""The steps of a migration: copy, follow, verify, restore, switch over and switch back.
+
+Only a restore writes to the platform's database. Every step can be killed and run again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from tiering.context import backup_retention_days
+from tiering.context.schemas import require_trading_datasets
+from tiering.errors import PermanentError, TieringError, VerificationError
+from tiering.ingest.documents import NOT_SAME
+from tiering.lifecycle import install
+from tiering.lifecycle.planning.survey import read_grid, require_dataset
+from tiering.model.originals import ORIGINALS
+from tiering.model.text import plural
+from tiering.query.api import query
+from tiering.query.engine import quote_identifier
+from tiering.stores.ledger.compliance import server_time
+from tiering.stores.opening import Stores
+from tiering.tradingagents.adoption import state
+from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
+from tiering.tradingagents.adoption.plan.routes import DATASET_OF, DATASETS, ROUTES, is_watched
+from tiering.tradingagents.adoption.reading import ConversionCounts, Progress
+from tiering.tradingagents.adoption.stores import ledger
+from tiering.tradingagents.adoption.stores.ledger import SUBJECT, CutoverRecord
+from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, NOTHING, Filters, PlatformServer, Watermark
+from tiering.tradingagents.adoption.sync import READ_ONLY, ComparisonResult, Result, sync
+from tiering.tradingagents.originals import restore as originals_restore
+from tiering.tradingagents.originals.mirror import MirrorCounts
+from tiering.tradingagents.originals.retention import discard_unused, expire_superseded
+from tiering.tradingagents.originals.slices import SliceLimits
+from tiering.tradingagents.originals.store import Originals, has_originals
+from tiering.tradingagents.originals.stores.ledger import followed_until, put_followed_until
+
+log = logging.getLogger(__name__)
+
+ROUNDS_PER_COMPARISON = 20
+SLICE_LIMITS = SliceLimits()
+UNUSED_DAYS = 30
+"""How long superseded confidential documents are kept if the policy has no backups."""
+
+
+@dataclass(frozen=True, slots=True)
+class FollowRound:
+    """The result of one incremental round.
+
+    Attributes:
+        deleted: documents deleted in the source, by collection. Their rows are kept.
+        behind: documents that the platform has written since the round started.
+        originals: None if the policy keeps none.
+    """
+
+    number: int
+    datasets: list[ComparisonResult]
+    collections: list[ConversionCounts]
+    deleted: dict[str, int]
+    behind: int
+    originals: MirrorCounts | None = None
+
+    @property
+    def written(self) -> int:
+        """The total of rows and documents written."""
+        return sum(result.written for result in self.datasets)
+
+    def __str__(self) -> str:
+        """Summarise the round in one line."""
+        written = (
+            ", ".join(f"{result.dataset} {result.written:,}" for result in self.datasets if result.written)
+            or "nothing new"
+        )
+        text = f"round {self.number}: {written}; {plural(self.behind, 'document')} behind"
+        if self.originals and (saved := self.originals.new + self.originals.changed):
+            text += f"; {plural(saved, 'original')} saved"
+        if self.deleted:
+            counts = ", ".join(f"{name} {count:,}" for name, count in self.deleted.items())
+            text += f"; deleted in the source but kept here: {counts}"
+        return text
+
+
+def install_targets(stores: Stores, datasets: Collection[str] = DATASET_OF.values()) -> None:
+    """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist.
+
+    Raises:
+        BadArgument: the policy lacks one of the datasets.
+    """
+    require_trading_datasets(stores.policies, datasets, "migrate TradingAgents-CN")
+    install.install_tables(stores)
+    for name in (name for name in DATASETS if name in datasets):
+        install.install_dataset(stores, require_dataset(stores, name))
+    if has_originals(stores.policies):
+        install.install_dataset(stores, require_dataset(stores, ORIGINALS))
+
+
+def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False) -> Result:
+    """Copy everything that is missing or has changed in the source. Idempotent, so a rerun resumes a killed copy.
+
+    Raises:
+        PermanentError: the switchover is done, or the source is another database and not `is_replaced`.
+    """
+    with ledger.lock_for_writing(stores):
+        marks = {route.collection: platform.poll(route, {})[0] for route in ROUTES}
+        result = _run_full_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
+        rounds = ledger.read_progress(stores, platform.address).rounds
+        ledger.put_progress(stores, platform.address, ledger.FollowProgress(rounds, marks))
+        return result
+
+
+def verify(stores: Stores, platform: PlatformServer, progress: Progress) -> Result:
+    """Compare the platform's database with the datasets, in every tier. Writes nothing."""
+    require_trading_datasets(stores.policies, DATASET_OF.values(), "compare TradingAgents-CN")
+    return _run_full_pass(stores, platform, progress, PassScope(is_dry=True))
+
+
+def _run_full_pass(stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope) -> Result:
+    with open_mirror_pass(stores, platform, progress, scope) as (reader, mirror):
+        results, counts = sync(stores, reader, progress, READ_ONLY if scope.is_dry else NOT_SAME)
+    if mirror and scope.is_dry:
+        results.append(
+            ComparisonResult(ORIGINALS, mirror.documents + mirror.lost, mirror.new + mirror.lost, mirror.changed)
+        )
+    elif mirror:
+        results.append(
+            ComparisonResult(
+                ORIGINALS, mirror.documents + mirror.lost, mirror.lost, written=mirror.new + mirror.changed
+            )
+        )
+    return results, counts
+
+
+def restore(
+    stores: Stores, target: PlatformServer, now: datetime, progress: Progress, at: datetime | None = None
+) -> list[originals_restore.RestoredCollection]:
+    """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
+    return originals_restore.restore(
+        Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress, at
+    )
+
+
+def follow_once(
+    stores: Stores, platform: PlatformServer, progress: Progress, limits: SliceLimits = SLICE_LIMITS
+) -> FollowRound:
+    """Copy what the platform has written since the last round. The first round copies everything that is missing.
+
+    The source has no change streams, so inserts are found by `_id` and updates by the platform's timestamp fields.
+    Both scans overlap the previous round, because writes arrive out of order and clocks differ. A collection that has
+    lost documents or gained old ones is compared, and so is one dataset every `ROUNDS_PER_COMPARISON` rounds, which
+    finds updates without a timestamp. A large or trimmed collection is compared in slices, over several rounds if
+    need be. Deletions are marked but not applied.
+
+    The watermarks are saved after the last write and writes are idempotent, so a killed round is simply repeated.
+
+    Raises:
+        PermanentError: the switchover is done.
+    """
+    with ledger.lock_for_writing(stores):
+        began, previous = server_time(stores.warm), ledger.read_progress(stores, platform.address)
+        if followed_until(stores) is None:
+            put_followed_until(stores, began)  # so that the lag also grows if no round ever succeeds
+        marks, changes = {}, {}
+        for route in ROUTES:
+            name = route.collection
+            marks[name], changes[name] = platform.poll(route, previous.marks.get(name, {}))
+        # After the new marks, or a deletion between the two counts would be in neither round.
+        growth = {name: platform.growth(name, by_db) for name, by_db in previous.marks.items()}
+        cycle, phase = divmod(previous.rounds, ROUNDS_PER_COMPARISON)
+        full_dataset = DATASETS[cycle % len(DATASETS)] if cycle and not phase else None
+        followed = [name for name in marks if name in previous.marks]
+        due = {name for name in followed if growth[name] or DATASET_OF[name] == full_dataset}
+        sliced = set[str]()
+        for name in due if has_originals(stores.policies) else ():
+            size = max(mark.total or 0 for mark in (*marks[name].values(), *previous.marks[name].values()))
+            if size > limits.documents or platform.has_stubs(name):
+                sliced.add(name)
+        filters = {name: changes[name] for name in followed if name not in due - sliced}
+        scope = PassScope(filters, is_quick=bool(phase), sliced=sliced, limits=limits)
+        with open_mirror_pass(stores, platform, progress, scope) as (reader, mirror):
+            datasets, counts = sync(stores, reader, progress)
+        ledger.put_progress(stores, platform.address, ledger.FollowProgress(previous.rounds + 1, marks))
+        put_followed_until(stores, began)
+        if mirror and not phase:
+            _expire_originals(stores, platform, cycle, began)
+    deletions = mirror.deleted if mirror else {name: -count for name, count in growth.items()}
+    deleted = {name: deletions[name] for name in marks if deletions.get(name, 0) > 0}
+    behind = sum(_count_behind(platform, name, marks[name], changes[name]) for name in marks)
+    return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror)
+
+
+def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now: datetime) -> None:
+    """Delete unused confidential objects, and the superseded versions of the unit whose turn it is."""
+    store = Originals(stores)
+    discard_unused(store, timedelta(days=backup_retention_days(Path(stores.policies.file)) or UNUSED_DAYS), now)
+    units = sorted({*stores.ledger.unit_bounds(ORIGINALS), read_grid(stores, store.dataset).unit_at(now)})
+    try:
+        expire_superseded(store, platform.server, units[cycle % len(units)], now)
+    except TieringError as exc:  # such as a legal hold; the round itself is complete
+        log.warning("superseded originals stay for now: %s", exc)
+
+
+def _count_behind(platform: PlatformServer, collection: str, marks: Mapping[str, Watermark], changes: Filters) -> int:
+    """Count the documents written since the marks. A collection that was idle is not scanned again for updates."""
+    later = {
+        name: mark.inserted_filter if changes[name] == NOTHING else mark.later_filter for name, mark in marks.items()
+    }
+    return platform.count(collection, later)
+
+
+def switch(
+    stores: Stores, platform: PlatformServer, now: datetime, progress: Progress
+) -> tuple[CutoverRecord, list[ComparisonResult]]:
+    """Switch over from a stopped platform: run a final copy, compare everything, and record the time.
+
+    A second call returns the recorded switchover. The operator stops the platform and redirects the applications.
+
+    Raises:
+        PermanentError: the platform is still writing, or has written since the switchover.
+        VerificationError: rows are missing or different.
+    """
+    cutover = ledger.read_cutover(stores)
+    if cutover:
+        hint = "If the platform was restarted, run `tiering adopt back` and then switch again."
+        _require_unchanged(cutover.digests, _collection_digests(platform, progress), "after the switchover", hint)
+        return cutover, []
+    with ledger.lock_for_writing(stores):
+        before = _collection_digests(platform, progress)
+        copied, _ = _run_full_pass(stores, platform, progress, PassScope())
+        compared, _ = _run_full_pass(stores, platform, progress, PassScope(is_dry=True))
+        hint = "Stop the platform, including its workers and schedules, and try again; nothing was switched."
+        _require_unchanged(before, _collection_digests(platform, progress), "while being read", hint)
+        if bad_datasets := [result.dataset for result in compared if result.missing or result.different]:
+            hint = "Run `tiering adopt verify` to see how many, then try again; nothing was switched."
+            raise VerificationError(
+                "switch", SUBJECT, f"rows are missing or different in {', '.join(bad_datasets)}", hint
+            )
+        cutover = CutoverRecord(now, before, _row_counts_since(stores, now))
+        put_followed_until(stores, None)
+        ledger.put_cutover(stores, cutover)
+    written = {result.dataset: result.written for result in copied}
+    return cutover, [replace(result, written=written.get(result.dataset, 0)) for result in compared]
+
+
+def undo_switchover(stores: Stores, platform: PlatformServer) -> tuple[CutoverRecord, dict[str, int]]:
+    """Undo the switchover. The source was never modified, so the platform can simply be restarted.
+
+    Returns:
+        The switchover, and for each dataset the number of new rows dated after it. They are kept here, but the
+        platform does not have them.
+
+    Raises:
+        PermanentError: there has been no switchover.
+    """
+    cutover = ledger.read_cutover(stores)
+    if cutover is None:
+        raise PermanentError("switch back to", SUBJECT, "there has been no switchover", "There is nothing to undo.")
+    platform.collections()  # fail if the platform's database is unreachable
+    new_rows = {
+        name: count - cutover.ahead.get(name, 0) for name, count in _row_counts_since(stores, cutover.at).items()
+    }
+    ledger.delete_cutover(stores)
+    return cutover, {name: count for name, count in new_rows.items() if count > 0}
+
+
+def _row_counts_since(stores: Stores, at: datetime) -> dict[str, int]:
+    return {name: _rows_since(stores, name, at) for name in DATASETS} | dict(state.rows_since(stores, at))
+
+
+def _rows_since(stores: Stores, name: str, at: datetime) -> int:
+    time = quote_identifier(require_dataset(stores, name).time_column)
+    result = query(stores, f"SELECT count(*) FROM {name} WHERE {time} >= '{at.isoformat()}'")
+    return int(result.column(0)[0].as_py())
+
+
+def _collection_digests(platform: PlatformServer, progress: Progress) -> dict[str, str]:
+    """Hash every collection that a running platform writes to."""
+    names = sorted({stats.name for stats in platform.collections() if is_watched(stats.name)})
+    digests = {}
+    for name in names:
+        progress(0, f"checking {name} for changes")
+        digests[name] = platform.digest(name)
+    return digests
+
+
+def _require_unchanged(before: Mapping[str, str], after: Mapping[str, str], when: str, hint: str) -> None:
+    changed = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
+    if changed:
+        raise PermanentError("switch", SUBJECT, f"{', '.join(changed)} changed {when}", hint)

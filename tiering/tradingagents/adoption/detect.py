@@ -1,0 +1,72 @@
+"""Recognise JSON exports of TradingAgents-CN by file name and first bytes.
+
+Every `tiering load` runs this, so it is kept apart from exports.py, which imports the database drivers.
+"""
+
+from __future__ import annotations
+
+import re
+from codecs import BOM_UTF8
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from tiering import errors
+from tiering.ingest.files.formats import open_decompressed
+from tiering.ingest.files.sheet import map_file_errors
+from tiering.tradingagents.adoption.plan.routes import BARS, DATASET_OF
+
+MANY = "*"
+"""Stands for the collection name of a file that contains several collections."""
+
+HEADS = ("export_info", "backup_id")
+"""The first key of the platform's export and backup files, which contain several collections."""
+
+TABLES = ("index_bars", "financial_statements", "audit_log", "user_activity")
+"""Datasets that accept any table. JSON for them is a plain table unless it is identified as a platform export."""
+
+
+HEAD_BYTES = 1 << 12
+_HEAD = re.compile(r'\s*\{\s*"([^"]+)"\s*:\s*(\[)?')
+
+
+def collections_in(paths: Sequence[Path], dataset: str, kind: str) -> dict[Path, str]:
+    """Map each file that is a platform export to its collection. The result is empty if all files are plain tables.
+
+    Raises:
+        BadArgument: exports and tables are mixed, or the collection of an export is ambiguous.
+    """
+    by_path = {path: _collection_in(path, dataset, kind) for path in paths}
+    if any(by_path.values()) and (tables := [path.name for path, collection in by_path.items() if not collection]):
+        hint = "Load the platform's exports and your tables with separate commands."
+        raise errors.BadArgument("load", tables[0], "this is a table, but other files are platform exports", hint)
+    return {path: collection for path, collection in by_path.items() if collection}
+
+
+def _collection_in(path: Path, dataset: str, kind: str) -> str:
+    start = b""
+    with suppress(errors.TieringError), map_file_errors(path), open_decompressed(path) as stream:
+        start = bytes(stream.read(HEAD_BYTES)).removeprefix(BOM_UTF8).lstrip()
+    if start[:1] not in (b"{", b"["):
+        return ""
+    head = _HEAD.match(start.decode("utf-8", "replace"))
+    if head and (head[1] in HEADS or (head[2] and head[1] in DATASET_OF)):
+        return MANY
+    return collection_named(path.name.partition(".")[0], dataset, kind)
+
+
+def collection_named(stem: str, dataset: str, kind: str) -> str:
+    """Identify a file's collection by `--source-kind`, file name or target dataset. Empty for a plain table.
+
+    Raises:
+        BadArgument: several collections map to the dataset, and nothing identifies this one.
+    """
+    if kind in DATASET_OF:
+        return kind
+    if stem in DATASET_OF and stem != BARS:
+        return stem
+    candidates = [name for name, target in DATASET_OF.items() if target == dataset and dataset not in TABLES]
+    if len(candidates) > 1:
+        hint = f"Name the file after its collection, or use --source-kind {' or '.join(candidates)}."
+        raise errors.BadArgument("load", stem, f"ambiguous file: several collections map to {dataset}", hint)
+    return candidates[0] if candidates else ""

@@ -1,0 +1,115 @@
+"""Load JSON exports of TradingAgents-CN, with the same conversions as `tiering adopt`.
+
+A file is either an export or backup with several collections, or one collection as a JSON array or JSON Lines.
+All files are parsed before anything is written.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Container, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from tiering import errors
+from tiering.ingest.documents import NOT_SAME, DocumentMatch
+from tiering.ingest.files.formats import open_decompressed
+from tiering.ingest.files.json_text import JsonText
+from tiering.ingest.files.sheet import map_file_errors
+from tiering.model.text import plural
+from tiering.stores.opening import Stores
+from tiering.stores.temporary import temporary_directory
+from tiering.tradingagents.adoption.detect import MANY
+from tiering.tradingagents.adoption.plan.routes import DATASET_OF
+from tiering.tradingagents.adoption.plan.values import parse_export_times
+from tiering.tradingagents.adoption.reading import Progress, open_reader
+from tiering.tradingagents.adoption.state import user_ids
+from tiering.tradingagents.adoption.stores import ledger
+from tiering.tradingagents.adoption.stores.exported import ExportedCollections, decode_extended_json
+from tiering.tradingagents.adoption.sync import READ_ONLY, Result, sync
+
+
+@contextmanager
+def read_documents(
+    stores: Stores, files: Mapping[Path, str], dataset: str, progress: Progress
+) -> Iterator[ExportedCollections]:
+    """Parse the files and yield their documents as a readable source, for one dataset or, if it is empty, for all.
+
+    Raises:
+        SchemaMismatch: a file is truncated or malformed (the error gives the line), or has no matching documents.
+    """
+    names = {name for name, target in DATASET_OF.items() if dataset in ("", target)}
+    with (
+        temporary_directory("tiering-load-", stores.scratch_dir) as directory,
+        closing(ExportedCollections(Path(directory))) as exported,
+    ):
+        for path, collection in files.items():
+            with map_file_errors(path), open_decompressed(path) as stream:
+                _read_export(
+                    JsonText(stream, path.name, "utf-8", json.JSONDecoder()), collection, names, exported, progress
+                )
+        if not exported.collections():
+            suffix = f", only {', '.join(exported.left_out)}" if exported.left_out else ""
+            cause = f"found no documents for {dataset or 'any dataset'}{suffix}"
+            hint = "`tiering adopt survey` shows the target dataset of each collection."
+            raise errors.SchemaMismatch("load", ", ".join(path.name for path in files), cause, hint)
+        yield exported
+
+
+def _read_export(
+    text: JsonText, collection: str, names: Container[str], exported: ExportedCollections, progress: Progress
+) -> None:
+    documents = ((collection, line, value) for line, value in text.read_items()) if collection != MANY else None
+    for name, line, document in documents or _read_collections(text):
+        progress(1, name)
+        if name not in names:
+            exported.left_out[name] += 1
+            continue
+        try:
+            if not isinstance(document, dict):
+                raise ValueError("expected a JSON object")
+            exported.add(name, parse_export_times(name, decode_extended_json(document)))
+        except ValueError as exc:
+            text.line = line
+            raise text.line_error(f"invalid {name} document: {exc}") from exc
+
+
+def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
+    """Yield the collection name, line and value of each document in a file with several collections."""
+    depth = 0
+    while (char := text.peek(":")) in ("{", "}"):  # braces of the top-level object and of its `data` member
+        text.skip()
+        depth += 1 if char == "{" else -1
+        while text.peek(":") == '"':
+            name = str(text.value())
+            next_char = text.peek(":")
+            if next_char == "{" and name == "data":
+                break
+            if next_char != "[":
+                text.value()
+                continue
+            for line, value in text.read_items():
+                yield name, line, value
+    if char or depth:
+        raise text.line_error("expected a collection name" if char else "the file is truncated")
+
+
+def load(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:
+    """Load parsed documents. `on_conflict` applies to those that already exist with different values.
+
+    Raises:
+        PermanentError: there are conflicts and `on_conflict` is "refuse". Nothing is loaded.
+    """
+    with ledger.lock_migration(stores):
+        reader = open_reader(exported, progress)
+        reader = replace(reader, names={**user_ids(stores), **reader.names}, is_partial=True)
+        if on_conflict == "refuse":
+            results, _ = sync(stores, reader, progress, READ_ONLY)
+            if conflicts := {result.dataset: result.different for result in results if result.different}:
+                counts = ", ".join(f"{plural(count, 'row')} in {name}" for name, count in conflicts.items())
+                hint = "Use --on-conflict skip or replace; nothing was loaded."
+                raise errors.PermanentError("load", "documents", f"conflicts with {counts}", hint)
+        wanted = NOT_SAME if on_conflict == "replace" else frozenset((DocumentMatch.MISSING,))
+        return sync(stores, reader, progress, wanted)

@@ -1,0 +1,177 @@
+"""Keep the platform's originals, and read the history that is converted from them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from tiering.ingest.files.plan.bar_units import needs_batch
+from tiering.model.text import plural
+from tiering.policy.spans import EPOCH
+from tiering.stores.mongo.server.connection import split_namespace
+from tiering.stores.opening import Stores
+from tiering.stores.scratch_database import scratch_database
+from tiering.tradingagents.adoption.plan.bars import bars_in
+from tiering.tradingagents.adoption.plan.layouts import HISTORY, layout_of
+from tiering.tradingagents.adoption.plan.routes import BARS, DELETED_AT, STATEMENTS, is_volatile
+from tiering.tradingagents.adoption.reading import PlatformReader, Progress, open_reader
+from tiering.tradingagents.adoption.stores.mongo import CollectionStats, Filters, PlatformServer, with_object_id
+from tiering.tradingagents.originals.mirror import CollectionRequest, MirrorCounts, OriginalsMirror
+from tiering.tradingagents.originals.slices import SliceLimits, compare_slices
+from tiering.tradingagents.originals.store import HOW_TO_ADD, Originals, has_originals
+from tiering.tradingagents.originals.stores import ledger
+from tiering.tradingagents.originals.stores.documents import identity_of, try_decode
+from tiering.tradingagents.originals.stores.index import VersionIndex
+
+log = logging.getLogger(__name__)
+
+QUICK_BYTES_MAX = 64 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class PassScope:
+    """What a pass reads and writes.
+
+    Attributes:
+        filters: collection with history → the documents that may have changed. Others are read in full.
+        is_quick: leave out collections without history that are larger than `QUICK_BYTES_MAX`.
+        is_dry: only compare, and leave out what a running platform overwrites all the time.
+        is_replaced: accept a database that has none of the collections that were followed.
+        has_all_deleted: convert every deleted document, not only those whose rows are not yet marked.
+        sliced: collections with a filter whose comparison in slices is due.
+    """
+
+    filters: Mapping[str, Filters] | None = None
+    is_quick: bool = False
+    is_dry: bool = False
+    is_replaced: bool = False
+    has_all_deleted: bool = False
+    sliced: Collection[str] = ()
+    limits: SliceLimits = field(default_factory=SliceLimits)
+
+
+class KeptPlatform:
+    """The platform as a `DocumentSource`, whose history is one pass's originals, with trimmed and deleted documents."""
+
+    def __init__(self, platform: PlatformServer, index: VersionIndex, filters: Mapping[str, Filters]) -> None:
+        self._platform, self._index, self._filters = platform, index, filters
+        self.databases = platform.databases
+
+    def collections(self) -> list[CollectionStats]:
+        """List the collections that have documents on the server or in this pass."""
+        by_key = {(stats.name, stats.database): stats for stats in self._platform.collections()}
+        for name in HISTORY:
+            for database in self.databases:
+                if next(self._index.documents(f"{database}.{name}"), None):
+                    by_key.setdefault((name, database), CollectionStats(database, name, 0, 0))
+        return [by_key[key] for key in sorted(by_key)]
+
+    def read(
+        self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the documents of the pass. The server adds current state, and what the pass left out."""
+        if collection not in HISTORY or self._filters.get(collection, filters) != filters:
+            yield from self._platform.read(collection, fields, filters)
+        for database in self.databases:
+            for document, deleted in self._index.documents(f"{database}.{collection}"):
+                values = with_object_id(try_decode(document) or {"_id": identity_of(document)})
+                if deleted:
+                    values[DELETED_AT] = EPOCH + timedelta(milliseconds=deleted // 1000)
+                yield values
+
+
+@contextmanager
+def open_mirror_pass(
+    stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope
+) -> Iterator[tuple[PlatformReader, MirrorCounts | None]]:
+    """Save the originals, and yield a reader of them with their counts. The block converts what the reader yields.
+
+    If no originals are kept, as with a policy of an earlier release, the reader reads the server and has no counts.
+    """
+    if not has_originals(stores.policies) or not (store := Originals(stores)).is_installed():
+        if not scope.is_dry:
+            log.warning("No originals are kept, so the platform's database cannot be restored. %s", HOW_TO_ADD)
+        yield open_reader(platform, progress, scope.filters), None
+        return
+    with scratch_database(stores.scratch_dir) as scratch:
+        mirror = OriginalsMirror(
+            store, platform.server, VersionIndex(scratch), datetime.now(UTC), progress, scope.is_dry
+        )
+        if not (scope.is_dry or scope.is_replaced):
+            mirror.require_same_databases()
+        filters = {
+            name: by_database
+            for name, by_database in (scope.filters or {}).items()
+            if all(mirror.is_same_collection(f"{database}.{name}") for database in platform.databases)
+        }
+        requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters)))
+        due = [namespace for namespace in mirror.namespaces() if split_namespace(namespace)[1] in scope.sliced]
+        compare_slices(mirror, requests, due, scope.limits)
+        for namespace, since in ledger.read_unconverted(stores).items():
+            if namespace in requests:
+                requests[namespace] = _retain_unconverted(mirror, namespace, requests[namespace], since)
+        counts = mirror.run(requests)
+        _warn_of_missing_originals(counts)
+        marked_until = ledger.read_value(stores, ledger.ALL, "marked") or {}
+        for namespace in (name for name, request in requests.items() if request.is_retained and not request.only):
+            mirror.retain_deleted(namespace, 0 if scope.has_all_deleted else marked_until.get(namespace, 0))
+            marked_until[namespace] = mirror.index.last_deletion(namespace)
+        reader = open_reader(KeptPlatform(platform, mirror.index, filters), progress, filters)
+        yield reader, counts if mirror.known or not scope.is_dry else None
+        if not scope.is_dry:
+            ledger.put_value(stores, ledger.ALL, "marked", marked_until)
+            ledger.note_converted(stores, requests)
+
+
+def _retain_unconverted(
+    mirror: OriginalsMirror, namespace: str, request: CollectionRequest, since: int
+) -> CollectionRequest:
+    """Add to a pass what was saved outside one. Return a request that also reads what its conversion depends on."""
+    if not request.only:
+        return request
+    collection = split_namespace(namespace)[1]
+    mirror.retain_saved(namespace, since)
+    if collection != BARS:  # their rows have no mark
+        mirror.retain_deleted(namespace, since - 1)
+    codes = set[str]()
+    for document, deleted in mirror.index.documents(namespace):
+        values = try_decode(document) or {}
+        # A bar may take its units from others, and a statement's row may now belong to another document.
+        if (collection == BARS and any(map(needs_batch, bars_in([values])))) or (collection == STATEMENTS and deleted):
+            codes.update(values[key] for key in request.layout.keys if isinstance(values.get(key), str))
+    same_shares = [{key: {"$in": sorted(codes)}} for key in request.layout.keys]
+    return replace(request, only={"$or": [request.only, *same_shares]}) if codes else request
+
+
+def _collection_requests(
+    platform: PlatformServer, mirror: OriginalsMirror, scope: PassScope
+) -> Iterator[tuple[str, CollectionRequest]]:
+    aliases = {str(user.get("username")): str(user["_id"]) for user in platform.read("users", {"username": 1})}
+    large = (
+        {info.name for info in platform.collections() if info.size_bytes > QUICK_BYTES_MAX} if scope.is_quick else ()
+    )
+    # History is listed even if it was dropped earlier, because its rows may still have to be marked.
+    history = (f"{database}.{name}" for database in platform.databases for name in HISTORY)
+    for namespace in sorted({*mirror.namespaces(), *history}):
+        database, name = split_namespace(namespace)
+        layout = replace(layout_of(name), aliases=aliases)
+        if name in HISTORY:
+            yield (
+                namespace,
+                CollectionRequest(layout, (scope.filters or {}).get(name, {}).get(database), is_retained=True),
+            )
+        elif not (scope.is_dry and is_volatile(name)) and not (name in large and mirror.is_same_collection(namespace)):
+            yield namespace, CollectionRequest(layout)
+
+
+def _warn_of_missing_originals(counts: MirrorCounts) -> None:
+    if counts.withheld:
+        text = "%s with settings or passwords cannot be kept without TIERING_BACKUP_KEY; a restore would lack them."
+        log.warning(text, plural(counts.withheld, "document"))
+    if counts.lost:
+        text = "No tier has the originals of %s; see docs/tradingagents/adopting.md#after-a-restore-of-either-side."
+        log.warning(text, plural(counts.lost, "trimmed document"))

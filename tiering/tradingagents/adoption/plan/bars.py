@@ -1,0 +1,127 @@
+"""Convert the platform's daily, weekly and monthly bars, which come from three vendors with different units."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from decimal import ROUND_HALF_UP, Decimal
+from math import isfinite
+from typing import Any
+
+from tiering.ingest.files.plan.bar_units import IN_DOUBT, UNADJUSTED, BarSample, Batches, source_of, units_of
+from tiering.ingest.files.plan.names import timeframe_of
+from tiering.tradingagents.adoption.plan.values import (
+    CODES,
+    ConvertedDocument,
+    Document,
+    Unusable,
+    code_of,
+    day_of,
+    market_of,
+    midnight,
+    number_of,
+    omitted_fields,
+    written_at,
+)
+
+PRICES = ("open", "high", "low", "close")
+FIELDS = frozenset(
+    (
+        *CODES,
+        *PRICES,
+        "market",
+        "market_type",
+        "trade_date",
+        "period",
+        "data_source",
+        "volume",
+        "amount",
+        "created_at",
+        "updated_at",
+    )
+)
+"""The fields that the conversion reads."""
+
+CENT = Decimal("0.01")
+PRICE = Decimal("0.00000001")
+
+
+def bars_in(documents: Iterable[Document]) -> Iterator[BarSample]:
+    """Yield what each document shows of its units, except for those without a date or symbol."""
+    for document in documents:
+        with suppress(Unusable):
+            yield _parse_sample(document)
+
+
+def convert_bar(document: Document, batches: Batches) -> ConvertedDocument:
+    """Convert a bar to a row of `index_bars`.
+
+    Raises:
+        Unusable: it is sample data, lacks a date, symbol or close, has a price that is not positive, or its units are
+            uncertain.
+    """
+    if document.get("data_source") == "example":
+        raise Unusable("sample data from the platform's installer")
+    sample = _parse_sample(document)
+    prices = {name: _format_price(document, name) for name in PRICES}
+    if prices["close"] is None:
+        raise Unusable("bar without a close")
+    units = units_of(sample, batches)
+    if units is None:
+        raise Unusable(IN_DOUBT)
+    row: dict[str, Any] = {
+        "symbol": sample.symbol,
+        "market": sample.market,
+        "timeframe": timeframe_of(sample.period),
+        "ts": midnight(sample.day),
+        **prices,
+        "volume": _scale_volume(document.get("volume"), units.volume),
+        "amount": _format_amount(document.get("amount"), units.amount),
+        "source": source_of(sample, units),
+    }
+    repairs = []
+    if units.volume != 1:
+        repairs.append("volume in lots")
+    if units.amount != 1:
+        repairs.append("amount in thousand yuan")
+    if row["source"] == UNADJUSTED:
+        repairs.append("unadjusted Tushare prices, stored as a separate source")
+    return ConvertedDocument(row, tuple(repairs), omitted_fields(document, FIELDS))
+
+
+def _parse_sample(document: Document) -> BarSample:
+    day, market = day_of(document.get("trade_date")), market_of(document)
+    low, high, close, volume, amount = (
+        _to_float(document.get(name)) for name in ("low", "high", "close", "volume", "amount")
+    )
+    vendor, period = str(document.get("data_source") or "unknown"), str(document.get("period") or "daily")
+    series = code_of(document, market), market, vendor, period
+    return BarSample(*series, day, written_at(document), low or close, high or close, volume, amount)
+
+
+def _to_float(value: Any) -> float:
+    return value if type(value) is float and isfinite(value) else float(number_of(value) or 0)
+
+
+def _format_price(document: Document, name: str) -> str | None:
+    value = document.get(name)
+    if type(value) is float and value > 0 and float(text := f"{value:.8f}") == value:
+        return text  # fast path for nearly all prices; Decimal gives the same result ten times slower
+    price = number_of(value)
+    if price is not None and price <= 0:
+        raise Unusable("zero or negative price, as forward adjustment can produce")
+    return None if price is None else str(price.quantize(PRICE))
+
+
+def _format_amount(value: Any, factor: int) -> str | None:
+    if type(value) is float and factor == 1 and float(text := f"{value:.2f}") == value:
+        return text
+    amount = number_of(value)
+    return None if amount is None else str((amount * factor).quantize(CENT))
+
+
+def _scale_volume(value: Any, factor: int) -> int | None:
+    if type(value) is float and value.is_integer():
+        return int(value) * factor
+    volume = number_of(value)
+    return None if volume is None else int((volume * factor).to_integral_value(ROUND_HALF_UP))

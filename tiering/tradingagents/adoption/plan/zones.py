@@ -1,0 +1,56 @@
+"""Decide whether the publication time of an article or post is in UTC or in Shanghai time.
+
+That depends on the code that fetched it, which `data_source` does not always name.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from tiering.tradingagents.adoption.plan.values import Document, Unusable, instant_of, written_at
+
+LOCAL_VENDORS = ("akshare", "tushare")
+MIXED = "multi_source"
+"""The label under which the news sync saves both the vendors' articles and its aggregator's, which are in UTC."""
+
+LOCAL_CRAWLERS = ("crawler_weibo", "crawler_douyin")
+SUMMARY_CHARACTERS = 200
+OFFSET, SKEW = timedelta(hours=8), timedelta(minutes=10)
+
+
+def is_article_local(document: Document) -> bool:
+    """Return whether an article's time is Shanghai time. Raises Unusable if nothing shows its zone."""
+    if _is_fetch_time(document):
+        return False
+    if document.get("data_source") in LOCAL_VENDORS or _is_after_saving(document):
+        return True
+    if document.get("data_source") != MIXED:
+        return False
+    if not document.get("url"):
+        return True  # only Tushare gives no address
+    content, summary = (str(document.get(name) or "") for name in ("content", "summary"))
+    if not (content or summary):
+        raise Unusable("article with an uncertain time zone")
+    # The aggregator's summary is the start of the text, and AKShare has none.
+    return summary[:SUMMARY_CHARACTERS] != content[:SUMMARY_CHARACTERS]
+
+
+def is_post_local(document: Document) -> bool:
+    """Return whether a post's time is Shanghai time. The API stores the instant that its client sent."""
+    return document.get("data_source") in LOCAL_CRAWLERS or _is_after_saving(document)
+
+
+def _is_after_saving(document: Document) -> bool:
+    """Return whether only Shanghai time puts the publication before the document was first saved."""
+    saves = [at for at in (getattr(document.get("_id"), "generation_time", None), written_at(document)) if at]
+    return bool(saves) and SKEW < _as_utc(document) - min(saves) <= OFFSET + SKEW
+
+
+def _is_fetch_time(document: Document) -> bool:
+    """Return whether the platform put its own clock, in UTC, for a missing time. Vendors give whole seconds."""
+    at, saved_at = _as_utc(document), written_at(document)
+    return bool(at.microsecond and saved_at and timedelta(0) <= saved_at - at <= SKEW)
+
+
+def _as_utc(document: Document) -> datetime:
+    return instant_of(document.get("publish_time"), is_local=False)

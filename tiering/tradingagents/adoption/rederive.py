@@ -1,0 +1,138 @@
+"""Correct what earlier releases adopted wrongly: copy again, and delete the rows that a copy cannot replace.
+
+A row is deleted only if a document of the platform explains it: it has that document's former key and one of its
+values, and no document is converted to that key now. Rows from other sources therefore stay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from tiering.deletion import api as deletion
+from tiering.deletion.condition import DocumentCondition
+from tiering.deletion.plan import Deleted, SelectedKeys, Span
+from tiering.errors import HeldError
+from tiering.ingest import documents
+from tiering.ingest.cache_invalidation import invalidate_on_exit
+from tiering.lifecycle.planning.survey import require_dataset
+from tiering.model import Dataset, Form
+from tiering.query.api import query
+from tiering.query.engine import quote_identifier, quote_literal
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.copy_text import encode_rows
+from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
+from tiering.tradingagents.adoption.plan import released
+from tiering.tradingagents.adoption.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute
+from tiering.tradingagents.adoption.plan.users import KEYS, POSITIONS
+from tiering.tradingagents.adoption.plan.values import Document, Unusable
+from tiering.tradingagents.adoption.reading import ConversionCounts, PlatformReader, Progress, article_digest
+from tiering.tradingagents.adoption.stores import ledger
+from tiering.tradingagents.adoption.stores.mongo import PlatformServer, id_key
+from tiering.tradingagents.adoption.sync import READ_ONLY, ComparisonResult, sync
+
+FORMER: Mapping[str, tuple[Callable[[Document, released.Row | None], released.Row], str]] = {
+    "index_bars": (released.former_bar, "close"),
+    "financial_statements": (released.former_statement, "revenue"),
+    POSITIONS: (released.former_position, "opened_at"),
+}
+"""Table whose keys have changed → a document's former row, and the column whose value shows that a row is that one."""
+
+SYMBOLS_AT_ONCE = 50
+REASON = "adopted wrongly by an earlier release"
+
+Suspects = set[tuple[Any, ...]]
+"""The values of rows' key columns, followed by that of the column in `FORMER`."""
+
+
+def rederive(
+    stores: Stores, platform: PlatformServer, now: datetime, actor: str, progress: Progress, *, is_dry: bool = False
+) -> tuple[list[ComparisonResult], list[Deleted]]:
+    """Convert every document again, and correct the datasets in all tiers. It can be killed and run again.
+
+    Raises:
+        PermanentError: the switchover is done.
+        HeldError: a wrong row is under a legal hold. The right rows have been written.
+    """
+    scope, deleted = PassScope(is_dry=is_dry, has_all_deleted=True), []
+    with ledger.lock_for_writing(stores), open_mirror_pass(stores, platform, progress, scope) as (reader, _):
+        comparisons, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else documents.NOT_SAME)
+        for route in (*ROUTES, *STATE_ROUTES):
+            dataset = require_dataset(stores, route.dataset)
+            if dataset.name == POSITIONS:
+                deleted.append(
+                    _delete_positions(stores, _find_suspect_rows(reader, route, KEYS[POSITIONS], progress), is_dry)
+                )
+                continue
+            if dataset.form is Form.DOCUMENTS and (ids := _excluded_ids(stores, dataset, reader, route, progress)):
+                find = partial(_find_documents, DocumentCondition(stores, dataset, "true", now), ids)
+            elif dataset.name in FORMER and (rows := _find_suspect_rows(reader, route, dataset.key, progress)):
+                find = partial(_find_rows, stores, dataset, rows)
+            else:
+                continue
+            selection = deletion.select_rows(stores, dataset, find)
+            deleted.append(selection.summary() if is_dry else deletion.delete(stores, selection, now, actor, REASON))
+    return comparisons, [result for result in deleted if result.row_count]
+
+
+def _find_suspect_rows(
+    reader: PlatformReader, route: CollectionRoute, key: Sequence[str], progress: Progress
+) -> Suspects:
+    """Return the former rows whose keys no document is converted to now."""
+    (former_row, witness), by_key = FORMER[route.dataset], dict[tuple[Any, ...], list[Any]]()
+
+    def add_suspect(document: Document, converted: released.Row | None) -> None:
+        with suppress(Unusable):
+            row = former_row(document, converted)
+            if converted is None or any(row[name] != converted[name] for name in key):
+                by_key.setdefault(tuple(row[name] for name in key), []).append(row[witness])
+
+    read = partial(reader.read, route, ConversionCounts(route.collection, route.dataset), progress)
+    for document, adopted in read(lambda document, _: add_suspect(document, None)):
+        add_suspect(document, adopted.values)
+    for _, adopted in read() if by_key else ():
+        by_key.pop(tuple(adopted.values[name] for name in key), None)
+    return {(*values, value) for values, witnesses in by_key.items() for value in witnesses}
+
+
+def _find_rows(stores: Stores, dataset: Dataset, suspects: Suspects, _span: Span | None) -> SelectedKeys:
+    names = ", ".join(map(quote_identifier, (*dataset.key, FORMER[dataset.name][1])))
+    symbols = sorted({row[dataset.key.index("symbol")] for row in suspects})
+    for first in range(0, len(symbols), SYMBOLS_AT_ONCE):
+        in_list = ", ".join(map(quote_literal, symbols[first : first + SYMBOLS_AT_ONCE]))
+        for batch in query(stores, f"SELECT {names} FROM {dataset.name} WHERE symbol IN ({in_list})").to_batches(
+            10_000
+        ):
+            for row in (row for row in batch.to_pylist() if tuple(row.values()) in suspects):
+                line = encode_rows([[str(row[name]) for name in dataset.key]], ["text"] * len(dataset.key))
+                yield line.removesuffix(b"\n"), row[dataset.time_column]
+
+
+def _excluded_ids(
+    stores: Stores, dataset: Dataset, reader: PlatformReader, route: CollectionRoute, progress: Progress
+) -> set[bytes]:
+    """Return the `_id`s of the documents that are now set aside, or are duplicates of another article."""
+    first_ids = reader.first_articles(documents.read_digests(stores, dataset), None) if route.collection == NEWS else {}
+    ids, count = set[bytes](), ConversionCounts(route.collection, route.dataset)
+    for document, adopted in reader.read(route, count, progress, lambda aside, _: ids.add(id_key(aside))):
+        if first_ids and first_ids.get(article_digest(adopted.values), document["_id"]) != document["_id"]:
+            ids.add(id_key(document))
+    return ids
+
+
+def _find_documents(condition: DocumentCondition, ids: set[bytes], span: Span | None) -> SelectedKeys:
+    return ((key, at) for key, at in condition.find_keys(span) if key in ids)
+
+
+def _delete_positions(stores: Stores, suspects: Suspects, is_dry: bool) -> Deleted:
+    count = ledger.wrong_positions(stores, suspects, removes=False)
+    if count and not is_dry:
+        if stores.ledger.holds(POSITIONS):
+            raise HeldError("delete from", POSITIONS, "it is under legal hold", "Lift it: `tiering hold lift`.")
+        with invalidate_on_exit(stores, require_dataset(stores, POSITIONS)) as changed_keys:
+            changed_keys.add_unknown()
+            count = ledger.wrong_positions(stores, suspects, removes=True)
+    return Deleted(POSITIONS, count, ())

@@ -1,0 +1,111 @@
+"""Migration state in the table `tiering.adopted`: the watermarks of each source, and the switchover."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from tiering.errors import PermanentError
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import execute
+from tiering.tradingagents.adoption.stores.mongo import Watermark
+from tiering.tradingagents.originals import store
+from tiering.tradingagents.originals.stores.ledger import ALL, put_value, read_value
+
+SUBJECT = "the platform's database"
+
+lock_migration = store.lock_originals
+"""The migration lock, which admits one writer at a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutoverRecord:
+    """The time of the switchover, the digest of each source collection, and each dataset's rows with later dates."""
+
+    at: datetime
+    digests: Mapping[str, str]
+    ahead: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class FollowProgress:
+    """The progress of following a source.
+
+    Attributes:
+        marks: collection → database → watermark.
+    """
+
+    rounds: int = 0
+    marks: Mapping[str, Mapping[str, Watermark]] = field(default_factory=dict)
+
+
+@contextmanager
+def lock_for_writing(stores: Stores) -> Iterator[None]:
+    """Hold the migration lock, and refuse to write after the switchover.
+
+    Raises:
+        LeaseHeld: another process holds the lock.
+        PermanentError: the switchover is done.
+    """
+    with lock_migration(stores):
+        if cutover := read_cutover(stores):
+            hint = "The datasets are now newer than the platform. `tiering adopt back` undoes the switchover."
+            raise PermanentError("adopt", SUBJECT, f"already switched over at {cutover.at.isoformat()}", hint)
+        yield
+
+
+def read_cutover(stores: Stores) -> CutoverRecord | None:
+    """Return the switchover, or None if there has been none."""
+    record = read_value(stores, ALL, "switched")
+    return (
+        CutoverRecord(datetime.fromisoformat(record["at"]), record["digests"], record.get("ahead", {}))
+        if record
+        else None
+    )
+
+
+def put_cutover(stores: Stores, cutover: CutoverRecord) -> None:
+    """Record the switchover."""
+    put_value(
+        stores,
+        ALL,
+        "switched",
+        {"at": cutover.at.isoformat(), "digests": dict(cutover.digests), "ahead": dict(cutover.ahead)},
+    )
+
+
+def delete_cutover(stores: Stores) -> None:
+    """Delete the record of the switchover."""
+    with stores.warm.transaction("record", SUBJECT) as connection:
+        execute(connection, "DELETE FROM tiering.adopted WHERE platform = %s AND name = 'switched'", (ALL,))
+
+
+def read_progress(stores: Stores, address: str) -> FollowProgress:
+    """Return the progress of following a source."""
+    record = read_value(stores, address, "followed")
+    if not record:
+        return FollowProgress()
+    marks = {
+        collection: {database: Watermark.from_plain(mark) for database, mark in by_database.items()}
+        for collection, by_database in record["marks"].items()
+    }
+    return FollowProgress(record["rounds"], marks)
+
+
+def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
+    """Record the progress of following a source."""
+    marks = {
+        collection: {database: mark.as_plain() for database, mark in by_database.items()}
+        for collection, by_database in state.marks.items()
+    }
+    put_value(stores, address, "followed", {"rounds": state.rounds, "marks": marks})
+
+
+def wrong_positions(stores: Stores, rows: Iterable[tuple[Any, ...]], *, removes: bool) -> int:
+    """Count or delete the positions with these users, symbols and times of opening."""
+    statement = f"{'DELETE' if removes else 'SELECT'} FROM hot.positions WHERE (user_id, symbol, opened_at) = %s"
+    with stores.hot.transaction("correct", "positions") as connection:
+        return sum(execute(connection, statement, (row,)) for row in rows)

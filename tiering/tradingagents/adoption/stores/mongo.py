@@ -1,0 +1,355 @@
+"""Read-only access to the database of TradingAgents-CN: a standalone MongoDB 4.4 with data in two databases.
+
+A standalone server has no change streams, so inserts are found by `_id` and updates by timestamp fields.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from itertools import chain
+from pathlib import Path
+from typing import Any, Protocol
+from urllib.parse import quote_plus, urlsplit
+
+from bson.objectid import ObjectId
+from dotenv import dotenv_values
+from pydantic import SecretStr
+from pymongo import ASCENDING, DESCENDING
+from pymongo.collection import Collection
+from pymongo.errors import PyMongoError
+
+from tiering.errors import BadArgument, SettingsError
+from tiering.stores.bson import edit
+from tiering.stores.bson.encode import encode_document
+from tiering.stores.mongo.client import LazyClient, mean_document_bytes
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.remove import iter_raw_batches
+from tiering.tradingagents.adoption.plan.routes import CollectionRoute
+from tiering.tradingagents.originals.plan import digest_of
+from tiering.tradingagents.originals.stores.documents import CODEC as CODEC
+from tiering.tradingagents.originals.stores.documents import identity_of, is_object_id, split_documents
+from tiering.tradingagents.originals.stores.server import SourceServer
+from tiering.tradingagents.stubs.plan.comparison import MARKERS
+
+MAIN_DATABASE = "tradingagents"
+"""The database that holds bars, news and posts, regardless of MONGODB_DATABASE."""
+
+BATCH, BATCH_BYTES = 1000, 2 << 20
+WINDOW = timedelta(hours=9)
+"""The largest difference between simultaneous timestamps: Shanghai time stored as UTC is eight hours ahead."""
+
+IDS_LISTED_MAX = 50_000
+NOTHING: Mapping[str, Any] = {"_id": {"$in": []}}
+"""The filter for a collection that has not changed."""
+
+_FIRST = datetime(1970, 1, 1, tzinfo=UTC)
+_DATE = {"$type": "date"}
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionStats:
+    """A collection's document count and size, as reported by the server."""
+
+    database: str
+    name: str
+    documents: int
+    size_bytes: int
+
+
+Filters = Mapping[str, Mapping[str, Any]]
+"""Database → MongoDB query filter. An empty or absent filter matches all documents."""
+
+
+@dataclass(frozen=True, slots=True)
+class Watermark:
+    """How far a collection in one database has been read.
+
+    Attributes:
+        newest: the newest ObjectId.
+        changed: the latest value of each update timestamp field.
+        window: how far back the next read starts, to allow for slow writers and clock skew.
+        settled: the number of documents at least `window` older than `newest`.
+        total: the number of all documents up to `newest`, trimmed ones too; None in the marks of earlier releases.
+        recent_hash: the sum of the hashes of the documents that `recent_filter` matched; empty if it is unknown.
+    """
+
+    newest: ObjectId | None
+    changed: Mapping[str, datetime | None]
+    window: timedelta
+    settled: int = 0
+    total: int | None = None
+    recent_hash: str = ""
+
+    @classmethod
+    def from_plain(cls, data: Mapping[str, Any]) -> Watermark:
+        """Deserialise the result of `as_plain`."""
+        changed = {name: datetime.fromisoformat(at) if at else None for name, at in data["changed"].items()}
+        newest = ObjectId(data["newest"]) if data["newest"] else None
+        return cls(
+            newest,
+            changed,
+            timedelta(seconds=data["window_seconds"]),
+            data["settled"],
+            data.get("total"),
+            data.get("recent_hash", ""),
+        )
+
+    def as_plain(self) -> dict[str, Any]:
+        """Serialise to JSON types."""
+        changed = {name: at.isoformat() if at else None for name, at in self.changed.items()}
+        newest, seconds = str(self.newest) if self.newest else None, self.window.total_seconds()
+        return {
+            "newest": newest,
+            "changed": changed,
+            "window_seconds": seconds,
+            "settled": self.settled,
+            "total": self.total,
+            "recent_hash": self.recent_hash,
+        }
+
+    @property
+    def settled_filter(self) -> dict[str, Any]:
+        """A filter for the documents that `settled` counts."""
+        return {"_id": {"$lt": _id_at(self.newest.generation_time - self.window if self.newest else _FIRST)}}
+
+    @property
+    def total_filter(self) -> dict[str, Any]:
+        """A filter for the documents that `total` counts."""
+        return {"_id": {"$not": {"$gt": self.newest or _id_at(_FIRST)}}}
+
+    @property
+    def recent_filter(self) -> dict[str, Any]:
+        """A filter for documents written after the watermark or within `window` before it."""
+        if self.newest is None and not any(self.changed.values()):
+            return {}
+        dates = [{name: {"$gte": at - self.window} if at else _DATE} for name, at in self.changed.items()]
+        return {"$or": [{"_id": {"$gte": self.settled_filter["_id"]["$lt"]}}, *dates]}
+
+    @property
+    def later_filter(self) -> dict[str, Any]:
+        """A filter for documents written after the watermark."""
+        dates = [{name: {"$gt": at} if at else _DATE} for name, at in self.changed.items()]
+        return {"$or": [self.inserted_filter, *dates]}
+
+    @property
+    def inserted_filter(self) -> dict[str, Any]:
+        """A filter for documents inserted after the watermark. It needs no scan."""
+        return {"_id": {"$gt": self.newest or _id_at(_FIRST)}}
+
+
+class DocumentSource(Protocol):
+    """A source of platform documents: its server, or exported files."""
+
+    @property
+    def databases(self) -> Sequence[str]:
+        """The database names."""
+
+    def collections(self) -> list[CollectionStats]:
+        """List the non-empty collections, sorted by name."""
+
+    def read(
+        self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
+    ) -> Iterator[dict[str, Any]]:
+        """Yield at least those documents of a collection that match `filters`."""
+
+
+class PlatformServer:
+    """The platform's MongoDB server. Connects on first use."""
+
+    def __init__(self, url: SecretStr, databases: Sequence[str]) -> None:
+        self.databases = tuple(dict.fromkeys((MAIN_DATABASE, *databases)))
+        self.address = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
+        self.server = SourceServer(url, "the platform's MongoDB", self.databases)
+        self._kept = LazyClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
+
+    def collections(self) -> list[CollectionStats]:
+        """List the non-empty collections, sorted by name."""
+        client, stats = self._kept.get(), []
+        with map_errors("list collections", "the platform's MongoDB"):
+            for name in self.databases:
+                database = client[name]
+                for info in database.list_collections(filter={"type": "collection", "name": {"$ne": MARKERS}}):
+                    if info["name"].startswith("system.") or info.get("type", "collection") != "collection":
+                        continue
+                    size = 0
+                    with suppress(PyMongoError):  # not every server supports collStats
+                        size = int(database.command("collStats", info["name"]).get("size", 0))
+                    count = database[info["name"]].estimated_document_count()
+                    if count:
+                        stats.append(CollectionStats(name, info["name"], count, size))
+        return sorted(stats, key=lambda info: (info.name, info.database))
+
+    def read(
+        self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
+    ) -> Iterator[dict[str, Any]]:
+        """Yield a collection's documents from each database: in `_id` order, or unordered if filtered."""
+        with map_errors("read", collection):
+            for name, coll in self._by_database(collection).items():
+                where = (filters or {}).get(name)
+                cursor = coll.find(where or {}, fields, batch_size=_batch_size(coll))
+                # The server would sort a filtered result in memory, which is limited.
+                yield from map(with_object_id, cursor if where else cursor.sort("_id", ASCENDING))
+
+    def poll(self, route: CollectionRoute, previous: Mapping[str, Watermark]) -> tuple[dict[str, Watermark], Filters]:
+        """Take a collection's watermark in each database, with a filter for what may have changed since `previous`."""
+        marks, filters = {}, {}
+        with map_errors("inspect", route.collection):
+            # A future timestamp from a faulty clock would hide all writes until that time.
+            latest = self._kept.get().admin.command("hello")["localTime"].replace(tzinfo=UTC) + WINDOW
+            for name, collection in self._by_database(route.collection).items():
+                start = previous.get(name) or Watermark(None, {}, route.window)
+                mark, filters[name] = _advance_watermark(collection, route, start, latest)
+                marks[name] = replace(mark, total=self._count_total(name, route.collection, mark))
+        return marks, filters
+
+    def growth(self, collection: str, marks: Mapping[str, Watermark]) -> int:
+        """Return how many old documents a collection has gained since these marks; negative if it has lost any.
+
+        Trims and recalls do not count, except of documents that no round has seen. Nor do slow writers, whose
+        documents `Watermark.recent_filter` matches, unless the two cannot be told apart.
+        """
+        old_growth = self.count(collection, {name: mark.settled_filter for name, mark in marks.items()})
+        old_growth -= sum(mark.settled for mark in marks.values())
+        totals = [self._count_total(name, collection, m) - m.total for name, m in marks.items() if m.total is not None]
+        if not totals:
+            return old_growth
+        return sum(totals) if sum(totals) <= 0 or old_growth or self.has_stubs(collection) else 0
+
+    def has_stubs(self, collection: str) -> bool:
+        """Return whether a gateway has trimmed a collection."""
+        return any(self.server.has_stubs(f"{name}.{collection}") for name in self.databases)
+
+    def _count_total(self, database: str, collection: str, mark: Watermark) -> int:
+        return self.server.count_trimmed(f"{database}.{collection}") + self.count(
+            collection, {database: mark.total_filter}
+        )
+
+    def count(self, collection: str, filters: Filters) -> int:
+        """Count the matching documents in the databases that have a filter."""
+        with map_errors("count", collection):
+            colls = self._by_database(collection)
+            return sum(colls[name].count_documents(where) for name, where in filters.items() if name in colls)
+
+    def digest(self, collection: str) -> str:
+        """Hash the raw bytes of a whole collection, to detect any write to it."""
+        hasher = hashlib.blake2b(digest_size=16)
+        with map_errors("read", collection):
+            for coll in self._by_database(collection).values():
+                cursor = coll.find_raw_batches({}, batch_size=_batch_size(coll)).sort("_id", ASCENDING)
+                with closing(cursor):
+                    for documents in iter_raw_batches(cursor):
+                        hasher.update(documents)
+        return hasher.hexdigest()
+
+    def _by_database(self, collection: str) -> dict[str, Collection[dict[str, Any]]]:
+        client = self._kept.get()
+        return {name: client[name].get_collection(collection, codec_options=CODEC) for name in self.databases}
+
+    def close(self) -> None:
+        """Close idle connections."""
+        self._kept.close()
+        self.server.close()
+
+
+def with_object_id(document: dict[str, Any]) -> dict[str, Any]:
+    """Normalise an ObjectId that an old version stored as a string, because exports cannot distinguish the two."""
+    if isinstance(document["_id"], str) and ObjectId.is_valid(document["_id"]):
+        document["_id"] = ObjectId(document["_id"])
+    return document
+
+
+def id_key(document: Mapping[str, Any]) -> bytes:
+    """Return a document's raw `_id`."""
+    return edit.split_fields(encode_document({"_id": document["_id"]}))[b"_id"]
+
+
+def _batch_size(collection: Collection[dict[str, Any]]) -> int:
+    return min(BATCH, 1 + BATCH_BYTES // (mean_document_bytes(collection) or 1))
+
+
+def _advance_watermark(
+    collection: Collection[dict[str, Any]], route: CollectionRoute, previous: Watermark, latest: datetime
+) -> tuple[Watermark, Mapping[str, Any]]:
+    """Return the next watermark, and a filter for the documents to read.
+
+    The platform has no index on its timestamps. So one scan finds the recent documents, and later queries name them.
+    """
+    newest = collection.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
+    changed = {name: previous.changed.get(name) for name in route.changed_in}
+    recent_hash, recent = _scan_documents(collection, previous.recent_filter) if previous.recent_filter else (None, {})
+    is_idle = recent_hash == previous.recent_hash
+    for name in () if is_idle else route.changed_in:
+        document = collection.find_one({**recent, name: _DATE | {"$lte": latest}}, [name], sort=[(name, DESCENDING)])
+        if document and isinstance(document[name], datetime):
+            changed[name] = document[name]
+    mark = Watermark(newest["_id"] if newest else previous.newest, changed, route.window)
+    mark = replace(mark, settled=collection.count_documents(mark.settled_filter))
+    if is_idle:
+        return replace(mark, recent_hash=previous.recent_hash), NOTHING
+    recent_hash, _ = _scan_documents(collection, {**recent, "$and": [mark.recent_filter]})
+    return replace(mark, recent_hash=recent_hash), recent
+
+
+def _scan_documents(collection: Collection[dict[str, Any]], query: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
+    """Hash the matching documents, in any order. Also return a filter for them, by `_id` if they are few."""
+    total, ids, are_listed = 0, list[ObjectId](), True
+    with closing(collection.find_raw_batches(query, batch_size=_batch_size(collection) + 1)) as cursor:
+        for document in chain.from_iterable(map(split_documents, iter_raw_batches(cursor))):
+            total += int(digest_of(document), 16)
+            if are_listed and len(ids) < IDS_LISTED_MAX and is_object_id(identity := identity_of(document)):
+                ids.append(ObjectId(identity))
+            else:
+                are_listed = False
+    return f"{total:x}", {"_id": {"$in": ids}} if are_listed else query
+
+
+def _id_at(instant: datetime) -> ObjectId:
+    """Return the lowest ObjectId of a second."""
+    return ObjectId.from_datetime(max(instant, _FIRST))
+
+
+def platform_of(source: str) -> PlatformServer:
+    """Locate the platform's database from the path of its `.env` file, or from a URL without a password.
+
+    Raises:
+        BadArgument: `source` is neither.
+        SettingsError: the URL contains a password, which other users could read in the process list.
+    """
+    if source.startswith(("mongodb://", "mongodb+srv://")):
+        if urlsplit(source).password:
+            hint = "Put the URL in a file as MONGODB_CONNECTION_STRING=…, and pass that file."
+            raise SettingsError("read", "the platform's URL", "its password is visible in the process list", hint)
+        return platform_at(SecretStr(source))
+    file = Path(source)
+    if not file.is_file():
+        hint = "Pass the `.env` file of TradingAgents-CN, or a URL such as mongodb://host:27017."
+        raise BadArgument("find the platform", source, "no such file", hint)
+    return _from_env_file(file)
+
+
+def platform_at(url: SecretStr | None) -> PlatformServer:
+    """Locate the platform's database from a URL whose path is MONGODB_DATABASE. Raises SettingsError if unset."""
+    if url is None or not url.get_secret_value():
+        hint = "Set TIERING_PLATFORM_URL: mongodb://user:password@host:27017/tradingagents?authSource=admin."
+        raise SettingsError("find", "the platform's MongoDB", "no URL is configured", hint)
+    return PlatformServer(url, [urlsplit(url.get_secret_value()).path.strip("/") or MAIN_DATABASE])
+
+
+def _from_env_file(file: Path) -> PlatformServer:
+    env = {name: value for name, value in dotenv_values(file, encoding="utf-8-sig").items() if value}
+    database = env.get("MONGODB_DATABASE") or env.get("MONGODB_DATABASE_NAME") or MAIN_DATABASE
+    if url := env.get("MONGODB_CONNECTION_STRING") or env.get("MONGODB_URL") or env.get("MONGO_URI"):
+        return PlatformServer(SecretStr(url), [database])
+    if "MONGODB_HOST" not in env:
+        hint = "The file must set MONGODB_HOST or MONGODB_CONNECTION_STRING."
+        raise BadArgument("read", str(file), "the address of the platform's MongoDB is missing", hint)
+    login = ""
+    if user := env.get("MONGODB_USERNAME"):
+        login = f"{quote_plus(user)}:{quote_plus(env.get('MONGODB_PASSWORD', ''))}@"
+    address = f"{env['MONGODB_HOST']}:{env.get('MONGODB_PORT', '27017')}"
+    authority = f"?authSource={quote_plus(env.get('MONGODB_AUTH_SOURCE', 'admin'))}" if login else ""
+    return PlatformServer(SecretStr(f"mongodb://{login}{address}/{authority}"), [database])

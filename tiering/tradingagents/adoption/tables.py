@@ -1,0 +1,145 @@
+"""Compare migrated rows with a table dataset and load the differences.
+
+Rows are spooled to disk and processed in parts. Only differences are loaded, so a killed copy can be rerun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+from tiering.ingest.files.api import load_file
+from tiering.model import Dataset
+from tiering.query.api import query
+from tiering.query.engine import open_engine, quote_identifier, quote_literal
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.temporary import temporary_directory
+from tiering.tradingagents.adoption.plan.values import jsonb_text
+from tiering.tradingagents.adoption.stores.spool import SpoolTable, open_spool
+
+MEMORY, THREADS = "80MB", 1
+ORDER = "tiering_order"
+"""The extra column that orders rows with the same key. The last write wins."""
+
+PART_CHARACTERS = 4 << 20
+"""The size of a part: about 27,000 bars or 20 financial statements."""
+
+
+def _to_text(value: Any) -> str | None:
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return value.replace("\0", "\ufffd") if "\0" in value else value  # PostgreSQL cannot store NUL
+    if isinstance(value, dict | list):
+        return jsonb_text(value)
+    if isinstance(value, datetime):
+        return value.isoformat().replace("+00:00", "Z")
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+class RowComparison:
+    """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
+
+    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable) -> None:
+        self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, spool
+        self.types = types
+        self.rows = 0
+        """The number of distinct keys in the parts processed so far."""
+
+    def parts(self) -> Iterator[None]:
+        """Advance through the parts in time order, fetching the dataset's existing rows for each.
+
+        The key includes the timestamp, so duplicates are always in the same part; the last write wins.
+        """
+        time, names = quote_identifier(self._dataset.time_column), ", ".join(map(quote_identifier, self.types))
+        key = ", ".join(map(quote_identifier, self._dataset.key))
+        for first, last, rows in self._given.parts(PART_CHARACTERS):
+            self._engine.register("given", rows)
+            self._engine.execute(
+                f"""CREATE OR REPLACE TABLE part AS SELECT * EXCLUDE ({ORDER}) FROM given
+                    QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {ORDER} DESC) = 1"""
+            )
+            self._engine.unregister("given")
+            self.rows += self._count("part")
+            in_range = f"{time} >= '{first}' AND {time} <= '{last}'"
+            select = f"SELECT {names} FROM {self._dataset.name} WHERE {in_range}"
+            stored_rows = query(self._stores, select, memory_limit=MEMORY, threads=THREADS)
+            self._engine.register("there", stored_rows)
+            yield
+            self._engine.unregister("there")
+            del stored_rows, rows
+            pa.default_memory_pool().release_unused()  # or fragmentation adds up to 100 MB
+
+    def write_differences(self, file: Path, *, is_replacing: bool) -> int:
+        """Write this part's missing rows, and if replacing its different rows, to Parquet. Return their number."""
+        columns = ", ".join(f"g.{quote_identifier(name)}" for name in self.types)
+        missing, different = self._conditions()
+        select = f"SELECT {columns} {self._join_clause()} WHERE {missing} OR ({different} AND {is_replacing})"
+        row_count = self._count(f"({select})")
+        if row_count:
+            self._engine.execute(f"COPY ({select}) TO {quote_literal(str(file))} (FORMAT parquet)")
+        return row_count
+
+    def differences(self) -> tuple[int, int]:
+        """Count this part's missing rows and different rows."""
+        missing, different = self._conditions()
+        select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._join_clause()}"
+        row = self._engine.execute(select).fetchone()
+        return int(row[0]), int(row[1])
+
+    def _join_clause(self) -> str:
+        same_key = " AND ".join(self._equal_sql(name) for name in self._dataset.key)
+        return f"FROM part g LEFT JOIN there t ON {same_key}"
+
+    def _conditions(self) -> tuple[str, str]:
+        """Return the SQL conditions for a missing row and for a different row."""
+        existing = f"t.{quote_identifier(self._dataset.key[0])}"
+        equal = " AND ".join(self._equal_sql(name) for name in self.types if name not in self._dataset.key) or "true"
+        return f"{existing} IS NULL", f"({existing} IS NOT NULL AND NOT ({equal}))"
+
+    def _equal_sql(self, name: str) -> str:
+        """Return the SQL condition that a spooled string equals the stored, typed value."""
+        kind = self.types[name]
+        column = quote_identifier(name)
+        if kind.startswith("timestamp"):
+            return f"g.{column}::TIMESTAMPTZ = t.{column}"
+        if kind == "inet":
+            return f"split_part(g.{column}, '/', 1) IS NOT DISTINCT FROM split_part(t.{column}::VARCHAR, '/', 1)"
+        return f"g.{column} IS NOT DISTINCT FROM t.{column}::VARCHAR"
+
+    def _count(self, relation: str) -> int:
+        return int(self._engine.execute(f"SELECT count(*) FROM {relation}").fetchone()[0])
+
+
+@contextmanager
+def open_comparison(
+    stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]
+) -> Iterator[RowComparison]:
+    """Spool rows as text and yield their comparison. Each item of `rows` is the value for `ORDER` and the row."""
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
+    types = {name: pg_type for name, pg_type, _ in columns}
+    with open_spool([*types, ORDER], stores.scratch_dir) as spool:
+        spool.add(
+            (row[dataset.time_column], [*(_to_text(row.get(name)) for name in types), order]) for order, row in rows
+        )
+        with open_engine(stores, MEMORY, THREADS) as engine:
+            yield RowComparison(engine, stores, dataset, types, spool)
+
+
+def load_differences(comparison: RowComparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
+    """Load the missing rows, and if replacing the different ones, one transaction per part. Return their number."""
+    row_count = 0
+    with temporary_directory("tiering-adopt-part-", stores.scratch_dir) as directory:
+        for _ in comparison.parts():
+            file = Path(directory) / f"{dataset.name}.parquet"
+            if comparison.write_differences(file, is_replacing=is_replacing):
+                result = load_file(stores, file, dataset.name, on_conflict="replace")
+                row_count += result.inserted + result.replaced
+    return row_count

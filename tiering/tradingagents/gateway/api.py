@@ -1,0 +1,283 @@
+"""What commands and flows do with a gateway: trim, bring everything back, and report.
+
+They need no connection to the gateway. They leave requests in its database, and it carries them out.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tiering import errors
+from tiering.policy.gateway import HotWindow, parse_gateway
+from tiering.policy.reader import suggest_name
+from tiering.policy.spans import LATEST, subtract_span
+from tiering.settings import Settings, read_policies
+from tiering.stores.opening import Stores
+from tiering.tradingagents.gateway.keeper import open_keeper
+from tiering.tradingagents.gateway.plan.stubs import trim_obstacle
+from tiering.tradingagents.gateway.protection import Protection, read_protection
+from tiering.tradingagents.gateway.rebuild import RebuildOptions, RebuildResult, StubRebuild
+from tiering.tradingagents.gateway.stores.server import NAME, UpstreamServer
+from tiering.tradingagents.gateway.stores.state import (
+    NEVER,
+    RECALL,
+    RECALLED,
+    SALVAGE,
+    TRIM,
+    TRIMMED,
+    GatewayState,
+    id_filter,
+)
+from tiering.tradingagents.gateway.traffic import RunningCommands
+from tiering.tradingagents.gateway.trim_proposals import propose_stubs
+from tiering.tradingagents.gateway.window_check import window_problem
+from tiering.tradingagents.originals.store import Originals, lock_originals
+from tiering.tradingagents.stubs.compare import compare_collection, find_mismatches, require_matching
+from tiering.tradingagents.stubs.plan.manifest import manifest_of
+from tiering.tradingagents.stubs.stores.record import StubRecord
+from tiering.tradingagents.stubs.stores.server import ServerStubs
+
+APPLICATION = "tiering trim"
+WAIT_SECONDS = 0.1
+LOCK_WAIT_SECONDS = 600
+"""How long a trim waits for a round of `tiering adopt follow`, or for a backup."""
+Progress = Callable[[int, str], None]
+"""Receives a number of further documents, and their collection."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrimResult:
+    """The result of trimming a collection.
+
+    Attributes:
+        postponed: documents that were in use, or have changed since they were verified. The next run tries again.
+        problem: why the collection cannot be trimmed.
+        unprotected: documents that stay until a restore of PostgreSQL could not lose them, for the reason `waits_for`.
+    """
+
+    collection: str
+    trimmed: int = 0
+    postponed: int = 0
+    problem: str = ""
+    unprotected: int = 0
+    waits_for: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RecallResult:
+    """The result of bringing a collection back."""
+
+    collection: str
+    recalled: int
+    given_up: int
+
+
+def windows_of(settings: Settings) -> dict[str, HotWindow]:
+    """Read the policy's section `hot_windows`, by namespace."""
+    return {
+        window.namespace: window for window in parse_gateway(read_policies(settings.policies), str(settings.policies))
+    }
+
+
+def scheduled_collections(settings: Settings) -> list[str]:
+    """List the collections that the flow trims: an operator has trimmed them, and has not brought them back since."""
+    if settings.platform_url is None:
+        return []
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
+        enabled = GatewayState(server).record().get("scheduled", ())
+    return [namespace for namespace in windows_of(settings) if namespace in enabled]
+
+
+def trim(
+    stores: Stores,
+    settings: Settings,
+    names: Sequence[str],
+    now: datetime,
+    progress: Progress,
+    *,
+    starts: bool = True,
+    is_unprotected: bool = False,
+) -> list[TrimResult]:
+    """Trim these collections, or all in the policy. With `starts`, schedule them; without, skip unscheduled ones.
+
+    Unless it `is_unprotected`, it takes only documents whose originals are backed up and older than the PITR window.
+
+    Raises:
+        BadArgument: the policy has no window for one of them.
+        StoreUnavailable: no gateway is running.
+        LeaseHeld: `tiering adopt` or another trim is still running after `LOCK_WAIT_SECONDS`.
+    """
+    windows, originals = windows_of(settings), Originals(stores)
+    if not windows:
+        hint = "See docs/tradingagents/gateway.md."
+        raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
+    names = _select_collections("trim", names, list(windows))
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
+        _require_gateway(server)
+        if starts:
+            originals.install()
+        with lock_originals(stores, LOCK_WAIT_SECONDS):
+            state = GatewayState(server)
+            _await_trims(server)  # those of a run that was killed
+            protection = Protection(LATEST, "") if is_unprotected else read_protection(stores, settings)
+            StubRecord(stores.warm).forget_ended()
+            enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}
+            problems = {name: window_problem(server, windows[name]) for name in names if name in enabled}
+            # A window that can match nothing is not scheduled. One that has stubs stays, so that the flow reports it.
+            idle = {name for name, problem in problems.items() if problem and not state.has_stub({"ns": name})}
+            state.put_record(scheduled=sorted(enabled - idle))
+            return [
+                TrimResult(name, problem=problem)
+                if problem
+                else _trim_collection(server, originals, windows[name], protection, now, progress)
+                for name, problem in problems.items()
+            ]
+
+
+def recall_all(
+    stores: Stores, settings: Settings, names: Sequence[str], progress: Progress, *, may_lose: bool = False
+) -> list[RecallResult]:
+    """Bring back every trimmed document of these collections, or of all, and stop trimming them. No gateway is needed.
+
+    With `may_lose`, give up documents whose original is in no tier, or which a unique index refuses.
+
+    Raises:
+        PermanentError: a recall failed. What is back stays back, so the call can be repeated.
+    """
+    originals = Originals(stores)
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
+        state, results = GatewayState(server), []
+        _drain_requests(server, originals, settings, lambda: None)
+        record = state.record()
+        stubs, stub_record = ServerStubs(server), StubRecord(stores.warm)
+        trimmed_names = {*stubs.namespaces(), *stub_record.identities()}
+        names = _select_collections("recall", names, sorted({*windows_of(settings), *trimmed_names}))
+        require_matching(stubs, stub_record, "bring back", trimmed_names.intersection(names))
+        if record:
+            state.put_record(scheduled=[name for name in record.get("scheduled", ()) if name not in names])
+        for name in names:
+            absent_filter, given_up = {"ns": name, "used_at": NEVER}, state.record().get("given_up", 0)
+            total = remaining = state.count_documents(absent_filter)
+
+            def advance(name: str = name) -> None:
+                nonlocal remaining
+                before, remaining = remaining, state.count_documents({"ns": name, "used_at": NEVER})
+                progress(before - remaining, name)
+
+            state.update_stubs(absent_filter | {"state": TRIMMED}, todo=SALVAGE if may_lose else RECALL, problem=None)
+            _drain_requests(server, originals, settings, advance)
+            for stub in list(state.find(absent_filter, "problem", limit=1)):
+                raise errors.PermanentError("bring back", name, stub.get("problem", "the request was lost"))
+            state.delete_stubs({"ns": name})
+            if name in trimmed_names:
+                stub_record.end(name, stub_record.names(name))
+                stub_record.put_identity(name, None)
+                stubs.unbind(name)
+            given_up = state.record().get("given_up", 0) - given_up
+            results.append(RecallResult(name, total - given_up, given_up))
+        return results
+
+
+def recall_stubs(stores: Stores, settings: Settings, stub_ids: Sequence[object]) -> int:
+    """Bring back the documents of some stubs, and count them. Raises PermanentError if that fails for any."""
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
+        state, chosen = GatewayState(server), {"_id": {"$in": stub_ids}, "state": TRIMMED}
+        _drain_requests(server, Originals(stores), settings, lambda: None)
+        count = state.count_documents(chosen)
+        state.update_stubs(chosen, todo=RECALL, problem=None)
+        _drain_requests(server, Originals(stores), settings, lambda: None)
+        for stub in list(state.find(chosen, "ns", "problem", limit=1)):
+            raise errors.PermanentError("bring back", stub["ns"], stub.get("problem", "the request was lost"))
+        return count
+
+
+def rebuild(
+    stores: Stores, settings: Settings, names: Sequence[str], options: RebuildOptions, now: datetime, progress: Progress
+) -> list[RebuildResult]:
+    """Rebuild the stubs of those of these collections, or of all, that are refused. Raises like `StubRebuild.run`."""
+    windows, originals = windows_of(settings), Originals(stores)
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
+        mismatches = find_mismatches(ServerStubs(server), StubRecord(stores.warm).identities())
+        names = _select_collections("rebuild the stubs of", names, sorted({*windows, *mismatches}))
+        state, results = GatewayState(server), []
+        for name in (name for name in names if name in mismatches):
+            results.append(StubRebuild(server, originals, name, windows.get(name), options, now).run(progress))
+            if results[-1].trimmed:
+                state.put_record(scheduled=sorted({*state.record().get("scheduled", ()), name}))
+        return results
+
+
+def _trim_collection(
+    server: UpstreamServer,
+    originals: Originals,
+    window: HotWindow,
+    protection: Protection,
+    now: datetime,
+    progress: Progress,
+) -> TrimResult:
+    namespace, state = window.namespace, GatewayState(server)
+    options = server.options([namespace]).get(namespace, {})
+    if problem := trim_obstacle(options, []) or trim_obstacle({}, server.indexes(namespace)):
+        return TrimResult(namespace, problem=problem)
+    server_stubs, record = ServerStubs(server), StubRecord(originals.stores.warm)
+    evidence, cause = compare_collection(server_stubs, namespace, record.identities().get(namespace))
+    if cause:
+        return TrimResult(namespace, problem=f"{cause}; run `tiering gateway rebuild`")
+    state.delete_stubs(
+        {"ns": namespace, "state": RECALLED, "used_at": {"$gt": NEVER, "$lte": subtract_span(now, window.unused)}}
+    )
+    proposed = trimmed = unprotected = 0
+    for stubs, waiting_count in propose_stubs(server, originals, window, now, protection.until):
+        unprotected += waiting_count
+        if not stubs:
+            continue
+        record.put_identity(namespace, evidence.uuids.stubs, has_stubs=bool(evidence.stubs))
+        record.add(namespace, [(manifest_of(stub), datetime.now(UTC)) for stub in stubs])
+        state.add(stubs)
+        _await_trims(server)
+        proposed += sum(stub["count"] for stub in stubs)
+        trimmed += (count := state.count_documents(id_filter(stubs)))
+        progress(count, namespace)
+    require_matching(server_stubs, record, "trim", [namespace])
+    return TrimResult(namespace, trimmed, proposed - trimmed, "", unprotected, protection.reason if unprotected else "")
+
+
+def _await_trims(server: UpstreamServer) -> None:
+    while GatewayState(server).has_stub({"todo": TRIM}):
+        _require_gateway(server)
+        time.sleep(WAIT_SECONDS)
+
+
+def _require_gateway(server: UpstreamServer) -> None:
+    if not server.gateways():
+        hint = "Start `tiering gateway`, and connect the application to it; see docs/tradingagents/gateway.md."
+        raise errors.StoreUnavailable("trim", NAME, "no gateway is running", hint)
+
+
+def _drain_requests(
+    server: UpstreamServer, originals: Originals, settings: Settings, advance: Callable[[], None]
+) -> None:
+    """Wait until all requests are carried out. If no gateway is running, do that here."""
+    while GatewayState(server).has_stub({"todo": {"$exists": True}}):
+        if not server.gateways():
+            with (
+                suppress(errors.LeaseHeld),
+                open_keeper(settings.platform_url, lambda: originals, RunningCommands()) as keeper,
+            ):
+                while keeper.serve_requests():
+                    advance()
+        time.sleep(3 * WAIT_SECONDS)
+        advance()
+
+
+def _select_collections(operation: str, names: Sequence[str], known_names: Sequence[str]) -> Sequence[str]:
+    for name in names:
+        if name not in known_names:
+            raise errors.BadArgument(
+                operation, name, "the policy's section `hot_windows` lacks it", suggest_name(name, known_names)
+            )
+    return names or known_names

@@ -1,0 +1,148 @@
+"""Keep the markers in step with the stubs, and refuse the collections for which somebody else has changed either."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from tiering import errors
+from tiering.tradingagents.gateway.plan.commands import StubCatalog, reach_of
+from tiering.tradingagents.gateway.plan.stubs import Document
+from tiering.tradingagents.gateway.stores.server import UpstreamServer
+from tiering.tradingagents.gateway.stores.state import ANY_DOCUMENT, GatewayState, Stub, id_filter
+from tiering.tradingagents.stubs.compare import find_mismatches, require_matching
+from tiering.tradingagents.stubs.plan.comparison import MARKERS, STATE_DATABASE, RecordedIdentity, mismatch_error
+from tiering.tradingagents.stubs.plan.manifest import Manifest, manifest_of
+from tiering.tradingagents.stubs.stores.record import StubRecord
+from tiering.tradingagents.stubs.stores.server import ABSENT, STUBS, ServerStubs, marker_of
+
+LEDGER_POLL_SECONDS, LEDGER_WAIT_SECONDS = 5.0, 5.0
+
+
+class StubGuard:
+    """Thread-safe. Only a thread of its own reads the ledger, so nothing here waits for PostgreSQL.
+
+    Attributes:
+        mismatches: namespace → why it is refused. Replaced, never changed.
+    """
+
+    def __init__(self, server: UpstreamServer, on_change: Callable[[], None]) -> None:
+        self._stubs, self._state, self._on_change = ServerStubs(server), GatewayState(server), on_change
+        self.mismatches: Mapping[str, str] = {}
+        self._lock, self._closed, self._has_polled = threading.RLock(), threading.Event(), threading.Event()
+        self._namespaces, self._identities = self._stubs.namespaces(), dict[str, RecordedIdentity]()
+        self._catalog: object = None
+        self._marker_counts, self._stub_count = Counter[str](), 0
+        self._kept_for_dump = set(self._namespaces)
+
+    def start(self, open_record: Callable[[], StubRecord]) -> None:
+        """Compare for the first time, and write the markers that a crash or an earlier release has left out."""
+        threading.Thread(target=self._poll_ledger, args=(open_record,), name="stub record", daemon=True).start()
+        if not self._namespaces:  # only the ledger can tell an untrimmed server from one that has lost every trace
+            self._has_polled.wait(LEDGER_WAIT_SECONDS)
+        self.check()
+        for namespace in self._namespaces - self.mismatches.keys():
+            self._bind(namespace)
+
+    def close(self) -> None:
+        """Stop reading the ledger."""
+        self._closed.set()
+
+    def discover(self) -> None:
+        """Look for restored markers in all databases."""
+        with self._lock:
+            self._namespaces = self._stubs.namespaces()
+
+    def check(self) -> None:
+        """Compare stubs and markers again if a UUID, a header or a count has changed, other than by us."""
+        with self._lock:
+            identities, names = self._identities, dict[str, list[str]]()
+            for database, _, name in (ns.partition(".") for ns in sorted({*self._namespaces, *identities})):
+                names.setdefault(database, [MARKERS]).append(name)
+            catalog = (
+                identities,
+                self._stubs.read_uuids(STATE_DATABASE, ["stubs"]),
+                [(self._stubs.read_uuids(db, names[db]), self._stubs.headers(db)) for db in names],
+            )
+            marker_counts = Counter({db: self._stubs.count(f"{db}.{MARKERS}") for db in names})
+            growth = self._stubs.count(STUBS) - self._stub_count
+            is_same = (catalog, marker_counts) == (self._catalog, self._marker_counts)
+            if not is_same or growth < 0 or (growth and self.mismatches):
+                mismatches = find_mismatches(self._stubs, identities)
+                self._on_change()  # before a collection is served again
+                self.mismatches, self._catalog, self._marker_counts = mismatches, catalog, marker_counts
+            self._stub_count += growth
+
+    def require_intact(self, namespace: str) -> None:
+        """Raise PermanentError unless a collection and its stubs belong together right now."""
+        self.check()
+        if cause := self.mismatches.get(namespace):
+            raise mismatch_error("serve", namespace, cause)
+
+    def admit(self, command: Document, catalog: StubCatalog, is_allowed: Callable[[str], bool]) -> None:
+        """Raise PermanentError if a command could touch a refused collection, which may lack any document."""
+        if mismatches := self.mismatches:
+            indexes = {namespace: [{"name": "", "key": {}, "unique": True}] for namespace in mismatches}
+            unknown = replace(catalog, summaries=dict.fromkeys(mismatches, ANY_DOCUMENT), indexes=indexes)
+            for namespace in filter(is_allowed, reach_of(command, unknown)):
+                raise mismatch_error("serve", namespace, mismatches[namespace])
+
+    def prepare_change(self, namespace: str) -> None:
+        """Like `require_intact`, before a trim or recall. After a restore that left it intact, bind it anew."""
+        with self._lock:
+            self._namespaces.add(namespace)
+            self.require_intact(namespace)
+            if not self._stubs.is_bound(namespace):
+                self._bind(namespace)
+
+    def mark(self, namespace: str, stub: Stub, manifest: Manifest) -> None:
+        """Write the marker of a stub."""
+        with self._lock:
+            added_count = self._stubs.put_markers(namespace, [marker_of(stub["_id"], manifest)])
+            self._marker_counts[namespace.partition(".")[0]] += added_count
+
+    def unmark(self, namespace: str, stubs: Sequence[Stub], *, is_dumping: bool = False) -> None:
+        """Remove the markers of stubs whose documents are back. A running dump may lack those, and needs them."""
+        with self._lock:
+            if is_dumping:
+                self._kept_for_dump.add(namespace)
+                self._stubs.set_recalled(namespace, id_filter(stubs), is_recalled=True)
+            else:
+                self._remove_markers(namespace, id_filter(stubs))
+
+    def remove_dump_markers(self, is_dumping: Callable[[], bool]) -> None:
+        """Remove the markers that were kept for a dump, once it has ended."""
+        with self._lock:
+            if self._kept_for_dump and not is_dumping():
+                for namespace in filter(self._stubs.is_bound, self._kept_for_dump):
+                    self._remove_markers(namespace, {"recalled": True})
+                self._kept_for_dump.clear()
+
+    def _remove_markers(self, namespace: str, only: Document) -> None:
+        self._marker_counts[namespace.partition(".")[0]] -= self._stubs.remove_markers(namespace, only)
+
+    def _bind(self, namespace: str) -> None:
+        self._state.install()  # the stubs may have been dropped while there were none
+        evidence = self._stubs.evidence(namespace)
+        counts = {marker["_id"]: marker["count"] for marker in evidence.markers if not marker.get("recalled")}
+        if unmarked := [stub for stub in evidence.trimmed if counts.get(stub["_id"]) != stub["count"]]:
+            stubs = self._stubs.find(namespace, id_filter(unmarked) | ABSENT, "manifest", "refs")
+            self._stubs.put_markers(namespace, (marker_of(stub["_id"], manifest_of(stub)) for stub in stubs))
+        if evidence.bound != evidence.uuids:
+            self._stubs.bind(namespace)
+        self._state.update_stubs({"ns": namespace, **ABSENT}, origin=self._state.origin(namespace))
+
+    def _poll_ledger(self, open_record: Callable[[], StubRecord]) -> None:
+        """Read what the ledger expects, and once record the stubs that it lacks. Recalls report if it is away."""
+        unrecorded = set(self._namespaces)
+        while True:
+            with suppress(errors.TieringError):
+                self._identities = open_record().identities()
+                require_matching(self._stubs, open_record(), "record", unrecorded - self.mismatches.keys())
+                unrecorded = set()
+            self._has_polled.set()
+            if self._closed.wait(LEDGER_POLL_SECONDS):
+                return

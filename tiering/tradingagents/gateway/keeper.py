@@ -1,0 +1,340 @@
+"""Trim and recall. One `StubKeeper` per server does both, under one lock; every step can be killed and repeated."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Any
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.model.text import plural
+from tiering.tradingagents.gateway.guard import StubGuard
+from tiering.tradingagents.gateway.plan.commands import StubCatalog
+from tiering.tradingagents.gateway.plan.filters import stub_query
+from tiering.tradingagents.gateway.plan.stubs import StubSummary, narrow_times, trim_obstacle
+from tiering.tradingagents.gateway.stores.server import KEEPER, NAME, UpstreamServer
+from tiering.tradingagents.gateway.stores.state import (
+    NEVER,
+    PROPOSED,
+    RECALLED,
+    SALVAGE,
+    TRIM,
+    TRIMMED,
+    TRIMMING,
+    GatewayState,
+    Stub,
+    id_filter,
+    ids_of,
+    trimmed_fields,
+)
+from tiering.tradingagents.gateway.traffic import RunningCommands
+from tiering.tradingagents.originals.plan import VersionReference, batch_by_size
+from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.stubs.plan.manifest import Manifest, StubMember, manifest_of, pack_manifest, unpack_refs
+from tiering.tradingagents.stubs.resolve import ResolvedStub, StubResolver
+from tiering.tradingagents.stubs.stores.record import StubRecord
+
+STUBS_AT_ONCE = 500
+_SEE_GUIDE = "See docs/tradingagents/gateway.md#when-a-recall-fails."
+_REQUESTED = {"todo": {"$exists": True}}
+
+
+def digest_of(documents: Iterable[bytes]) -> bytes:
+    """Hash the documents of a stub."""
+    return hashlib.sha256(b"".join(documents)).digest()
+
+
+@contextmanager
+def open_keeper(
+    url: SecretStr | None, originals: Callable[[], Originals], traffic: RunningCommands
+) -> Iterator[StubKeeper]:
+    """Become a server's only keeper, and finish what an earlier one left.
+
+    The server lists a killed keeper's connections until it has run their last command. So once none is listed, no
+    earlier delete can arrive after one of our recalls.
+
+    Raises:
+        LeaseHeld: another keeper is connected.
+    """
+    with closing(UpstreamServer(url, KEEPER + secrets.token_hex(4))) as server:
+        if other_hosts := server.gateways():
+            raise errors.LeaseHeld("serve", NAME, f"another gateway is connected from {other_hosts[0]}")
+        with closing(StubKeeper(server, originals, traffic)) as keeper:
+            keeper.guard.start(lambda: StubRecord(originals().stores.warm))
+            yield keeper
+
+
+class StubKeeper:
+    """Thread-safe. After it has lost the server it refuses all work, and must be opened again.
+
+    Attributes:
+        recalls: namespace → a number that changes once recalled documents are back. Replaced, never changed.
+    """
+
+    def __init__(self, server: UpstreamServer, originals: Callable[[], Originals], traffic: RunningCommands) -> None:
+        self.server, self.state, self.traffic, self._originals = server, GatewayState(server), traffic, originals
+        self.address = server.address()
+        self.recalls: Mapping[str, int] = {}
+        self._moving, self._publishing = threading.Lock(), threading.RLock()
+        self._is_lost = False
+        self._catalog: StubCatalog | None = None
+        self._summaries: Mapping[str, StubSummary] = {}
+        self.state.install()
+        self.guard = StubGuard(server, self._reload_summaries)
+        self.state.delete_stubs({"todo": TRIM, "state": PROPOSED})
+        for stub in self.state.find({"todo": TRIM, "state": TRIMMING}, "ns", "ids", "refs", "manifest"):
+            self._settle_interrupted_trim(stub)
+        self._counted = self._summarised = self.state.count()
+
+    def close(self) -> None:
+        """Refuse further work, and wait for the current step."""
+        self._is_lost = True
+        self.guard.close()
+        with self._moving:
+            pass
+
+    def check(self) -> None:
+        """Raise StoreUnavailable if the server was restored, has failed over, or has had another keeper."""
+        with self._publishing:
+            if self._is_lost or (self.state.record().get("version"), self.server.address()) != (
+                self._version,
+                self.address,
+            ):
+                self._is_lost = True
+                raise _keeper_lost_error()
+        self.guard.check()
+
+    def catalog(self) -> StubCatalog:
+        """Return what the analysis of a command needs."""
+        if catalog := self._catalog:
+            return catalog
+        with self._publishing:
+            if self._catalog is None:
+                indexes = {namespace: self.server.indexes(namespace) for namespace in self._summaries}
+                self._catalog = StubCatalog(self._summaries, indexes, self.server.options(self._summaries))
+            return self._catalog
+
+    def forget_catalog(self) -> None:
+        """Have the next command read indexes and views again."""
+        with self._publishing:
+            self._catalog = None
+
+    def refresh(self) -> None:
+        """Notice what was changed past the gateway: indexes, views, and stubs that a restore has added."""
+        self.forget_catalog()
+        last_count, self._counted = self._counted, self.state.count()
+        if last_count == self._counted != self._summarised:  # once their number has stopped changing
+            self._summarised = self._counted
+            self._reload_summaries()
+        self.guard.discover()
+        self.guard.remove_dump_markers(lambda: self.traffic.is_dumping(self.server))
+
+    def warm_up(self) -> None:
+        """Load the query engine by looking for nothing, so that the first recall does not wait for that."""
+        with self._moving, suppress(errors.TieringError):
+            if not self._is_lost:
+                now = datetime.now(UTC)
+                self._originals().find("", [VersionReference("", now, "", "", 0)], now)
+
+    def serve_requests(self) -> bool:
+        """Do one step of what other processes have asked for, and return whether there was any."""
+        for request in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
+            namespace, todo = request["ns"], request["todo"]
+            part = next(batch_stubs(self.state.find({"ns": namespace, "todo": todo}, "size", limit=STUBS_AT_ONCE)), [])
+            if todo == TRIM:
+                with self._moving, self._guard_write():
+                    self._trim(namespace, part)
+                return True
+            try:
+                self.put_back(namespace, part, datetime.now(UTC), may_lose=todo == SALVAGE)
+            except errors.TieringError as exc:
+                is_partial = isinstance(exc, errors.VerificationError)
+                failed = id_filter(part) if is_partial else {"ns": namespace, "todo": todo}
+                self.state.update_stubs(failed, todo=None, problem=str(exc))
+            return True
+        return False
+
+    def put_back(
+        self,
+        namespace: str,
+        part: Sequence[Stub],
+        now: datetime,
+        *,
+        used_at: datetime | None = None,
+        may_lose: bool = False,
+    ) -> None:
+        """Insert the documents of one of `batch_stubs`, and record `used_at` or `now` as the time of their use.
+
+        A stub of which some originals are in no tier stays for those alone, so the caller must look for stubs again.
+
+        Raises:
+            VerificationError: no original of these stubs is in any tier.
+        """
+        with self._moving:
+            if self._is_lost:
+                raise _keeper_lost_error()
+            self.guard.prepare_change(namespace)
+            stubs = list(
+                self.state.find(id_filter(part), "state", "count", "ids", "refs", "manifest", "first", "is_dated")
+            )
+            if any(stub["state"] in (PROPOSED, TRIMMING) for stub in stubs):  # not ours: a trim ends under this lock
+                self._is_lost = True
+                raise _keeper_lost_error()
+            if not (stubs := [stub for stub in stubs if stub["state"] == TRIMMED]):
+                return  # another client was faster
+            stores = self._originals().stores
+            resolver = StubResolver(stores, namespace, now, has_documents=True)
+            whole, partial = list[Stub](), list[Stub]()
+            for stub, resolved in zip(stubs, resolver.resolve(map(manifest_of, stubs)), strict=True):
+                stub |= {"resolved": resolved, "lost_ids": self._lost_ids(namespace, stub, resolved)}
+                if may_lose or not stub["lost_ids"]:
+                    whole.append(stub)
+                elif resolved.found:
+                    partial.append(stub)
+            if not (whole or partial):
+                lost_ids = [key for stub in stubs for key in stub["lost_ids"]]
+                cause = f"no tier has {plural(len(lost_ids), 'original')}, such as that of _id {lost_ids[0]}"
+                raise errors.VerificationError("recall into", namespace, cause, _SEE_GUIDE)
+            with self._guard_write(errors.TransientError):
+                self._insert(namespace, stubs, may_lose)
+                # Other clients go ahead when they see the last change, so the wait for the replicas comes first.
+                self.state.update_stubs(id_filter(whole), is_durable=True, recalled_at=datetime.now(UTC))
+                self.guard.unmark(namespace, whole, is_dumping=self.traffic.is_dumping(self.server))
+                self.state.update_stubs(
+                    id_filter(whole), state=RECALLED, used_at=used_at or now, refs=None, manifest=None, todo=None
+                )
+                remainders = [self._keep_lost(namespace, stub) for stub in partial]
+            with suppress(errors.TieringError):  # the next comparison makes up for it
+                record = StubRecord(stores.warm)
+                record.add(namespace, [(manifest, now) for manifest in remainders])
+                record.end(namespace, [stub["resolved"].manifest.name for stub in (*whole, *partial)])
+
+    def _lost_ids(self, namespace: str, stub: Stub, resolved: ResolvedStub) -> list[Any]:
+        """List the documents that are neither in a tier nor on the server."""
+        ids = _select_ids(stub, resolved.manifest, resolved.missing) if resolved.missing else []
+        present_ids = self.server.existing_ids(namespace, ids)
+        return [key for key in ids if key not in present_ids]
+
+    def _insert(self, namespace: str, stubs: Sequence[Stub], may_lose: bool) -> None:
+        rows = sorted((row for stub in stubs for row in stub["resolved"].found), key=lambda row: row.ref.id)
+        self.state.update_stubs(id_filter(stubs), census=None)  # or a count could see documents twice
+        refused = self.server.reinsert(namespace, [row.document for row in rows]) if rows else []
+        if refused and not may_lose:
+            cause = f"a unique index refuses {plural(len(refused), 'trimmed document')}, such as _id {refused[0]}"
+            hint = f"The same key was written past the gateway. {_SEE_GUIDE}"
+            raise errors.AlreadyExists("recall into", namespace, cause, hint)
+        self.recalls = {**self.recalls, namespace: self.recalls.get(namespace, 0) + 1}
+        self.traffic.counts["recalled_documents"] += len(rows) - len(refused)
+        if lost_count := may_lose and len(refused) + sum(stub["count"] for stub in stubs) - len(rows):
+            self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
+
+    def _keep_lost(self, namespace: str, stub: Stub) -> Manifest:
+        """Reduce a stub to the documents that were not found, so that fewer commands reach it."""
+        resolved: ResolvedStub = stub["resolved"]
+        remainder = resolved.manifest.without([row.ref for row in resolved.found])
+        changes = trimmed_fields(_select_ids(stub, resolved.manifest, remainder.members))
+        del changes["todo"]  # a request fails at its next step, with the cause
+        changes |= narrow_times(stub, [member.at for member in resolved.missing])
+        self.state.update_stubs(id_filter([stub]), is_durable=True, manifest=pack_manifest(remainder), **changes)
+        self.guard.mark(namespace, stub, remainder)
+        return remainder
+
+    def _trim(self, namespace: str, part: Sequence[Stub]) -> None:
+        """Carry out proposals, except those whose documents are in use or have changed since they were verified."""
+        stub_filter = id_filter(part)
+        try:
+            self.guard.prepare_change(namespace)
+        except errors.PermanentError:  # the run that has proposed them reports it
+            self.state.delete_stubs(stub_filter)
+            return
+        with self._publishing:
+            summaries = dict(self._summaries)
+            if not self.state.has_stub({"ns": namespace, "used_at": {"$gte": NEVER}}):
+                summaries.pop(namespace, None)  # from here on, the policy's current fields count
+            self._publish_summaries(_merge_summaries(summaries, self.state.find(stub_filter, "ns", "summary")))
+        # From here on, a command that reaches them waits for our lock.
+        self.state.update_stubs(stub_filter, used_at=NEVER, origin=self.state.origin(namespace))
+        if busy_reach := self.traffic.reach_in_use(self.server, self.catalog(), namespace):
+            self.state.delete_stubs(stub_filter | stub_query(namespace, busy_reach))
+        catalog = self.catalog()
+        if trim_obstacle(catalog.options.get(namespace, {}), catalog.indexes[namespace]):
+            self.state.delete_stubs(stub_filter)
+        for stub in self.state.find(stub_filter, "ns", "ids", "refs", "manifest", "digest"):
+            documents = self.server.read(namespace, stub["ids"])
+            if digest_of(documents) != stub["digest"]:
+                self.state.delete_stubs(id_filter([stub]))
+            elif self.state.update_stubs(id_filter([stub]), state=TRIMMING):  # or its run's successor has withdrawn it
+                self._remove_documents(stub, documents)
+
+    def _remove_documents(self, stub: Stub, documents: Sequence[bytes]) -> None:
+        """Write the marker first, so that a dump that begins later has it. For one that is running, delete nothing."""
+        namespace, manifest = stub["ns"], manifest_of(stub)
+        self.guard.mark(namespace, stub, manifest)
+        is_dumping = self.traffic.is_dumping(self.server)
+        if not is_dumping and self.server.remove_unchanged(namespace, stub["ids"], documents) == len(documents):
+            self.state.update_stubs(id_filter([stub]), manifest=pack_manifest(manifest), **trimmed_fields(stub["ids"]))
+        elif remainder := self._settle_interrupted_trim(stub):
+            self.guard.mark(namespace, stub, remainder)
+
+    def _settle_interrupted_trim(self, stub: Stub) -> Manifest | None:
+        """End a trim that was interrupted, or met a direct client's write: the stub keeps what is absent."""
+        present_ids = self.server.existing_ids(stub["ns"], stub["ids"])
+        refs = dict(zip(stub["ids"], unpack_refs(stub["refs"]), strict=True))
+        if absent_ids := [key for key in refs if key not in present_ids]:
+            remainder = manifest_of(stub).without([ref for key, ref in refs.items() if key in present_ids])
+            changes = trimmed_fields(absent_ids) | ({"census": None} if present_ids else {})
+            self.state.update_stubs(id_filter([stub]), manifest=pack_manifest(remainder), **changes)
+            return remainder
+        self.guard.unmark(stub["ns"], [stub])
+        self.state.update_stubs(id_filter([stub]), state=PROPOSED)
+        self.state.delete_stubs(id_filter([stub]))
+        return None
+
+    def _reload_summaries(self) -> None:
+        with self._publishing:
+            self._publish_summaries(_merge_summaries(self._summaries, self.state.summaries()))
+
+    def _publish_summaries(self, summaries: Mapping[str, StubSummary]) -> None:
+        with self._publishing:
+            self._summaries, self._catalog, self._version = summaries, None, secrets.token_hex(8)
+            self.state.put_record(version=self._version)
+
+    @contextmanager
+    def _guard_write(self, fatal: type[Exception] = Exception) -> Iterator[None]:
+        """Give up being the keeper after an error that leaves open whether a write will take effect."""
+        try:
+            self.check()
+            yield
+        except fatal:
+            self._is_lost = True
+            raise
+
+
+def _merge_summaries(base: Mapping[str, StubSummary], stubs: Iterable[Mapping[str, Any]]) -> dict[str, StubSummary]:
+    summaries = dict(base)
+    for stub in stubs:
+        summary = StubSummary(**stub["summary"])
+        summaries[stub["ns"]] = summaries.get(stub["ns"], summary) | summary
+    return summaries
+
+
+def _select_ids(stub: Stub, manifest: Manifest, members: Iterable[StubMember]) -> list[Any]:
+    ids = dict(zip(manifest.members, ids_of(stub), strict=True))
+    return [ids[member] for member in members]
+
+
+def batch_stubs(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:
+    """Group stubs so that each group's documents fit into memory."""
+    return batch_by_size(stubs, lambda stub: stub["size"])
+
+
+def _keeper_lost_error() -> errors.StoreUnavailable:
+    return errors.StoreUnavailable(
+        "serve", NAME, "it was interrupted, restored or failed over", "The gateway reconnects."
+    )

@@ -1,0 +1,133 @@
+"""Reduce a MongoDB filter to a condition on stubs that is never narrower than the filter.
+
+Only `$and`, `$or`, `$eq`, `$in` and comparisons are read. Any other clause is taken to match every document.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from tiering.tradingagents.gateway.plan.id_runs import entries_for
+from tiering.tradingagents.gateway.plan.stubs import Document, StubSummary, hash_token, kind_of
+
+Box = dict[tuple[str, str], Any]
+"""Constraints that all hold: ("$in", field) → a set of values, and ("$gte" or "$lte", kind) → a bound on the time."""
+Reach = list[Box]
+"""Alternatives. Empty if no trimmed document can match."""
+
+EVERYTHING: Reach = [{}]
+_BOUNDS = {"$gt": "$gte", "$gte": "$gte", "$lt": "$lte", "$lte": "$lte"}
+_BOXES_MAX, _VALUES_MAX = 8, 20_000
+
+
+def reach_of_filter(query: Any, summary: StubSummary, is_collated: bool = False) -> Reach:
+    """Return which trimmed documents a filter can match. With a collation, nothing is concluded from text."""
+    reach = EVERYTHING
+    for field, test in query.items() if isinstance(query, dict) else ():
+        if field == "$or" and isinstance(test, list):
+            reach = intersect_reaches(
+                reach, unite_reaches(reach_of_filter(clause, summary, is_collated) for clause in test)
+            )
+        elif field == "$and" and isinstance(test, list):
+            for clause in test:
+                reach = intersect_reaches(reach, reach_of_filter(clause, summary, is_collated))
+        elif field and (field in ("_id", summary.time) or field in summary.fields):
+            for operator, operand in operators_of(test).items():
+                reach = intersect_reaches(reach, _reach_of_operator(field, operator, operand, summary, is_collated))
+    return reach
+
+
+def intersect_reaches(first: Reach, second: Reach) -> Reach:
+    """Intersect two reaches."""
+    if first is EVERYTHING or not second:
+        return second
+    return unite_reaches([[_intersect_boxes(left, right) for left in first for right in second]])
+
+
+def unite_reaches(reaches: Iterable[Reach]) -> Reach:
+    """Unite reaches. Many alternatives are widened to a few, which keeps the query for stubs small."""
+    boxes = [box for reach in reaches for box in reach]
+    if not all(boxes):
+        return EVERYTHING
+    if len(boxes) <= _BOXES_MAX:
+        return boxes
+    by_keys: dict[frozenset[tuple[str, str]], list[Box]] = {}
+    for box in boxes:
+        by_keys.setdefault(frozenset(box), []).append(box)
+    return [_bounding_box(group) for group in (by_keys.values() if len(by_keys) <= _BOXES_MAX else [boxes])]
+
+
+def stub_query(namespace: str, reach: Reach) -> dict[str, Any]:
+    """Translate a reach that is not empty into a filter on the collection of stubs."""
+    alternatives = []
+    for box in reach:
+        conditions: list[Document] = []
+        for (operator, field), operand in box.items():
+            if operator != "$in":
+                conditions.append({"last" if operator == "$gte" else "first": {operator: operand}})
+            elif len(operand) > _VALUES_MAX:
+                continue
+            elif field == "_id":
+                conditions.append({"ids": {"$in": entries_for(operand)}})
+            else:
+                conditions.append({"tokens": {"$in": [hash_token(namespace, field, value) for value in operand]}})
+        if not conditions:
+            return {"ns": namespace}
+        alternatives.append({"$and": conditions})
+    return {"ns": namespace, "$or": alternatives}
+
+
+def operators_of(test: Any) -> Document:
+    """Return a test as operators. A document that begins with another name, or like a DBRef, is a value."""
+    first_key = next(iter(test), "") if isinstance(test, dict) else ""
+    return test if first_key.startswith("$") and first_key not in ("$ref", "$id", "$db") else {"$eq": test}
+
+
+def _reach_of_operator(field: str, operator: str, operand: Any, summary: StubSummary, is_collated: bool) -> Reach:
+    values = operand if operator == "$in" and isinstance(operand, list) else [operand]
+    kinds = [kind for value in values if (kind := kind_of(value)) and not (is_collated and isinstance(value, str))]
+    if len(kinds) < len(values) or (operator not in ("$eq", "$in") and operator not in _BOUNDS):
+        return EVERYTHING
+    sides = [_BOUNDS[operator]] if operator in _BOUNDS else ["$gte", "$lte"]
+    if field in ("_id", summary.time):
+        extents = summary.ids if field == "_id" else summary.times
+        matches = [
+            (kind, value)
+            for kind, value in zip(kinds, values, strict=True)
+            if (ends := extents.get(kind)) and all(ends[1] >= value if s == "$gte" else ends[0] <= value for s in sides)
+        ]
+        if field == summary.time:
+            return unite_reaches([{(side, kind): value for side in sides}] for kind, value in matches)
+        values = [value for _, value in matches]
+    if not values:
+        return []
+    return EVERYTHING if operator in _BOUNDS else [{("$in", field): frozenset(values)}]
+
+
+def _intersect_boxes(first: Box, second: Box) -> Box:
+    box = first | second
+    for key in first.keys() & second.keys():
+        pair = first[key], second[key]
+        # Sets are not intersected: an array can equal a value of each.
+        if key[0] == "$in":
+            box[key] = min(pair, key=len)
+        elif key[0] == "$gte":
+            box[key] = max(pair)
+        else:
+            box[key] = min(pair)
+    return box
+
+
+def _bounding_box(boxes: list[Box]) -> Box:
+    hull: Box = {}
+    for key in boxes[0]:
+        if all(key in box for box in boxes):
+            values = [box[key] for box in boxes]
+            if key[0] == "$in":
+                hull[key] = frozenset().union(*values)
+            elif key[0] == "$gte":
+                hull[key] = min(values)
+            else:
+                hull[key] = max(values)
+    return hull

@@ -1,0 +1,47 @@
+"""List a stub's `_id`s in few index entries: a bulk insert makes consecutive ObjectIds, and one entry names a run.
+
+A run has one of `RUN_LENGTHS` and begins at a multiple of it, so an `_id` is found by looking for three entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from tiering.tradingagents.gateway.plan.stubs import OBJECT_ID, kind_of
+
+RUN_LENGTHS = (64, 8)
+
+
+def pack_ids(ids: Sequence[Any]) -> list[Any]:
+    """Replace the runs among sorted `_id`s by their entries, which are bytes, unlike any `_id` in a stub."""
+    numbers = [int.from_bytes(key.binary) if kind_of(key) == OBJECT_ID else -1 for key in ids]
+    entries, place = [], 0
+    while place < len(ids):
+        first = numbers[place]
+        aligned = (length for length in RUN_LENGTHS if first % length == 0)
+        length = next((n for n in aligned if numbers[place : place + n] == list(range(first, first + n))), 1)
+        entries.append(ids[place] if length == 1 else _run_entry(first, length))
+        place += length
+    return entries
+
+
+def unpack_ids(entries: Iterable[Any], object_id: Callable[[bytes], Any]) -> Iterator[Any]:
+    """Reverse `pack_ids`."""
+    for entry in entries:
+        if isinstance(entry, bytes):
+            first = int.from_bytes(entry[:12])
+            yield from (object_id((first + offset).to_bytes(12)) for offset in range(entry[12]))
+        else:
+            yield entry
+
+
+def entries_for(ids: Iterable[Any]) -> list[Any]:
+    """Return every entry that can stand for one of these `_id`s."""
+    entries = list(ids)
+    numbers = [int.from_bytes(key.binary) for key in entries if kind_of(key) == OBJECT_ID]
+    return [*entries, *{_run_entry(number, length) for number in numbers for length in RUN_LENGTHS}]
+
+
+def _run_entry(number: int, length: int) -> bytes:
+    return (number - number % length).to_bytes(12) + bytes([length])

@@ -1,0 +1,177 @@
+"""Rebuild the stubs of a collection from its markers and the ledger's record. It can be killed and repeated.
+
+The header says that a rebuild is running, so the gateway refuses the collection and leaves its stubs alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from operator import itemgetter
+
+from tiering import errors
+from tiering.model.originals import Original
+from tiering.model.text import plural
+from tiering.policy.gateway import HotWindow
+from tiering.tradingagents.gateway.keeper import batch_stubs
+from tiering.tradingagents.gateway.plan.stubs import Document, token_fields, trim_obstacle
+from tiering.tradingagents.gateway.stores import codec
+from tiering.tradingagents.gateway.stores.server import UpstreamServer
+from tiering.tradingagents.gateway.stores.state import NEVER, GatewayState, Stub, id_filter, trimmed_fields
+from tiering.tradingagents.gateway.trim_proposals import stub_of
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.stubs.compare import record_stubs, require_matching
+from tiering.tradingagents.stubs.plan.comparison import MARKERS, WRITING_MARKERS, WRITING_STUBS
+from tiering.tradingagents.stubs.plan.manifest import build_manifest, pack_manifest
+from tiering.tradingagents.stubs.resolve import ResolvedStub, StubResolver
+from tiering.tradingagents.stubs.stores.record import StubRecord
+from tiering.tradingagents.stubs.stores.server import ServerStubs, marker_of, new_stub_id
+
+_OPERATION = "rebuild the stubs of"
+_LOSS_HINT = "If PostgreSQL was restored, recover it to a later time. Otherwise --accept-loss goes on without them."
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildOptions:
+    """What the operator says about a collection without markers, and whether lost documents are given up.
+
+    Attributes:
+        dumped_at: when its dump began.
+        is_complete: it lacks no document.
+    """
+
+    dumped_at: datetime | None = None
+    is_complete: bool = False
+    may_lose: bool = False
+
+
+@dataclass(slots=True)
+class RebuildResult:
+    """The documents that were trimmed at the time of the collection's dump, by what has become of them."""
+
+    collection: str
+    trimmed: int = 0
+    in_mongodb: int = 0
+    erased: int = 0
+    given_up: int = 0
+
+
+@dataclass
+class StubRebuild:
+    """The rebuild of one collection. The caller holds `lock_originals`. Without a window, documents are put back."""
+
+    server: UpstreamServer
+    originals: Originals
+    namespace: str
+    window: HotWindow | None
+    options: RebuildOptions
+    now: datetime
+
+    def __post_init__(self) -> None:
+        self._stubs, self._state = ServerStubs(self.server), GatewayState(self.server)
+        self._record, self._result = StubRecord(self.originals.stores.warm), RebuildResult(self.namespace)
+
+    def run(self, progress: Callable[[int, str], None]) -> RebuildResult:
+        """Replace the stubs.
+
+        Raises:
+            BadArgument: the collection has no markers, and the options do not say what it lacks.
+            VerificationError: a stub is not recorded, or an original is in no tier.
+        """
+        namespace, stubs, record = self.namespace, self._stubs, self._record
+        markers = self._prepare_markers()
+        self._state.discard_stubs(namespace)
+        resolver = StubResolver(self.originals.stores, namespace, self.now)
+        resolved = resolver.resolve(record.manifests(namespace, [marker["manifest"] for marker in markers]))
+        sized = (
+            {"_id": marker["_id"], "resolved": stub, "size": sum(row.ref.size for row in stub.found)}
+            for marker, stub in zip(markers, resolved, strict=True)
+        )
+        for part in batch_stubs(sized):
+            self._rebuild_part(part)
+            progress(sum(len(stub["resolved"].found) for stub in part), namespace)
+        stubs.bind(namespace)
+        require_matching(stubs, record, _OPERATION, [namespace])
+        return self._result
+
+    def _prepare_markers(self) -> list[Document]:
+        """Leave exactly the markers that need a stub, and return them, newest first."""
+        namespace, stubs, record = self.namespace, self._stubs, self._record
+        evidence = stubs.evidence(namespace)
+        record_stubs(stubs, record, namespace, [stub["_id"] for stub in evidence.trimmed])  # for other dumps
+        markers = evidence.needed_markers if evidence.has_own_markers else self._markers_from_record()
+        known_names = record.known_names(namespace)
+        unknown_count = sum(marker["count"] for marker in markers if marker["manifest"] not in known_names)
+        self._give_up(unknown_count, "the ledger has no record of")
+        markers = [marker for marker in markers if marker["manifest"] in known_names]
+        self._state.install()
+        if not evidence.has_own_markers:
+            stubs.bind(namespace, WRITING_MARKERS)
+            stubs.put_markers(namespace, markers)
+        stubs.set_recalled(namespace, id_filter(markers), is_recalled=False)
+        stubs.bind(namespace, WRITING_STUBS if evidence.has_own_markers else WRITING_MARKERS)
+        stubs.remove_markers(namespace, {"$nor": [id_filter(markers)]})
+        stubs.bind(namespace, WRITING_STUBS)
+        return sorted(markers, key=itemgetter("_id"), reverse=True)
+
+    def _markers_from_record(self) -> list[Document]:
+        namespace, at = self.namespace, self.options.dumped_at
+        if self.options.is_complete:
+            return []
+        if at is None:
+            hint = "Give the time at which its dump began with --dumped-at, or --complete if it lacks no document."
+            raise errors.BadArgument(_OPERATION, namespace, f"it came without its markers in {MARKERS}", hint)
+        if self._record.is_forgotten(namespace, at) and not self.options.may_lose:
+            hint = "Restore a later dump, use `tiering adopt restore --at`, or go on with --accept-loss."
+            raise errors.VerificationError(_OPERATION, namespace, "not all stubs of that time are recorded", hint)
+        manifests = self._record.manifests(namespace, self._record.names(namespace, at))
+        return [marker_of(new_stub_id(), manifest) for manifest in manifests]
+
+    def _rebuild_part(self, part: Sequence[Document]) -> None:
+        namespace, store = self.namespace, self.originals
+        refs = [row.ref for marker in part for row in marker["resolved"].found]
+        stored = {original.ref: original for original in store.find(namespace, refs, self.now)}
+        saved = table.read_saved_times(store.stores, store.dataset, namespace, refs, self.now)
+        for marker in part:
+            resolved: ResolvedStub = marker["resolved"]
+            intact = [stored[row.ref] for row in resolved.found if row.ref in stored]
+            self._give_up(len(resolved.missing) + len(resolved.found) - len(intact), "no tier has the originals of")
+            self._result.erased += len(resolved.manifest.members) - len(resolved.found) - len(resolved.missing)
+            absent = self._select_absent(intact)
+            if stub := self._describe(absent):
+                manifest = build_manifest([original.ref for original in absent], saved)
+                self._record.add(namespace, [(manifest, self.now)])
+                stub |= trimmed_fields(stub["ids"]) | {"_id": marker["_id"], "manifest": pack_manifest(manifest)}
+                stub |= {"used_at": NEVER, "origin": self._state.origin(namespace)}
+                self._state.add([{name: value for name, value in stub.items() if value is not None}])
+                self._stubs.put_markers(namespace, [marker_of(marker["_id"], manifest)])
+                self._result.trimmed += len(absent)
+            else:
+                refused = self.server.reinsert(namespace, [original.document for original in absent]) if absent else []
+                self._give_up(len(refused), "a unique index refuses")
+                self._stubs.remove_markers(namespace, id_filter([marker]))
+                self._result.in_mongodb += len(absent) - len(refused)
+
+    def _select_absent(self, originals: Sequence[Original]) -> list[Original]:
+        """Leave out the documents that are present, or that a newer stub stands for."""
+        by_id = {codec.decode(original.document)["_id"]: original for original in originals}
+        present_ids = self.server.existing_ids(self.namespace, list(by_id))
+        self._result.in_mongodb += len(present_ids)
+        taken_ids = present_ids | self._state.listed_ids(self.namespace, list(by_id))
+        return [original for key, original in by_id.items() if key not in taken_ids]
+
+    def _describe(self, originals: Sequence[Original]) -> Stub | None:
+        """Return a stub for all of these documents, if the policy's window still allows one."""
+        window, indexes = self.window, self.server.indexes(self.namespace)
+        if window is None or trim_obstacle({}, indexes):
+            return None
+        stub = stub_of(window, token_fields([*window.series, *window.lookups], indexes, window.time), originals)
+        return stub if stub and stub["count"] == len(originals) else None
+
+    def _give_up(self, count: int, cause: str) -> None:
+        if count and not self.options.may_lose:
+            cause += f" {plural(count, 'trimmed document')}"
+            raise errors.VerificationError(_OPERATION, self.namespace, cause, _LOSS_HINT)
+        self._result.given_up += count

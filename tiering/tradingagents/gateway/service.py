@@ -1,0 +1,114 @@
+"""The gateway as a long-running service."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from contextlib import ExitStack, closing
+
+from typing_extensions import override
+
+from tiering import errors
+from tiering.context import load_policies
+from tiering.process.service import Reporter, Service, parse_address
+from tiering.settings import Settings, load_settings
+from tiering.stores.opening import open_stores
+from tiering.tradingagents.gateway.keeper import StubKeeper, open_keeper
+from tiering.tradingagents.gateway.listener import GatewayListener, load_certificate
+from tiering.tradingagents.gateway.recall import RecallBudget
+from tiering.tradingagents.gateway.traffic import RunningCommands
+from tiering.tradingagents.originals.store import Originals
+
+LISTEN = "127.0.0.1:27018"
+POLL_SECONDS, REPORT_SECONDS, RETRY_SECONDS = 0.2, 5.0, 0.5
+
+
+class LazyOriginals(ExitStack):
+    """Opens the originals when it is first called, and again after that has failed. Thread-safe."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__()
+        self._settings, self._lock = settings, threading.Lock()
+        self._originals: Originals | None = None
+
+    def __call__(self) -> Originals:
+        """Raises PolicyError if the policy file is invalid, and BadArgument if it lacks their dataset."""
+        with self._lock, ExitStack() as opened:
+            if self._originals is None:
+                policies = load_policies(self._settings.policies)
+                self._originals = Originals(opened.enter_context(open_stores(self._settings, policies)))
+                self.enter_context(opened.pop_all())
+            return self._originals
+
+
+class Gateway(Service):
+    """Serves clients, and carries out the trims and recalls that other processes ask for.
+
+    It waits while the server is away or has another gateway. Only recalls need the policy, PostgreSQL and the lake.
+    """
+
+    def __init__(self, report: Reporter, listen: str = "", settings: Settings | None = None) -> None:
+        self._report, self._settings = report, settings or load_settings()
+        self._listen = listen or self._settings.gateway_listen or LISTEN
+        self._address = parse_address(self._listen)
+        self._tls = load_certificate(file) if (file := self._settings.gateway_tls_file) else None
+        self._traffic = RunningCommands()
+        self._is_listening = False
+
+    @override
+    def run(self, stop: threading.Event) -> None:
+        budget = RecallBudget(self._settings.gateway_recall_documents, self._settings.gateway_recall_seconds)
+        with LazyOriginals(self._settings) as originals:
+            try:
+                originals()
+            except errors.TieringError as exc:
+                self._report(f"recalls fail until this is corrected: {exc}")
+            problem = ""
+            while not stop.is_set():
+                try:
+                    with (
+                        open_keeper(self._settings.platform_url, originals, self._traffic) as keeper,
+                        closing(GatewayListener(self._address, self._tls, keeper, budget, self._report)),
+                    ):
+                        problem = ""
+                        self._report(f"listening on {self._listen} for {keeper.address[0]}:{keeper.address[1]}")
+                        self._is_listening = True
+                        self._run_keeper(keeper, stop)
+                except errors.TransientError as exc:
+                    self._is_listening = False
+                    if exc.cause != problem:
+                        self._report(f"waiting for {exc.subject}: {exc.cause}")
+                    problem = exc.cause
+                    stop.wait(RETRY_SECONDS * random.uniform(0.5, 1.5))  # two that start together see each other
+
+    def _run_keeper(self, keeper: StubKeeper, stop: threading.Event) -> None:
+        report_at, is_warm = 0.0, False
+        while not stop.is_set():
+            keeper.check()
+            if time.monotonic() >= report_at:
+                report_at = time.monotonic() + REPORT_SECONDS
+                keeper.refresh()
+                keeper.state.put_record(
+                    counts={**self._traffic.counts, "recent_failures": self._traffic.recent_failures()},
+                    refused=list(keeper.guard.mismatches.items()),
+                    connections=len(self._traffic.connections),
+                    direct_clients=self._traffic.direct_clients(keeper.server.operations()),
+                )
+            if not is_warm and keeper.catalog().summaries:
+                is_warm = True
+                threading.Thread(target=keeper.warm_up, name="warm-up", daemon=True).start()
+            if not keeper.serve_requests():
+                stop.wait(POLL_SECONDS)
+
+    @override
+    def is_ready(self) -> bool:
+        return self._is_listening
+
+    @override
+    def status(self) -> str:
+        return ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in self._traffic.counts.items())
+
+    @override
+    def result(self) -> dict[str, object]:
+        return dict(self._traffic.counts)

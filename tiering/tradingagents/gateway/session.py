@@ -1,0 +1,296 @@
+"""One client's connection, and the connection to the server that belongs to it."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from tiering import errors
+from tiering.process.service import Reporter
+from tiering.tradingagents.gateway.keeper import StubKeeper
+from tiering.tradingagents.gateway.plan import wire
+from tiering.tradingagents.gateway.plan.commands import CHANGES_CATALOG, HELLO, LOGIN, READS_NO_DOCUMENTS, reach_of
+from tiering.tradingagents.gateway.plan.filters import Reach, intersect_reaches
+from tiering.tradingagents.gateway.plan.pages import Page, parse_page
+from tiering.tradingagents.gateway.plan.shapes import shape_of
+from tiering.tradingagents.gateway.plan.stubs import Document
+from tiering.tradingagents.gateway.plan.totals import parse_total
+from tiering.tradingagents.gateway.recall import CommandRecall, RecallBudget
+from tiering.tradingagents.gateway.stores import codec
+from tiering.tradingagents.gateway.totals import TotalFromStubs
+from tiering.tradingagents.stubs.plan.comparison import MARKERS
+
+KNOWS_STUBS = ("tiering adopt", "tiering backup", "tiering trim")
+"""Applications that read the stubs themselves, and for which nothing is recalled."""
+DUMP_TOOLS = ("mongodump", "mongoexport")
+"""Applications that need every document and have no timeout, and so get no budget."""
+
+_TOPOLOGY = ("hosts", "passives", "arbiters", "primary", "me", "setName", "setVersion", "electionId", "secondary")
+"""Without these fields of `hello`, a driver sees a standalone server and does not look for its real address."""
+_STABLE_API = ("apiVersion", "apiStrict", "apiDeprecationErrors")
+_UNAUTHORIZED = 13
+_FAILED = {"code": 96, "codeName": "OperationFailed"}
+_RETRY_TRANSACTION = {"code": 112, "codeName": "WriteConflict", "errorLabels": ["TransientTransactionError"]}
+_STUBS_PER_TRY = (16, 32, 64, 128, 256, 256)
+"""Several stubs cost little more than one, and what is recalled together is inserted in the order of `_id`."""
+_TRANSACTIONS_MAX = 10_000
+_RECEIVE_BYTES = 100_000
+
+
+class MessageSocket:
+    """A socket that carries whole messages. Every method raises OSError if the connection breaks."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self.socket, self.send, self._buffer = connection, connection.sendall, bytearray()
+
+    def receive(self) -> bytes:
+        """Read a message. Memory is taken as its bytes arrive, not when its header claims them. Raises Malformed."""
+        if not self._buffer:
+            data = self.socket.recv(_RECEIVE_BYTES)
+            if len(data) > wire.HEADER_BYTES and wire.length_of(data) == len(data):  # most messages arrive in one piece
+                return data
+            self._buffer += data
+        self._fill(wire.HEADER_BYTES)
+        length = wire.length_of(bytes(self._buffer[: wire.HEADER_BYTES]))
+        self._fill(length)
+        message = bytes(memoryview(self._buffer)[:length])
+        del self._buffer[:length]
+        return message
+
+    def _fill(self, length: int) -> None:
+        while len(self._buffer) < length:
+            if not (data := self.socket.recv(_RECEIVE_BYTES)):
+                raise ConnectionResetError("the connection was closed")
+            self._buffer += data
+
+
+class OpenTransactions:
+    """`StubKeeper.recalls` as it was when each transaction began: its snapshot lacks what was recalled later."""
+
+    def __init__(self) -> None:
+        self._began: dict[str, Mapping[str, int]] = {}
+        self._lock = threading.Lock()
+
+    def admit(self, command: Document, reach: Mapping[str, Reach], recalls: Mapping[str, int]) -> None:
+        """Raise CommitConflict if a command of a transaction could miss recalled documents."""
+        key = repr(command.get("lsid"))[:200]
+        with self._lock:
+            if command.get("startTransaction"):
+                self._began.pop(key, None)
+                self._began[key] = recalls
+                if len(self._began) > _TRANSACTIONS_MAX:
+                    del self._began[next(iter(self._began))]
+            snapshot = self._began.get(key)
+        for namespace in reach:
+            if snapshot is None or snapshot.get(namespace) != recalls.get(namespace):
+                cause = "documents were recalled after the transaction began"
+                raise errors.CommitConflict("read", namespace, cause, "Run the transaction again.")
+
+
+class ClientSession:
+    """Relays one command at a time, and recalls what it needs first."""
+
+    def __init__(
+        self,
+        client: MessageSocket,
+        server: MessageSocket,
+        keeper: StubKeeper,
+        transactions: OpenTransactions,
+        budget: RecallBudget,
+        report: Reporter,
+    ) -> None:
+        self._client, self._server, self._keeper, self._transactions = client, server, keeper, transactions
+        self._report, self._traffic, self._budget = report, keeper.traffic, budget
+        self._may_use: set[str] = set()
+        self._knows_stubs = self._is_restoring = False
+
+    def run(self) -> None:
+        """Serve until a connection closes (OSError) or the client sends something unreadable (Malformed)."""
+        try:
+            request = self._client.receive()
+            self._client.socket.settimeout(None)  # only the first message has a deadline
+            while True:
+                self._serve(request)
+                request = self._client.receive()
+        finally:
+            self._traffic.end(self)
+            self._traffic.connections.pop(self, None)
+
+    def _serve(self, request: bytes) -> None:
+        message = wire.parse(request)
+        command = codec.command_of(message)
+        name = next(iter(command), "")
+        if name in HELLO and message.opcode != wire.OP_REPLY and not wire.has_more_to_come(request):
+            self._relay_hello(message, command)
+            return
+        if message.opcode == wire.OP_QUERY and name in LOGIN:  # as the Node.js driver 3 sends it
+            self._client.send(self._exchange(request))
+            return
+        if message.opcode != wire.OP_MSG:
+            raise wire.Malformed("legacy opcodes are supported only for the handshake and the login; update the driver")
+        if name == "listCollections" and not (self._knows_stubs or self._is_restoring):
+            unmarked = {"$and": [command.get("filter") or {}, {"name": {"$ne": MARKERS}}]}
+            request = codec.edit_message(message, filter=unmarked)  # so that the application's exports lack them
+        if name in ("logout", ""):
+            self._may_use.clear()
+        self._traffic.begin(self, command)
+        recall = CommandRecall(self._keeper, self._budget, command)
+        try:
+            reply = self._recall_for_command(name, message, command, recall)
+        except errors.TieringError as exc:
+            reply = self._refuse(message, command, exc)
+        if recall.counts:
+            self._report(recall.describe())
+        if message.flags & wire.MORE_TO_COME:
+            self._server.send(request)
+            self._run_as_client(
+                command, ping=1
+            )  # an unacknowledged write is running until the server takes the next command
+        else:
+            reply = reply or self._exchange(request)
+        if name in CHANGES_CATALOG or not name:
+            self._keeper.forget_catalog()
+        while reply and wire.has_more_to_come(reply):
+            self._client.send(reply)
+            reply = self._server.receive()
+        self._traffic.end(self)
+        if reply:
+            self._client.send(reply)
+
+    def _relay_hello(self, message: wire.WireMessage, command: Document) -> None:
+        """Relay `hello`, so that neither compression is negotiated nor another address is learned."""
+        match command:
+            case {"client": {"application": {"name": name}}}:
+                self._knows_stubs, self._is_restoring = name in KNOWS_STUBS, name == "mongorestore"
+                if name in DUMP_TOOLS:
+                    self._budget = replace(self._budget, documents=0, seconds=0)
+        self._server.send(codec.edit_message(message, without=["compression"]))
+        while True:
+            reply = self._server.receive()
+            answer = wire.parse(reply)
+            if number := codec.decode(answer.body).get("connectionId"):
+                self._traffic.connections[self] = number
+            self._client.send(codec.edit_message(answer, without=_TOPOLOGY))
+            if not wire.has_more_to_come(reply):
+                return
+
+    def _recall_for_command(
+        self, name: str, message: wire.WireMessage, command: Document, recall: CommandRecall
+    ) -> bytes | None:
+        """Recall what a command needs. Return the server's reply if that took running it."""
+        if self._knows_stubs or (name in READS_NO_DOCUMENTS and "startTransaction" not in command):
+            return None
+        if self._keeper.guard.mismatches and not self._is_restoring:
+            self._keeper.guard.admit(command, self._keeper.catalog(), lambda ns: self._is_allowed(ns, command))
+        catalog = self._keeper.catalog()
+        is_repeatable = not (message.flags & wire.MORE_TO_COME or message.sequences)
+        page = parse_page(command, catalog) if is_repeatable else None
+        if page and not page.batch_options and self._is_allowed(page.namespace, command):
+            return self._try_page(wire.build(message), command, page, lambda: reach_of(command, catalog), recall)
+        reach = {ns: part for ns, part in reach_of(command, catalog).items() if self._is_allowed(ns, command)}
+        if page and reach:
+            request = codec.edit_message(message, **page.batch_options)
+            return self._try_page(request, command, page, lambda: reach, recall)
+        total = parse_total(command, catalog) if reach and is_repeatable else None
+        if total and total.namespace in reach:
+            counting = TotalFromStubs(
+                self._keeper, total, self._exchange, lambda answer: self._discard(command, answer)
+            )
+            if reply := counting.answer(message, reach[total.namespace], recall):
+                return reply
+        if reach and isinstance(concern := command.get("readConcern"), dict) and "atClusterTime" in concern:
+            cause = "a read at a past cluster time cannot see recalled documents"
+            raise errors.Unsupported("read", min(reach), cause, "Use a transaction, or stay within the hot window.")
+        for namespace, part in reach.items():
+            recall.recall(namespace, part)
+        if "autocommit" in command:
+            self._transactions.admit(command, reach, self._keeper.recalls)
+        return None
+
+    def _try_page(
+        self,
+        request: bytes,
+        command: Document,
+        page: Page,
+        analyse: Callable[[], Mapping[str, Reach]],
+        recall: CommandRecall,
+    ) -> bytes | None:
+        """Run a read, and recall the nearest stubs until no trimmed document could change its result."""
+        keeper, reach = self._keeper, None
+        for limit in _STUBS_PER_TRY:
+            recall_count = keeper.recalls.get(page.namespace)
+            self._server.send(request)
+            if reach is None:  # while the server works
+                reach = analyse().get(page.namespace, [])
+            reply = self._server.receive()
+            if not reach:
+                return reply
+            answer = codec.decode_exactly(body := wire.parse(reply).body)
+            if answer is None or (answer["ok"] and answer["cursor"]["id"]):
+                self._discard(command, codec.decode(body))
+                break
+            if not answer["ok"]:
+                return reply
+            contenders = page.contenders(answer["cursor"]["firstBatch"])
+            needed = reach if contenders is None else intersect_reaches(reach, contenders)
+            if not needed:
+                return reply
+            if not recall.recall_nearest(page.namespace, needed, limit, page.direction):
+                if contenders is None:
+                    return None  # nothing is trimmed, but the single batch may have been cut short
+                if keeper.recalls.get(page.namespace) == recall_count:
+                    return reply
+        if reach:
+            recall.recall(page.namespace, reach)
+        return None
+
+    def _discard(self, command: Document, answer: Document) -> None:
+        """Close the cursor of an answer that the client will not get."""
+        if (cursor := answer.get("cursor")) and cursor["id"]:
+            database, _, collection = cursor["ns"].partition(".")
+            self._run_as_client(command, database, killCursors=collection, cursors=[cursor["id"]])
+
+    def _is_allowed(self, namespace: str, command: Document) -> bool:
+        """Ask the server whether this client has any privilege in a database. If not, it refuses the command too."""
+        database = namespace.partition(".")[0]
+        if database not in self._may_use:
+            answer = self._run_as_client(
+                command, database, listCollections=1, filter={"name": "-"}, nameOnly=True, authorizedCollections=True
+            )
+            if answer["ok"]:
+                self._may_use.add(database)
+            elif answer.get("code") != _UNAUTHORIZED:
+                raise errors.StoreUnavailable("check the client's access to", database, answer.get("errmsg", ""))
+        return database in self._may_use
+
+    def _refuse(self, message: wire.WireMessage, command: Document, error: errors.TieringError) -> bytes:
+        """Build the reply to a command that is not forwarded. As on the server, an error ends a transaction."""
+        is_retried = "autocommit" in command and isinstance(error, errors.CommitConflict)
+        if "autocommit" in command:
+            self._run_as_client(
+                command,
+                "admin",
+                abortTransaction=1,
+                **{key: command.get(key) for key in ("lsid", "txnNumber", "autocommit")},
+            )
+        if not is_retried:
+            self._traffic.note_failure()
+            self._report(f"refused {shape_of(command)}: {error}")
+        if message.flags & wire.MORE_TO_COME:
+            raise ConnectionAbortedError("an unacknowledged write has no other way to fail")
+        body = {"ok": 0.0, "errmsg": f"tiering gateway: {error}", **(_RETRY_TRANSACTION if is_retried else _FAILED)}
+        return wire.op_msg(codec.encode(body), message.request_id)
+
+    def _run_as_client(self, template: Document, database: str = "admin", **command: Any) -> Document:
+        """Run a command of our own as the client."""
+        command |= {"$db": database} | {name: template[name] for name in _STABLE_API if name in template}
+        return codec.decode(wire.parse(self._exchange(wire.op_msg(codec.encode(command)))).body)
+
+    def _exchange(self, request: bytes) -> bytes:
+        self._server.send(request)
+        return self._server.receive()

@@ -1,0 +1,93 @@
+"""The state of a gateway and its collections, read from the server behind it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from tiering import errors
+from tiering.model.watched import Sample, Series
+from tiering.stores.postgres.connection import Postgres
+from tiering.tradingagents.gateway.stores.server import UpstreamServer
+from tiering.tradingagents.gateway.stores.state import NEVER, GatewayState
+from tiering.tradingagents.stubs.compare import find_mismatches
+from tiering.tradingagents.stubs.stores.record import StubRecord
+from tiering.tradingagents.stubs.stores.server import ServerStubs
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionCounts:
+    """The documents of a collection. `recalled` are among those `in_mongodb`."""
+
+    collection: str
+    in_mongodb: int
+    trimmed: int
+    recalled: int
+    scheduled: bool
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayStatus:
+    """What `tiering gateway status` shows. The gateway's own figures are a few seconds old."""
+
+    running: bool
+    connections: int
+    direct_clients: list[str]
+    counts: Mapping[str, int]
+    collections: list[CollectionCounts]
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """The collections that do not belong with their stubs, each with the cause."""
+
+    @property
+    def unreachable(self) -> int:
+        """The trimmed documents that no gateway is there to recall."""
+        return 0 if self.running else sum(item.trimmed for item in self.collections)
+
+
+def read_status(server: UpstreamServer) -> GatewayStatus:
+    """Read the status. Changes nothing."""
+    state = GatewayState(server)
+    record, collections = state.record(), []
+    scheduled = record.get("scheduled", ())
+    for name in sorted({*scheduled, *state.namespaces()}):
+        trimmed, recalled = (state.count_documents({"ns": name, "used_at": {test: NEVER}}) for test in ("$eq", "$gt"))
+        collections.append(CollectionCounts(name, server.count(name), trimmed, recalled, name in scheduled))
+    is_running = bool(record and server.gateways())
+    live = record if is_running else {}
+    return GatewayStatus(
+        is_running,
+        live.get("connections", 0),
+        live.get("direct_clients", []),
+        live.get("counts", {}),
+        collections,
+        dict(live.get("refused", ())),
+    )
+
+
+def compare_status(server: UpstreamServer, ledger: Postgres) -> GatewayStatus:
+    """Like `read_status`, but compare the stubs with their markers and the ledger here, rather than ask the gateway."""
+    try:
+        identities = StubRecord(ledger).identities()
+    except errors.TieringError as exc:
+        log.warning("the stubs were not compared with the ledger: %s", exc.cause)
+        identities = {}
+    return replace(read_status(server), refused=find_mismatches(ServerStubs(server), identities))
+
+
+def collect_gateway(server: UpstreamServer) -> Sample:
+    """Return the monitor's metrics; none if the gateway is not in use."""
+    status = read_status(server)
+    if not (status.running or status.collections):
+        return Sample({})
+    values = {Series("gateway_trimmed_documents", item.collection): float(item.trimmed) for item in status.collections}
+    for item in status.collections:
+        values[Series("gateway_recalled_share", item.collection)] = item.recalled / max(1, item.recalled + item.trimmed)
+    values[Series("gateway_unreachable_documents")] = status.unreachable
+    values[Series("gateway_connections")] = status.connections
+    values[Series("gateway_direct_clients")] = len(status.direct_clients)
+    values[Series("gateway_failed_recalls")] = status.counts.get("recent_failures", 0) + len(status.refused)
+    counters = status.counts.keys() & {"commands", "recalled_documents"}
+    return Sample(values, {Series(f"gateway_{name}"): status.counts[name] for name in counters})

@@ -1,0 +1,83 @@
+"""Answer a count or a group from the server's documents and the stubs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from tiering.tradingagents.gateway.keeper import StubKeeper
+from tiering.tradingagents.gateway.plan import wire
+from tiering.tradingagents.gateway.plan.filters import Reach, stub_query
+from tiering.tradingagents.gateway.plan.stubs import Document
+from tiering.tradingagents.gateway.plan.totals import Total
+from tiering.tradingagents.gateway.recall import UNUSED, CommandRecall
+from tiering.tradingagents.gateway.stores import codec
+from tiering.tradingagents.gateway.stores.state import NEVER, TRIMMED, Stub, id_filter
+
+_FIELDS = ("state", "count", "size", "first", "last", "census", "summary.ids")
+_SUBTOTALS_BYTES_MAX = 8 << 20
+
+
+class TotalFromStubs:
+    """One such command. `exchange` sends a request as the client, and `discard` closes the cursor of an answer."""
+
+    def __init__(
+        self, keeper: StubKeeper, total: Total, exchange: Callable[[bytes], bytes], discard: Callable[[Document], None]
+    ) -> None:
+        self._keeper, self._total, self._exchange, self._discard = keeper, total, exchange, discard
+
+    def answer(self, message: wire.WireMessage, reach: Reach, recall: CommandRecall) -> bytes | None:
+        """Return the reply, after recalling the stubs that cannot be counted. None if all must be recalled."""
+        namespace = self._total.namespace
+        counted, uncounted = self._read_stubs(reach)
+        if uncounted and not counted:
+            return None
+        recall.put_back(namespace, uncounted, UNUSED)
+        if reply := self._run(message, counted):
+            return reply
+        with recall.excluding_others(namespace):
+            counted, uncounted = self._read_stubs(reach)
+            return None if uncounted else self._run(message, counted)
+
+    def _read_stubs(self, reach: Reach) -> tuple[list[Stub], list[Stub]]:
+        """Return the stubs within a reach that have `subtotals`, and the others."""
+        namespace, stubs = self._total.namespace, []
+        for stub in self._keeper.state.find(stub_query(namespace, reach) | {"used_at": NEVER}, *_FIELDS):
+            stub["subtotals"] = self._total.subtotals(stub) if stub["state"] == TRIMMED else None
+            stub.pop("census", None)
+            stubs.append(stub)
+        if not stubs:
+            return [], []
+        self._keeper.guard.require_intact(namespace)
+        # A restored dump can have both a stub and its documents.
+        present_ids = self._keeper.server.existing_ids(namespace, [key for stub in stubs for key in _outer_ids(stub)])
+        counted, uncounted = list[Stub](), list[Stub]()
+        for stub in stubs:
+            is_counted = stub["subtotals"] is not None and present_ids.isdisjoint(_outer_ids(stub))
+            (counted if is_counted else uncounted).append(stub)
+        return counted, uncounted
+
+    def _run(self, message: wire.WireMessage, stubs: list[Stub]) -> bytes | None:
+        """Run the command, and add the stubs. None if that cannot be done, or one of them was recalled meanwhile."""
+        total = self._total
+        subtotals = total.merge([subtotal for stub in stubs for subtotal in stub["subtotals"]])
+        if not subtotals:
+            return self._exchange(wire.build(message))
+        is_reencodable = codec.encode(codec.decode(message.body)) == message.body
+        if not is_reencodable or len(codec.encode({"rows": subtotals})) > _SUBTOTALS_BYTES_MAX:
+            return None
+        changed: dict[str, Any] = {"pipeline": total.pipeline_with(subtotals)} if total.name == "aggregate" else {}
+        reply = self._exchange(codec.edit_message(message, **changed))
+        answer = codec.decode(wire.parse(reply).body)
+        if not answer["ok"]:
+            return reply
+        still_absent = self._keeper.state.count_documents(id_filter(stubs) | {"census": {"$exists": True}})
+        result = total.result_with(answer, subtotals)
+        if result is None or still_absent != sum(stub["count"] for stub in stubs):
+            self._discard(answer)
+            return None
+        return codec.edit_message(wire.parse(reply), **result)
+
+
+def _outer_ids(stub: Stub) -> list[Any]:
+    return [key for ends in stub["summary"]["ids"].values() for key in ends]

@@ -1,0 +1,104 @@
+"""What clients are doing right now, so that a trim leaves the documents alone that they may be using."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from collections.abc import Sequence
+
+from tiering.tradingagents.gateway.plan.commands import StubCatalog, reach_of
+from tiering.tradingagents.gateway.plan.filters import EVERYTHING, Reach, unite_reaches
+from tiering.tradingagents.gateway.plan.stubs import Document
+from tiering.tradingagents.gateway.stores.server import OWN_SCAN, UpstreamServer
+
+RECENT_SECONDS = 300
+_LISTINGS_MAX = 5
+_SERVERS = ("NetworkInterface", "MongoDB Internal Client")
+
+
+class RunningCommands:
+    """The sessions' running commands. Each change is one operation on a dict or list, and needs no lock.
+
+    A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `reach_in_use`.
+    So at least one of the two sees the other.
+
+    Attributes:
+        connections: session → the number that the server gave its connection.
+        counts: events since the start, for the monitor.
+    """
+
+    def __init__(self) -> None:
+        self.connections: dict[object, int] = {}
+        self.counts = Counter(commands=0, recalled_documents=0, failed_recalls=0)
+        self._failed_at: deque[float] = deque(maxlen=10_000)
+        self._running: dict[object, Document] = {}
+        self._begun: list[Document] | None = None
+
+    def begin(self, session: object, command: Document) -> None:
+        """Register a command."""
+        self._running[session] = command
+        self.counts["commands"] += 1
+        if (begun := self._begun) is not None:
+            begun.append(command)
+
+    def end(self, session: object) -> None:
+        """Note that the server has finished a session's command."""
+        self._running.pop(session, None)
+
+    def note_failure(self) -> None:
+        """Count a command that was refused."""
+        self.counts["failed_recalls"] += 1
+        self._failed_at.append(time.monotonic())
+
+    def recent_failures(self) -> int:
+        """Count those of the last RECENT_SECONDS."""
+        since = time.monotonic() - RECENT_SECONDS
+        return sum(at > since for at in self._failed_at.copy())
+
+    def reach_in_use(self, server: UpstreamServer, catalog: StubCatalog, namespace: str) -> Reach:
+        """Return what running commands, open cursors and transactions can reach in a collection.
+
+        The server is asked for the cursors, because they outlive their connection and the gateway.
+        """
+        for _ in range(_LISTINGS_MAX):
+            self._begun = begun = list[Document]()
+            try:
+                running = list(self._running.copy().values())
+                operations = server.operations()
+            finally:
+                self._begun = None
+            cursors = [op["cursor"] for op in operations if "cursor" in op]
+            cursor_ids = [cursor.get("cursorId") for cursor in cursors]
+            # The listing is not atomic: it can miss a cursor that a getMore takes up meanwhile.
+            if any("getMore" in command and command["getMore"] not in cursor_ids for command in (*running, *begun)):
+                continue
+            if any(self._is_opaque(op, namespace) for op in operations):
+                continue
+            commands = [*running, *(cursor.get("originatingCommand", {}) for cursor in cursors)]
+            client_commands = [command for command in commands if command.get("comment") != OWN_SCAN]
+            return unite_reaches(reach_of(command, catalog).get(namespace, []) for command in client_commands)
+        return EVERYTHING
+
+    def direct_clients(self, operations: Sequence[Document]) -> list[str]:
+        """List the hosts of the drivers that are connected to the server itself, other than ours and its replicas'."""
+        our_ids = set(self.connections.copy().values())
+        return sorted({
+            op["client"].rpartition(":")[0]
+            for op in operations
+            if op["type"] == "op" and "clientMetadata" in op and "client" in op
+            if op.get("connectionId") not in our_ids and not op.get("appName", "").startswith("tiering")
+            if not op["clientMetadata"]["driver"]["name"].startswith(_SERVERS)
+        })  # fmt: skip
+
+    def is_dumping(self, server: UpstreamServer) -> bool:
+        """Return whether `mongodump` is connected to the server itself. It reads markers and documents in any order."""
+        dump_ids = {op.get("connectionId") for op in server.operations() if op.get("appName") == "mongodump"}
+        return bool(dump_ids - {None, *self.connections.copy().values()})
+
+    def _is_opaque(self, operation: Document, namespace: str) -> bool:
+        """Recognise a transaction, and a command on the collection from a direct client or a killed gateway."""
+        if operation.get("transaction", {}).get("parameters", {}).get("autocommit") is False:
+            return True
+        is_foreign = operation.get("connectionId") not in self.connections.copy().values()
+        is_command = operation.get("active", False) and "cursor" not in operation
+        return bool(is_command and is_foreign and operation.get("ns") == namespace)

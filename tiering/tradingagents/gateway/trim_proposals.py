@@ -1,0 +1,110 @@
+"""Find the documents that are older than their window, verify their originals, and describe them as stubs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from datetime import datetime
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import Any
+
+from tiering.policy.gateway import HotWindow
+from tiering.policy.spans import EPOCH, LATEST
+from tiering.tradingagents.gateway.keeper import digest_of
+from tiering.tradingagents.gateway.plan import stubs
+from tiering.tradingagents.gateway.plan.census import take_census
+from tiering.tradingagents.gateway.stores import codec
+from tiering.tradingagents.gateway.stores.server import UpstreamServer
+from tiering.tradingagents.gateway.stores.state import PROPOSED, TRIM, GatewayState, Stub
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.plan import CollectionLayout, Original, VersionReference, batch_by_size
+from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, build_manifest, pack_manifest, pack_refs
+
+STUB_DOCUMENTS, STUB_BYTES = 500, 1 << 20
+
+
+def propose_stubs(
+    server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, saved_until: datetime = LATEST
+) -> Iterator[tuple[list[Stub], int]]:
+    """Yield stubs in batches, each with the number of documents that wait because they were saved too late.
+
+    Every document in them has just been read back from the originals, byte for byte.
+    """
+    until = (saved_until - EPOCH) // MICROSECOND
+    namespace, layout = window.namespace, CollectionLayout(window.series[:1], window.time, window.subject)
+    fields = stubs.token_fields([*window.series, *window.lookups], server.indexes(namespace), window.time)
+    for part in batch_by_size(_document_groups(server, window, now), lambda group: sum(map(len, group))):
+        documents = [document for group in part for document in group]
+        kept = originals.keep(namespace, layout, documents, now)
+        saved = table.read_saved_times(originals.stores, originals.dataset, namespace, [row.ref for row in kept], now)
+        ready = {row.document: row for row in kept if row.ref in saved and saved[row.ref] <= until}
+        proposals = [stub_of(window, fields, [ready[raw] for raw in group if raw in ready], saved) for group in part]
+        yield [stub for stub in proposals if stub], len(kept) - len(ready)
+
+
+def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
+    """Yield the documents of each future stub. Those that a stub lists already were recalled, and are still in use."""
+    state = GatewayState(server)
+    for _, series in groupby(server.find_older(window, stubs.trim_cutoff(now, window.length)), itemgetter("series")):
+        for ids in _batch_ids(islice(series, window.keep, None)):
+            if unlisted_ids := set(ids) - state.listed_ids(window.namespace, ids):
+                yield server.read(window.namespace, list(unlisted_ids))
+
+
+def _batch_ids(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
+    ids, size = list[Any](), 0
+    for entry in series:
+        if stubs.is_listable(entry["_id"]) and entry["size"] <= stubs.DOCUMENT_BYTES_MAX:
+            ids.append(entry["_id"])
+            size += entry["size"]
+        if len(ids) == STUB_DOCUMENTS or size >= STUB_BYTES:
+            yield ids
+            ids, size = [], 0
+    if ids:
+        yield ids
+
+
+def stub_of(
+    window: HotWindow,
+    fields: Sequence[str],
+    originals: Sequence[Original],
+    saved: Mapping[VersionReference, int] | None = None,
+) -> Stub | None:
+    """Describe documents, given in the order of `_id`, leaving out those that a stub cannot stand for."""
+    members, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
+    documents = []
+    for original in originals:
+        document = (
+            codec.decode_exactly(original.document) if len(original.document) <= stubs.DOCUMENT_BYTES_MAX else None
+        )
+        if document is None or (pairs := stubs.hashable_values(document, window.time, fields)) is None:
+            continue
+        if not times or type(document[window.time]) is type(times[0]):  # it may have changed since the scan
+            members.append(original)
+            documents.append(document)
+            ids.append(document["_id"])
+            times.append(document[window.time])
+            values.update(pairs)
+    if not members:
+        return None
+    is_personal = any(original.ref.subject for original in members)  # an erasure does not reach stubs
+    shared = [name for name in (*window.series, *(() if is_personal else window.lookups)) if name not in window.subject]
+    return {
+        "ns": window.namespace,
+        "state": PROPOSED,
+        "todo": TRIM,
+        "count": len(members),
+        "size": sum(len(original.document) for original in members),
+        "first": min(times),
+        "last": max(times),
+        "summary": asdict(stubs.summarise(ids, times, window.time, fields)),
+        "census": take_census(documents, window.time, shared),
+        "digest": digest_of(original.document for original in members),
+        "tokens": [stubs.hash_token(window.namespace, field, value) for field, value in values],
+        "ids": ids,
+        "is_dated": all(stubs.is_dated_as(time, row.ref.at) for time, row in zip(times, members, strict=True)),
+        "manifest": pack_manifest(build_manifest([original.ref for original in members], saved or {})),
+        "refs": pack_refs(original.ref for original in members),
+    }

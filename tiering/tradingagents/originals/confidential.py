@@ -1,0 +1,76 @@
+"""Store confidential documents in the vault. Their rows in the dataset have only the object's name and a keyed hash."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
+
+from tiering import errors
+from tiering.backup.vault.encrypted import Vault
+from tiering.stores.opening import Stores
+from tiering.tradingagents.originals.plan import PART_BYTES, WITHHELD, Original, VersionReference
+from tiering.tradingagents.originals.stores.documents import identity_of, split_documents
+
+PREFIX = "originals/"
+TIMEOUT_SECONDS = 60
+OBJECT_BYTES_MAX = PART_BYTES + (17 << 20)
+"""A part, whose last document may have MongoDB's maximum size."""
+
+
+class ConfidentialObjects:
+    """The vault's objects of originals. The vault is opened on first use."""
+
+    def __init__(self, stores: Stores) -> None:
+        self._stores = stores
+
+    @cached_property
+    def vault(self) -> Vault | None:
+        """None if no backup key is configured."""
+        backups = self._stores.open_backups(TIMEOUT_SECONDS)
+        return Vault(*backups) if backups else None
+
+    @cached_property
+    def _hash_key(self) -> bytes:
+        return self.vault.derive_secret(b"originals") if self.vault else b""
+
+    def version_of(self, document: bytes) -> str:
+        """Hash a document with a key, so that a password cannot be guessed from its row.
+
+        A new backup key changes every hash, so the documents are then saved again under that key.
+        """
+        return hmac.digest(self._hash_key, document, "sha256")[:16].hex() if self._hash_key else WITHHELD
+
+    def put(self, part: Iterable[Original]) -> Iterator[Original]:
+        """Store documents and yield their rows. Each person gets an object, which their erasure leaves unused."""
+        by_subject = defaultdict[str | None, list[Original]](list)
+        for original in part:
+            by_subject[original.ref.subject].append(original)
+        for originals in by_subject.values():
+            name = None
+            if self.vault:
+                name = PREFIX + secrets.token_hex(16)
+                self.vault.put(name, b"".join(original.document for original in originals))
+            yield from (Original(original.ref._replace(vault=name), b"") for original in originals)
+
+    def read(self, refs: Iterable[VersionReference]) -> Iterator[Original]:
+        """Yield those of these versions whose objects exist. Raises SettingsError without the backup key."""
+        by_object = defaultdict[str, dict[str, VersionReference]](dict)
+        for ref in refs:
+            if ref.vault:
+                by_object[ref.vault][ref.id] = ref
+        for name, refs_by_id in by_object.items():
+            with suppress(errors.NotFound):
+                for document in split_documents(self.require_vault().read(name, limit=OBJECT_BYTES_MAX)):
+                    if match := refs_by_id.get(identity_of(document)):
+                        yield Original(match, document)
+
+    def require_vault(self) -> Vault:
+        """Return the vault, or raise SettingsError."""
+        if self.vault is None:
+            hint = "Set it to the key of the backups: settings and accounts are stored only there."
+            raise errors.SettingsError("read confidential documents with", "TIERING_BACKUP_KEY", "not set", hint)
+        return self.vault

@@ -1,0 +1,306 @@
+"""Bring the store up to date with a server, or only compare the two.
+
+A collection consists of its documents and of those that its stubs name. Stubs are read first: a recall inserts the
+documents before it changes their stub, and a trim needs the lock that the caller holds, so no document is missed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from tiering import errors
+from tiering.lifecycle.compliance import erased
+from tiering.model.originals import VersionReference
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import BoundFilter
+from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.plan import (
+    DELETED,
+    WITHHELD,
+    CollectionLayout,
+    IdRange,
+    Original,
+    batch_by_size,
+    digest_of,
+    size_of,
+)
+from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.originals.stores import ledger
+from tiering.tradingagents.originals.stores.documents import identity_of
+from tiering.tradingagents.originals.stores.index import VersionIndex
+from tiering.tradingagents.originals.stores.server import RESTORES, SourceServer, decode_shape, encode_shape
+from tiering.tradingagents.stubs.check import trimmed_refs
+from tiering.tradingagents.stubs.compare import list_trimmed, require_matching
+from tiering.tradingagents.stubs.plan.comparison import STATE_DATABASE
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, Manifest
+from tiering.tradingagents.stubs.resolve import StubResolver
+from tiering.tradingagents.stubs.stores.record import StubRecord
+
+CATALOG = "$catalog"
+"""The namespace that has the definition of each collection and view. It is saved after their documents."""
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionRequest:
+    """How to read a collection.
+
+    Attributes:
+        only: a filter for the documents that may have changed. Without one, deletions are found too.
+        is_retained: the documents stay in the index, for the caller to read.
+    """
+
+    layout: CollectionLayout
+    only: Mapping[str, Any] | None = None
+    is_retained: bool = False
+
+
+@dataclass(slots=True)
+class MirrorCounts:
+    """Counts of documents.
+
+    Attributes:
+        new, changed: those that were saved, or would be.
+        deleted: those that were marked as deleted, by collection.
+        withheld: confidential ones that cannot be saved without a backup key.
+        lost: trimmed ones that the store lacks.
+    """
+
+    documents: int = 0
+    new: int = 0
+    changed: int = 0
+    deleted: Counter[str] = field(default_factory=Counter)
+    withheld: int = 0
+    lost: int = 0
+
+
+def read_catalog(store: Originals, index: VersionIndex, now: datetime) -> dict[str, CollectionShape]:
+    """Return the definitions that the last complete run saved, by namespace."""
+    bounds = [BoundFilter("namespace", "=", (CATALOG,)), BoundFilter("ts", "<=", (EPOCH,))]
+    index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
+    shapes = (decode_shape(original.document) for original in store.fetch(CATALOG, index.unseen_refs(CATALOG), now))
+    return {shape.namespace: shape for shape in shapes}
+
+
+def load_index(store: Originals, index: VersionIndex, namespaces: Collection[str], now: datetime) -> None:
+    """Add all rows of some collections to the index, with one query."""
+    if namespaces:
+        bounds = [BoundFilter("namespace", "=", tuple(namespaces))]
+        index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
+
+
+def uuids_of(shapes: Iterable[CollectionShape], database: str | None = None) -> set[str]:
+    """Return the UUIDs of the collections of a database, or of all."""
+    return {shape.uuid for shape in shapes if shape.uuid and database in (None, shape.database)}
+
+
+@dataclass
+class OriginalsMirror:
+    """One run. Unless it `is_dry`, the caller holds the lock `writing`. It can be killed and repeated.
+
+    Attributes:
+        known, present: the definitions in the store and on the server.
+    """
+
+    store: Originals
+    server: SourceServer
+    index: VersionIndex
+    now: datetime
+    progress: Callable[[int, str], None]
+    is_dry: bool = False
+
+    def __post_init__(self) -> None:
+        self.known = read_catalog(self.store, self.index, self.now)
+        self.present = {shape.namespace: shape for shape in self.server.collection_shapes()}
+        self._registry, self._counts = erased.read_registry(self.store.stores), MirrorCounts()
+        self._are_stubs_checked = False
+        self._stubs_uuid = ""
+
+    def namespaces(self) -> list[str]:
+        """List the collections that the server's chosen databases have, or had at the last run."""
+        shapes = (*self.known.values(), *self.present.values())
+        return sorted({s.namespace for s in shapes if s.kind == "collection" and s.database in self.server.names})
+
+    def is_same_collection(self, namespace: str) -> bool:
+        """Return whether a collection has been neither created, dropped nor replaced since the last run."""
+        before, after = self.known.get(namespace), self.present.get(namespace)
+        return (before and before.uuid) == (after and after.uuid)
+
+    def require_same_databases(self) -> None:
+        """Refuse a database that was lost and set up again. Following it would mark every document as deleted."""
+        is_restoring, restored = self.server.last_restore()
+        if is_restoring:
+            hint = f"Run `tiering adopt restore` again. To abandon it, drop the collection {RESTORES}."
+            raise errors.PermanentError("follow", self.server.name, "a restore into it has not finished", hint)
+        for name in self.server.names:
+            known_uuids = uuids_of(self.known.values(), name)
+            if known_uuids and (known_uuids | restored).isdisjoint(uuids_of(self.present.values(), name)):
+                hint = (
+                    "Nothing was changed. If it was lost, `tiering adopt restore` rebuilds it. If you replaced it, "
+                    "run `tiering adopt copy --replaced`, which marks all that it lacks as deleted."
+                )
+                raise errors.PermanentError("follow", name, "it has none of the collections that were followed", hint)
+
+    def run(self, requests: Mapping[str, CollectionRequest]) -> MirrorCounts:
+        """Save what is new or changed in these collections, mark what is gone, and then save the definitions."""
+        self._require_matching_stubs()
+        unfiltered = [namespace for namespace, request in requests.items() if not request.only]
+        load_index(self.store, self.index, unfiltered, self.now)
+        for namespace, request in requests.items():
+            self._mirror_collection(namespace, request)
+        counts, self._counts = self._counts, MirrorCounts()
+        if not self.is_dry:
+            self._require_no_drop()
+            for namespace in unfiltered:
+                if count := self._mark_deleted(namespace, requests[namespace].layout):
+                    counts.deleted[split_namespace(namespace)[1]] += count
+            other_shapes = [shape for shape in self.known.values() if shape.database not in self.server.names]
+            self._save_changed(
+                CATALOG,
+                CollectionRequest(CollectionLayout()),
+                list(map(encode_shape, [*other_shapes, *self.present.values()])),
+            )
+            self._mark_deleted(CATALOG, CollectionLayout())
+        return counts
+
+    def compare_range(self, namespace: str, layout: CollectionLayout, ids: IdRange) -> None:
+        """Do what `run` does for a range of one collection, before it. The index retains nothing."""
+        self._require_matching_stubs()
+        stores, bounds = self.store.stores, table.bounds_of_range(namespace, ids)
+        self.index.add_stored(table.read_refs(stores, self.store.dataset, bounds, self.now))
+        for resolved in StubResolver(stores, namespace, self.now).resolve(self._differing_stubs(namespace, ids)):
+            self.index.add_trimmed(namespace, (ref for ref in resolved.refs() if ids.includes(ref.id)))
+        self._save_collection(namespace, CollectionRequest(layout), self.server.documents_in(namespace, ids))
+        self._require_no_drop()
+        if count := self._mark_deleted(namespace, layout):
+            self._counts.deleted[split_namespace(namespace)[1]] += count
+        self.index.forget(namespace)
+
+    def retain_saved(self, namespace: str, since: int) -> None:
+        """Add to the index what was saved since a time, before `run`: documents, and marks for `retain_deleted`."""
+        read_refs = partial(table.read_refs, self.store.stores, self.store.dataset)
+        bounds = [
+            BoundFilter("namespace", "=", (namespace,)),
+            BoundFilter("saved_at", ">=", (EPOCH + since * MICROSECOND,)),
+        ]
+        for rows in batch_by_size(read_refs(bounds, self.now), lambda _: 0):
+            self.index.add_stored(rows)
+            if marks := [ref for _, ref, _ in rows if ref.version == DELETED]:
+                self.index.add_stored(
+                    read_refs(table.bounds_around(namespace, marks), self.now, [ref.id for ref in marks])
+                )
+        for documents in self._read_stored(namespace, self.index.unseen_refs(namespace)):
+            self.index.add_seen(namespace, documents)
+
+    def retain_deleted(self, namespace: str, after: int) -> None:
+        """Add to the index the last versions of the documents that were marked as deleted after a time."""
+        for documents in self._read_stored(namespace, self.index.deleted_refs(namespace, after)):
+            self.index.add_deleted(namespace, documents)
+
+    def _read_stored(self, namespace: str, refs: Iterable[VersionReference]) -> Iterator[dict[str, bytes]]:
+        readable_refs = (ref for ref in refs if not ref.vault or self.store.confidential.vault)
+        for part in batch_by_size(readable_refs, size_of):
+            yield {original.ref.id: original.document for original in self.store.find(namespace, part, self.now)}
+
+    def _differing_stubs(self, namespace: str, ids: IdRange) -> Iterator[Manifest]:
+        """Yield the stubs that do not name the last versions. The documents of the others count as seen, unread."""
+        for manifest in self.server.manifests_around(namespace, ids):
+            members = [member for member in manifest.members if ids.includes(member.id)]
+            if self.index.are_latest(namespace, members):
+                self.index.add_seen(namespace, dict.fromkeys(member.id for member in members))
+            else:
+                yield manifest
+
+    def _require_no_drop(self) -> None:
+        if not uuids_of(self.present.values()) <= uuids_of(self.server.collection_shapes()):
+            raise errors.StoreUnavailable("follow", self.server.name, "a collection was dropped meanwhile")
+        if self._stubs_uuid and self._stubs_uuid != self._read_stubs_uuid():
+            raise errors.StoreUnavailable("follow", self.server.name, "the gateway's stubs were dropped meanwhile")
+
+    def _read_stubs_uuid(self) -> str:
+        return self.server.stubs.read_uuids(STATE_DATABASE, ["stubs"])[0]
+
+    def _require_matching_stubs(self) -> None:
+        """Refuse a collection whose stubs are lost or of another time: its trimmed documents would seem deleted."""
+        if self._are_stubs_checked:
+            return
+        stubs, record = self.server.stubs, StubRecord(self.store.stores.warm)
+        if ledger.has_trimmed(self.store.stores):
+            self.server.require_stubs_readable()
+        if trimmed_namespaces := list_trimmed(stubs, record, self.server.names):
+            self._stubs_uuid = self._read_stubs_uuid()
+            require_matching(stubs, record, "follow", trimmed_namespaces, is_dry=self.is_dry)
+        self._are_stubs_checked = True
+
+    def _mirror_collection(self, namespace: str, request: CollectionRequest) -> None:
+        if namespace not in self.present or self.present[namespace].kind != "collection":
+            return
+        if not request.only:
+            self.index.add_trimmed(namespace, trimmed_refs(self.store.stores, self.server.stubs, namespace, self.now))
+        self._save_collection(namespace, request, self.server.documents(namespace, request.only))
+
+    def _save_collection(self, namespace: str, request: CollectionRequest, on_server: Iterable[bytes]) -> None:
+        """Save what differs of some documents of the server, and of the trimmed ones in the index."""
+        for documents in batch_by_size(on_server, len):
+            self._save_changed(namespace, request, documents)
+        for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
+            self._save_changed(
+                namespace, request, [original.document for original in self.store.find(namespace, part, self.now)]
+            )
+        for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
+            self.index.add_seen(namespace, dict.fromkeys(ref.id for ref in part))
+            lost_refs = [ref for ref in part if not (ref.subject and self._registry.covers(ref.subject, ref.at))]
+            self._counts.lost += len(lost_refs)
+            versions = self.index.versions(namespace, (ref.id for ref in lost_refs))
+            # Rows without a document, so that a restore can say what it lacks.
+            rows = [Original(ref._replace(version=WITHHELD), b"") for ref in lost_refs if ref.id not in versions]
+            self._write(namespace, request.layout, rows)
+
+    def _save_changed(self, namespace: str, request: CollectionRequest, part: Sequence[bytes]) -> None:
+        """Save those documents whose last stored version is another."""
+        store, counts = self.store, self._counts
+        by_id = {identity_of(document): document for document in part}
+        if request.only and (
+            refs := [o.ref for group in store.classify(request.layout, part, self._registry) for o in group]
+        ):
+            bounds = table.bounds_around(namespace, refs)
+            self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, list(by_id)))
+        stored = self.index.versions(namespace, by_id)
+        differing = (document for identity, document in by_id.items() if stored.get(identity) != digest_of(document))
+        ordinary, confidential = store.classify(request.layout, differing, self._registry)
+        counts.withheld += sum(original.ref.version == WITHHELD for original in confidential)
+        # Without the key, a version that was saved with it stays.
+        confidential = [
+            original
+            for original in confidential
+            if original.ref.id not in stored or original.ref.version not in (stored[original.ref.id], WITHHELD)
+        ]
+        was_stored = [
+            original.ref.id in stored for original in (*ordinary, *confidential) if original.ref.version != WITHHELD
+        ]
+        counts.documents += len(by_id)
+        counts.new += was_stored.count(False)
+        counts.changed += was_stored.count(True)
+        if not self.is_dry:
+            self._write(namespace, request.layout, [*ordinary, *store.confidential.put(confidential)])
+        self.index.add_seen(namespace, by_id if request.is_retained else dict.fromkeys(by_id))
+        self.progress(len(part), f"originals of {namespace}")
+
+    def _mark_deleted(self, namespace: str, layout: CollectionLayout) -> int:
+        marks = (ref._replace(version=DELETED, size=0, vault=None) for ref in self.index.unseen_refs(namespace))
+        count = 0
+        for part in batch_by_size(marks, size_of):
+            saved_at = self._write(namespace, layout, [Original(ref, b"") for ref in part])
+            self.index.add_stored((namespace, ref, saved_at) for ref in part)
+            count += len(part)
+        return count
+
+    def _write(self, namespace: str, layout: CollectionLayout, rows: Sequence[Original]) -> int:
+        if self.is_dry or not rows:
+            return 0
+        return table.write(self.store.stores, self.store.dataset, namespace, rows, keeps_older=bool(layout.time))

@@ -1,0 +1,166 @@
+"""Rebuild the kept databases on an empty server: collections with their options, documents, indexes and views."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from tiering import errors
+from tiering.lifecycle.compliance import erased
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import BoundFilter
+from tiering.stores.bson.batches import RawBatch
+from tiering.stores.mongo.server import dump
+from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
+from tiering.stores.scratch_database import scratch_database
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.mirror import CATALOG, load_index, read_catalog, uuids_of
+from tiering.tradingagents.originals.plan import DELETED, WITHHELD, batch_by_size, digest_of, size_of
+from tiering.tradingagents.originals.retention import require_unexpired
+from tiering.tradingagents.originals.store import Originals, lock_originals
+from tiering.tradingagents.originals.stores.index import VersionIndex
+from tiering.tradingagents.originals.stores.server import SourceServer
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND
+from tiering.tradingagents.stubs.stores.record import StubRecord
+from tiering.tradingagents.stubs.stores.server import STUBS
+
+LATE_OPTIONS = ("expireAfterSeconds",)
+"""Options that are set after the load. A validator is not: the load bypasses it, and `collMod` would add defaults."""
+
+
+@dataclass(slots=True)
+class RestoredCollection:
+    """One restored collection or view.
+
+    Attributes:
+        missing: documents that are known to have existed, but are not stored.
+        problems: why indexes could not be built.
+    """
+
+    namespace: str
+    kind: str
+    documents: int = 0
+    indexes: int = 0
+    missing: int = 0
+    problems: list[str] = field(default_factory=list)
+
+
+def restore(
+    store: Originals,
+    server: SourceServer,
+    expected: Collection[str],
+    now: datetime,
+    progress: Callable[[int, str], None],
+    at: datetime | None = None,
+) -> list[RestoredCollection]:
+    """Restore every kept database under its own name, without deleted documents and those of erased people.
+
+    With `at`, dated documents are restored as they were kept at that time, also those that were deleted later.
+    Each collection is read back and compared. A killed restore can be run again; nothing is ever dropped.
+
+    Raises:
+        NotFound: nothing is kept, or not one of the `expected` databases.
+        AlreadyExists: the databases are not empty.
+        SettingsError: the backup key is needed and not set.
+        VerificationError: a collection does not contain exactly what was written.
+    """
+    with lock_originals(store.stores), scratch_database(store.stores.scratch_dir) as scratch:
+        index = VersionIndex(scratch)
+        shapes = read_catalog(store, index, now)
+        dropped = _load_index_at(store, index, at, now) - shapes.keys() if at else set()
+        shapes |= {name: CollectionShape(*split_namespace(name)) for name in dropped}
+        server.names = sorted({shape.database for shape in shapes.values()})
+        existing = _require_empty(server, shapes, expected)
+        if at is None:
+            load_index(store, index, shapes, now)
+        if ref := index.any_confidential():
+            list(store.confidential.read([ref]))  # a missing or wrong key fails here, before anything is written
+        server.record_restore(None)
+        results = {}
+        for name, shape in sorted(shapes.items()):
+            results[name] = RestoredCollection(name, shape.kind)
+            if name not in existing:
+                dump.create_collection(server, name, shape.options, late_options=LATE_OPTIONS)
+            if shape.kind == "collection":
+                _load_collection(store, server, index, results[name], now, progress)
+        for name, shape in shapes.items():
+            progress(0, f"indexes of {name}")
+            _finish_collection(server, shape, results[name])
+        for name in dropped:
+            results[name].problems.append("it was dropped later, and its options and indexes are not kept")
+        record = StubRecord(store.stores.warm)
+        for name in record.identities().keys() & shapes.keys():
+            record.put_complete(name, *server.stubs.read_uuids(shapes[name].database, [shapes[name].name]))
+        server.record_restore(uuids_of(server.collection_shapes()))
+        return list(results.values())
+
+
+def _load_index_at(store: Originals, index: VersionIndex, at: datetime, now: datetime) -> set[str]:
+    """Add the rows that count at a time to the index, and return the collections that had documents.
+
+    Of current state only the last version is kept. It counts, and if it is a later deletion, as a missing document.
+    """
+    require_unexpired(store, at)
+    until, namespaces, is_kept = (at - EPOCH) // MICROSECOND, set[str](), False
+    for namespace, ref, saved in table.read_refs(store.stores, store.dataset, [BoundFilter("ts", ">=", (EPOCH,))], now):
+        is_kept |= saved <= until
+        if namespace != CATALOG and (saved <= until or ref.at == EPOCH):
+            is_lost = saved > until and ref.version == DELETED
+            index.add_stored([(namespace, ref._replace(version=WITHHELD) if is_lost else ref, saved)])
+            namespaces.add(namespace)
+    if not is_kept:
+        raise errors.NotFound("restore to", at.isoformat(), "nothing was kept by then", "Choose a later time.")
+    return {namespace for namespace in namespaces if any(index.unseen_refs(namespace))}
+
+
+def _require_empty(server: SourceServer, namespaces: Collection[str], expected: Collection[str]) -> set[str]:
+    """Check the target, and return the collections that an unfinished restore has created."""
+    if not namespaces:
+        hint = "`tiering adopt copy` or a round of `follow` must have finished."
+        raise errors.NotFound("restore", server.name, "no originals are kept", hint)
+    if unknown := sorted(set(expected) - set(server.names)):
+        hint = f"Databases are restored under their own names: {', '.join(server.names)}."
+        raise errors.NotFound("restore", unknown[0], "no database of this name is kept", hint)
+    existing = {shape.namespace for shape in server.collection_shapes()}
+    foreign = existing - set(namespaces) if server.last_restore()[0] else existing
+    if foreign or any(map(server.count_trimmed, namespaces)):
+        hint = "Nothing was changed. Name an empty server, or stop the application and drop that database first."
+        raise errors.AlreadyExists("restore into", server.name, f"it has {min(foreign, default=STUBS)}", hint)
+    return existing
+
+
+def _load_collection(
+    store: Originals,
+    server: SourceServer,
+    index: VersionIndex,
+    result: RestoredCollection,
+    now: datetime,
+    progress: Callable[[int, str], None],
+) -> None:
+    name, registry, checksum = result.namespace, erased.read_registry(store.stores), 0
+    refs = (ref for ref in index.unseen_refs(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
+    for part in batch_by_size(refs, size_of):
+        documents = [item.document for item in store.find(name, [ref for ref in part if ref.version != WITHHELD], now)]
+        if documents:
+            dump.insert_documents(server, name, RawBatch.from_documents(documents))
+        checksum += sum(int(digest_of(document), 16) for document in documents)
+        result.documents += len(documents)
+        result.missing += len(part) - len(documents)
+        progress(len(part), name)
+    if checksum != sum(int(digest_of(document), 16) for document in server.documents(name)):
+        hint = "Stop whatever writes to this server, drop the collection, and run the restore again."
+        raise errors.VerificationError("restore", name, "it does not contain exactly the kept documents", hint)
+
+
+def _finish_collection(server: SourceServer, shape: CollectionShape, result: RestoredCollection) -> None:
+    """Build the indexes. Following takes no snapshot, so a unique one can fail; that must not stop the others."""
+    for definition in shape.indexes:
+        try:
+            dump.create_indexes(server, shape.namespace, [definition], shape.options)
+            result.indexes += 1
+        except errors.PermanentError as exc:
+            result.problems.append(f"index {definition['name']} on {dict(definition['key'])}: {exc.cause}")
+    dump.set_late_options(
+        server, shape.namespace, {key: shape.options[key] for key in LATE_OPTIONS if key in shape.options}
+    )

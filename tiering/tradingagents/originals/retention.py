@@ -1,0 +1,134 @@
+"""Delete what nothing needs any longer: superseded versions, and the vault's objects that no row names."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from itertools import chain
+from typing import NamedTuple
+
+from tiering import errors
+from tiering.backup.catalogue import Catalogue, parse_start_time
+from tiering.deletion import api as deletion
+from tiering.deletion.plan import Span
+from tiering.lifecycle.integrity import marks
+from tiering.model.backup import CLOCK_AHEAD_MAX, StoreName
+from tiering.model.originals import DELETED, WITHHELD
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import BoundFilter
+from tiering.query.originals import VERSION, select_rows
+from tiering.stores.postgres.copy_text import encode_rows
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.confidential import PREFIX
+from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.originals.stores import ledger
+from tiering.tradingagents.originals.stores.server import SourceServer
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, mask_id
+from tiering.tradingagents.stubs.resolve import StubResolver
+from tiering.tradingagents.stubs.stores.record import StubRecord
+
+SUPERSEDED_KEPT_FOR = timedelta(days=30)
+VERSIONS_AT_ONCE = 200_000
+_EXPIRED_UNTIL = "expired until"
+
+# A deletion mark supersedes nothing. The newest come first, because those that stubs name stay for long.
+_SUPERSEDED = f"""AND version <> '' AND {VERSION} NOT IN ('{DELETED}', '{WITHHELD}')
+                  QUALIFY saved_at < max(saved_at) OVER (PARTITION BY namespace, id)
+                  ORDER BY saved_at DESC LIMIT {VERSIONS_AT_ONCE}"""
+
+
+class _SupersededRow(NamedTuple):
+    """A row's key, and its hash."""
+
+    ts: datetime
+    namespace: str
+    series: str
+    id: str
+    version: str
+    digest: str
+
+
+def expire_superseded(store: Originals, server: SourceServer, span: Span, now: datetime) -> int:
+    """Delete the versions in a time range that were replaced before every backup, and that no stub names. Count them.
+
+    The caller holds `lock_originals`, so no trim names one meanwhile. Raises like `deletion.delete`.
+    """
+    stores, dataset, horizon = store.stores, store.dataset, _find_horizon(store, now)
+    bounds = [BoundFilter("ts", ">=", span[:1]), BoundFilter("ts", "<=", (span[1] - MICROSECOND,))]
+    select_list = f"epoch_us(ts), namespace, series, id, version, {VERSION}"
+    clauses = f"AND saved_at < '{horizon.isoformat()}' {_SUPERSEDED}"
+    by_namespace = defaultdict[str, list[_SupersededRow]](list)
+    for at, namespace, *rest in select_rows(stores, dataset, select_list, bounds, now, clauses=clauses):
+        by_namespace[namespace].append(_SupersededRow(EPOCH + at * MICROSECOND, namespace, *rest))
+    keys = []
+    for namespace, rows in by_namespace.items():
+        for row in _without_named(store, server, namespace, rows, now):
+            line = encode_rows([[str(getattr(row, name)) for name in dataset.key]], ["text"] * len(dataset.key))
+            keys.append((line.removesuffix(b"\n"), row.ts))
+    if not keys:
+        return 0
+    selection = deletion.select_rows(stores, dataset, lambda _: keys)
+    deletion.require_unprotected(stores, selection, now)
+    ledger.put_value(stores, ledger.ALL, _EXPIRED_UNTIL, max(horizon, _expired_until(store) or horizon).isoformat())
+    return deletion.delete(stores, selection, now, "adopt", "superseded versions").row_count
+
+
+def require_unexpired(store: Originals, at: datetime) -> None:
+    """Raise NotFound if versions that counted at a time may have expired."""
+    if (until := _expired_until(store)) and at < until:
+        hint = f"Nothing was changed. Choose {until.isoformat()} or a later time."
+        raise errors.NotFound("restore to", at.isoformat(), "versions of that time have expired", hint)
+
+
+def _expired_until(store: Originals) -> datetime | None:
+    text = ledger.read_value(store.stores, ledger.ALL, _EXPIRED_UNTIL)
+    return datetime.fromisoformat(text) if text else None
+
+
+def _find_horizon(store: Originals, now: datetime) -> datetime:
+    """Return a time before every backup of MongoDB. The application's server may be any of their sources."""
+    vault = store.confidential.vault
+    backups = Catalogue(vault).list_backups(StoreName.MONGODB) if vault else []
+    starts = [parse_start_time(backup.backup_id) - CLOCK_AHEAD_MAX for backup in backups if backup.exists]
+    return min([now - SUPERSEDED_KEPT_FOR, *starts])
+
+
+def _without_named(
+    store: Originals, server: SourceServer, namespace: str, rows: Sequence[_SupersededRow], now: datetime
+) -> list[_SupersededRow]:
+    """Leave out the versions that a stub names: one on the server, or one that the ledger can rebuild for a dump."""
+    record = StubRecord(store.stores.warm)
+    manifests = chain(
+        server.stubs.manifests(namespace) if server.has_stubs(namespace) else (),
+        record.manifests(namespace, sorted(record.known_names(namespace))),
+    )
+    ids = {text for row in rows for text in (row.id, mask_id(row.id))}
+    related = (manifest for manifest in manifests if any(member.id in ids for member in manifest.members))
+    unnamed = {(row.id, row.digest) for row in rows}
+    for resolved in StubResolver(store.stores, namespace, now).resolve(related):
+        unnamed.difference_update((ref.id, ref.version) for ref in resolved.refs())
+    return [row for row in rows if (row.id, row.digest) in unnamed]
+
+
+def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
+    """Delete the objects that no row has named for some time, and count them. The caller holds the lock `writing`.
+
+    `kept_for` is the retention of backups, because a restored database names the objects of its time.
+    """
+    stores, vault = store.stores, store.confidential.vault
+    if vault is None or marks.find_divergences(stores):
+        return 0
+    used_keys = {
+        ref.vault for _, ref, _ in table.read_refs(stores, store.dataset, [BoundFilter("vault", ">", ("",))], now)
+    }
+    previous = ledger.read_value(stores, ledger.ALL, "unused") or {}
+    unused_at = {
+        stat.key: previous.get(stat.key, now.timestamp())
+        for stat in vault.list_objects(PREFIX)
+        if stat.key not in used_keys
+    }
+    ledger.put_value(stores, ledger.ALL, "unused", unused_at)
+    expired_keys = [name for name, at in unused_at.items() if at <= (now - kept_for).timestamp()]
+    vault.discard(expired_keys)
+    return len(expired_keys)

@@ -1,0 +1,54 @@
+"""Compare a large collection in ranges of `_id`, some in each round, so that no round holds the lock for long.
+
+A range is one of the column `id` as text, so every document and every row belongs to exactly one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.mirror import CollectionRequest, OriginalsMirror
+from tiering.tradingagents.originals.plan import IdRange
+from tiering.tradingagents.originals.stores import ledger
+
+_POSITIONS = "comparisons"
+"""The ledger's value: namespace → where its comparison continues, and the start of another one if that is due."""
+
+
+@dataclass(frozen=True, slots=True)
+class SliceLimits:
+    """The documents in one slice, and the time after which a round begins no further slice of a collection."""
+
+    documents: int = 50_000
+    seconds: float = 30
+
+
+def compare_slices(
+    mirror: OriginalsMirror, requests: Mapping[str, CollectionRequest], due: Collection[str], limits: SliceLimits
+) -> None:
+    """Begin a comparison of the `due` namespaces, and continue each unfinished one by at least one slice."""
+    stores, deadline = mirror.store.stores, time.monotonic() + limits.seconds
+    positions: dict[str, list[str]] = ledger.read_value(stores, ledger.ALL, _POSITIONS) or {}
+    for namespace in due:
+        # A running comparison may have passed the change. Restarting it could keep it from ever ending.
+        if "" not in positions.setdefault(namespace, []):
+            positions[namespace].append("")
+    for namespace, begins in positions.items():
+        request = requests.get(namespace)
+        while begins and request and request.only:  # without a filter, this pass reads all of it anyway
+            ids = _next_range(mirror, namespace, begins[0], limits.documents)
+            mirror.compare_range(namespace, request.layout, ids)
+            begins[:1] = [ids.end] if ids.end else []
+            ledger.put_value(stores, ledger.ALL, _POSITIONS, positions)
+            if time.monotonic() >= deadline:
+                break
+
+
+def _next_range(mirror: OriginalsMirror, namespace: str, begin: str, count: int) -> IdRange:
+    """Return a range with about `count` ObjectIds at most, both on the server and in the store."""
+    on_server = IdRange(begin, mirror.server.find_later_id(namespace, begin, count))
+    end = table.find_later_id(mirror.store.stores, mirror.store.dataset, namespace, on_server, count, mirror.now)
+    return IdRange(begin, end or on_server.end)

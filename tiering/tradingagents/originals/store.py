@@ -1,0 +1,148 @@
+"""Save versions of documents, and get them back from any tier.
+
+A version of a dated document is never overwritten, and a deletion is one more row. So a reference stays valid whatever
+happens to the document later, also if the server that holds the reference is restored to an earlier time.
+retention.py expires the superseded versions that no stub names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+from functools import cache
+
+from tenacity import Retrying, retry_if_exception_type, stop_after_delay
+
+from tiering import errors
+from tiering.context.schemas import SHIPPED
+from tiering.lifecycle import install
+from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.plan.compliance import ErasureRegistry
+from tiering.model import Policies
+from tiering.model.originals import ORIGINALS, is_originals
+from tiering.model.text import plural
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.confidential import ConfidentialObjects
+from tiering.tradingagents.originals.plan import (
+    CollectionLayout,
+    Original,
+    VersionReference,
+    batch_by_size,
+    created_at,
+    has_secret,
+    locate_document,
+    size_of,
+)
+from tiering.tradingagents.originals.stores import ledger
+from tiering.tradingagents.originals.stores.documents import identity_of, try_decode
+
+HOW_TO_ADD = f"Copy the dataset `{ORIGINALS}` from {SHIPPED.parent / 'policies.yaml'} into the policy file."
+
+
+def has_originals(policies: Policies) -> bool:
+    """Return whether a policy has the dataset. Those of earlier releases do not."""
+    return any(is_originals(dataset.name, dataset.key) for dataset in policies.datasets)
+
+
+@contextmanager
+def lock_originals(stores: Stores, wait_seconds: float = 0) -> Iterator[None]:
+    """Hold the lock that admits one of follow, trim and restore at a time. Raises LeaseHeld if it stays taken."""
+    hint = "Try again when the running `tiering adopt` or trim has finished."
+    is_held = retry_if_exception_type(errors.LeaseHeld)
+    with ExitStack() as locks:
+        for attempt in Retrying(retry=is_held, stop=stop_after_delay(wait_seconds), reraise=True):
+            with attempt:
+                locks.enter_context(stores.warm.lock_operation("adopt", "the platform's database", hint))
+        yield
+
+
+class Originals:
+    """The store. Thread-safe. Reads raise like `query`, and what saves needs the lock `lock_originals`.
+
+    Raises:
+        BadArgument: the policy lacks the dataset.
+    """
+
+    def __init__(self, stores: Stores) -> None:
+        dataset = stores.policies.dataset(ORIGINALS)
+        if dataset is None or not has_originals(stores.policies):
+            raise errors.BadArgument("use originals with", stores.policies.file, "it lacks their dataset", HOW_TO_ADD)
+        self.stores, self.dataset, self.confidential = stores, dataset, ConfidentialObjects(stores)
+
+    def install(self) -> None:
+        """Create the dataset's tables, unless they exist."""
+        install.install_tables(self.stores)
+        install.install_dataset(self.stores, self.dataset)
+
+    def is_installed(self) -> bool:
+        """Return whether the dataset's hot table exists."""
+        with self.stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
+            return partitions.relation_exists(connection, self.dataset.hot_table)
+
+    def keep(
+        self, namespace: str, layout: CollectionLayout, documents: Iterable[bytes], now: datetime
+    ) -> list[Original]:
+        """Save documents unless they are stored, and return those that were read back byte for byte, in order.
+
+        Only these may be trimmed. Confidential documents and those of erased people are never among them.
+
+        Raises:
+            NotReconciled: a store was restored, so what is read back now may not last.
+        """
+        assert layout.time, "current state is overwritten, so a reference to it would not last"
+        marks.require_reconciled(self.stores, "keep originals")
+        ledger.note_trimming(self.stores)
+        registry, verified = erased.read_registry(self.stores), list[Original]()
+        for part in batch_by_size(documents, len):
+            ordinary, _ = self.classify(layout, part, registry)
+            read_back = {row.document: row for row in self.find(namespace, [row.ref for row in ordinary], now)}
+            if new_rows := [row for row in dict.fromkeys(ordinary) if row.document not in read_back]:
+                table.write(self.stores, self.dataset, namespace, new_rows, keeps_older=True)
+                read_back |= {row.document: row for row in self.find(namespace, [row.ref for row in new_rows], now)}
+            verified += [read_back[row.document] for row in ordinary if row.document in read_back]
+        return verified
+
+    def fetch(self, namespace: str, refs: Iterable[VersionReference], now: datetime) -> Iterator[Original]:
+        """Yield exactly these versions, except those of erased people, in no order and in bounded memory.
+
+        Raises:
+            VerificationError: after the others were yielded, if a version is in no tier.
+        """
+        registry, lost_count = cache(lambda: erased.read_registry(self.stores)), 0
+        live_refs = (ref for ref in refs if ref.subject is None or not registry().covers(ref.subject, ref.at))
+        for part in batch_by_size(live_refs, size_of):
+            originals = self.find(namespace, part, now)
+            lost_count += len(set(part)) - len(originals)
+            yield from originals
+        if lost_count:
+            hint = "Restore PostgreSQL to a later time, or `tiering undo` the delete that removed them."
+            raise errors.VerificationError("read", namespace, f"no tier has {plural(lost_count, 'original')}", hint)
+
+    def find(self, namespace: str, part: Sequence[VersionReference], now: datetime) -> list[Original]:
+        """Return those versions of one part that are stored and intact, in the order of `_id`."""
+        originals = list(self.confidential.read(part))
+        if table_refs := [ref for ref in part if not ref.vault]:
+            originals += table.read_documents(self.stores, self.dataset, namespace, table_refs, now)
+        return sorted(originals, key=lambda original: original.ref.id)
+
+    def classify(
+        self, layout: CollectionLayout, documents: Iterable[bytes], registry: ErasureRegistry
+    ) -> tuple[list[Original], list[Original]]:
+        """Locate documents. Return the ordinary and the confidential ones, without those of erased people."""
+        ordinary, confidential = [], []
+        for document in documents:
+            values = try_decode(document)
+            ref = locate_document(layout, identity_of(document), values or {}, document)
+            # Both times count: a local time that is stored as UTC can be hours later than an erasure that followed it.
+            times = (ref.at, created_at(values or {}) or ref.at) if ref.subject and registry.requests else ()
+            if any(registry.covers(ref.subject or "", at) for at in times):
+                continue
+            if values is None or layout.is_confidential or has_secret(values):
+                confidential.append(Original(ref._replace(version=self.confidential.version_of(document)), document))
+            else:
+                ordinary.append(Original(ref, document))
+        return ordinary, confidential

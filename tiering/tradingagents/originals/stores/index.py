@@ -1,0 +1,119 @@
+"""Match stored versions with a server's documents in a temporary SQLite file, so that memory does not grow."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+from tiering.tradingagents.originals.plan import DELETED, VersionReference
+from tiering.tradingagents.stubs.plan.manifest import StubMember
+
+_REF = "key, at, id, version, size, subject, vault"
+_SCHEMA = f"""
+    CREATE TABLE stored (namespace, is_mark, saved, {_REF}, PRIMARY KEY (namespace, id, is_mark)) WITHOUT ROWID;
+    CREATE VIEW latest AS SELECT v.*, m.saved AS deleted FROM stored v LEFT JOIN stored m
+        ON (m.namespace, m.id, m.is_mark) = (v.namespace, v.id, 1) AND m.saved > v.saved WHERE NOT v.is_mark;
+    CREATE TABLE trimmed (namespace, {_REF}, PRIMARY KEY (namespace, id)) WITHOUT ROWID;
+    CREATE TABLE seen (namespace, id, document, deleted, PRIMARY KEY (namespace, id))"""
+_UNSEEN = "NOT EXISTS (SELECT 1 FROM seen s WHERE s.namespace = r.namespace AND s.id = r.id)"
+
+
+class VersionIndex:
+    """Each document's last version and last deletion mark, the stubs' references, and the documents that were seen.
+
+    Times of saving are microseconds since 1970.
+    """
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        database.executescript(_SCHEMA)
+
+    def add_stored(self, rows: Iterable[tuple[str, VersionReference, int]]) -> None:
+        """Add rows of the store in any order, each with its namespace and time of saving."""
+        new_values = ", ".join(f"excluded.{name}" for name in _REF.split(", "))
+        self._database.executemany(
+            f"""INSERT INTO stored VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, id, is_mark)
+                DO UPDATE SET (saved, {_REF}) = (excluded.saved, {new_values}) WHERE excluded.saved > saved""",
+            ((namespace, ref.version == DELETED, saved, *_ref_to_row(ref)) for namespace, ref, saved in rows),
+        )
+
+    def add_trimmed(self, namespace: str, refs: Iterable[VersionReference]) -> None:
+        """Add the references of stubs."""
+        rows = ((namespace, *_ref_to_row(ref)) for ref in refs)
+        self._database.executemany("INSERT OR REPLACE INTO trimmed VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
+
+    def add_seen(self, namespace: str, documents: Mapping[str, bytes | None]) -> None:
+        """Note that documents exist, with their bytes if `documents` is to yield them."""
+        rows = ((namespace, *item) for item in documents.items())
+        self._database.executemany("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, NULL)", rows)
+
+    def add_deleted(self, namespace: str, documents: Mapping[str, bytes]) -> None:
+        """Add the last versions of deleted documents to those that `documents` yields."""
+        self._database.executemany(
+            "INSERT INTO seen SELECT namespace, id, ?, deleted FROM latest WHERE namespace = ? AND id = ?",
+            ((document, namespace, identity) for identity, document in documents.items()),
+        )
+
+    def versions(self, namespace: str, ids: Iterable[str]) -> dict[str, str]:
+        """Return the last version of those of these documents that are stored and not deleted."""
+        select = """SELECT id, version FROM latest
+                    WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
+        return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
+
+    def are_latest(self, namespace: str, members: Sequence[StubMember]) -> bool:
+        """Return whether each of these members of a stub names the last version of a document that is not deleted."""
+        select = """SELECT id, saved, version FROM latest
+                    WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
+        rows = self._database.execute(select, (namespace, json.dumps([member.id for member in members])))
+        names = {identity: (saved, version) for identity, saved, version in rows}
+        return all((member.version or member.saved) in names.get(member.id, ()) for member in members)
+
+    def forget(self, namespace: str) -> None:
+        """Remove all that was added of a collection."""
+        for table in ("stored", "trimmed", "seen"):
+            self._database.execute(f"DELETE FROM {table} WHERE namespace = ?", (namespace,))
+
+    def unseen_refs(self, namespace: str) -> Iterator[VersionReference]:
+        """Yield the last version of each document that is neither seen nor marked as deleted."""
+        return self._select_refs("latest", "deleted IS NULL", namespace)
+
+    def unseen_trimmed(self, namespace: str) -> Iterator[VersionReference]:
+        """Yield the references of stubs whose documents were not seen."""
+        return self._select_refs("trimmed", "1", namespace)
+
+    def deleted_refs(self, namespace: str, after: int) -> Iterator[VersionReference]:
+        """Yield the last version of each unseen document that was marked as deleted after a time."""
+        return self._select_refs("latest", f"deleted > {after:d}", namespace)
+
+    def any_confidential(self) -> VersionReference | None:
+        """Return one of the current versions that are in the vault."""
+        select = f"SELECT {_REF} FROM latest WHERE vault IS NOT NULL AND deleted IS NULL LIMIT 1"
+        return next(map(_row_to_ref, self._database.execute(select)), None)
+
+    def last_deletion(self, namespace: str) -> int:
+        """Return when a document was last marked as deleted, or 0."""
+        select = "SELECT max(saved) FROM stored WHERE namespace = ? AND is_mark"
+        return int(self._database.execute(select, (namespace,)).fetchone()[0] or 0)
+
+    def documents(self, namespace: str) -> Iterator[tuple[bytes, int | None]]:
+        """Yield the documents in the order of `_id`, and then the deleted ones, each with the time of its mark."""
+        select = "SELECT document, deleted FROM seen WHERE namespace = ? AND document IS NOT NULL AND deleted {}"
+        for condition in ("IS NULL ORDER BY id", "IS NOT NULL"):
+            yield from self._database.execute(select.format(condition), (namespace,))
+
+    def _select_refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
+        """Select by year, so that a part needs few files. Sorting reads all rows first, so the caller may write."""
+        select = f"""SELECT {_REF} FROM {table} r WHERE namespace = ? AND {condition} AND {_UNSEEN}
+                     ORDER BY substr(at, 1, 4), key, at, id"""
+        return map(_row_to_ref, self._database.execute(select, (namespace,)))
+
+
+def _row_to_ref(row: tuple[Any, ...]) -> VersionReference:
+    return VersionReference(row[0], datetime.fromisoformat(row[1]), *row[2:])
+
+
+def _ref_to_row(ref: VersionReference) -> tuple[Any, ...]:
+    return ref.key, ref.at.isoformat(), *ref[2:]

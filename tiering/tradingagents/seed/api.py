@@ -1,0 +1,331 @@
+"""Generate deterministic sample data for the datasets of the shipped policy, across the age ranges of all tiers.
+
+The same seed, time and scale always give the same rows. Units that have rows or have left the hot tier are skipped, so
+seeding is idempotent. Everything goes into the hot tier, tables by COPY, and the lifecycle flows move it later.
+Market data is generated here, the rest in users.py and documents.py.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from io import BytesIO
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from psycopg2 import sql
+from pyarrow import csv
+
+from tiering import errors
+from tiering.context.schemas import trading_datasets
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle.cache import invalidate_cache
+from tiering.model import Dataset, Form, Unit
+from tiering.policy.spans import merge_ranges, overlaps_any, unit_bounds
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import column_list, execute, identifier
+from tiering.tradingagents.seed import documents, plan, samples, users
+
+SYMBOLS_PER_CHUNK = 250
+"""Symbols per chunk. This bounds memory at any scale, to about 100,000 rows or 20 MB."""
+
+INDICATORS = ("sma_20", "ema_12", "rsi_14", "macd")
+HOURS = 7
+
+Progress = Callable[[str, int], None]
+"""Called with (dataset, rows added) after every chunk."""
+
+
+@dataclass(frozen=True, slots=True)
+class SeedScale:
+    """How much to generate: at least `rows` minute bars if given, or else `days` days or units per age range."""
+
+    symbols: int = 20
+    days: int = 5
+    rows: int | None = None
+    seed: int = 1
+
+    @property
+    def users(self) -> int:
+        """The number of users: one per symbol, and at least three."""
+        return max(3, self.symbols)
+
+
+@dataclass(frozen=True, slots=True)
+class SeedResult:
+    """What was added to one dataset."""
+
+    dataset: str
+    units: int
+    units_left_alone: int
+    rows: int
+
+
+def seed(
+    stores: Stores, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None, data_class: str | None = None
+) -> list[SeedResult]:
+    """Seed the state tables and every dataset that has a generator. Ages count back from `now`; no row is newer.
+
+    Raises:
+        ValueError: the scale is not positive.
+        BadArgument: no dataset has a generator.
+        NotFound: a dataset is not installed.
+    """
+    if scale.symbols < 1 or scale.days < 1 or (scale.rows is not None and scale.rows < 1):
+        raise ValueError("symbols, days and rows must be at least 1")
+    known_names = trading_datasets(stores.policies, (*SEEDABLE, *users.STATE_INSERTS))
+    datasets = [lifecycle.require_dataset(stores, name) for name in known_names]
+    datasets = [dataset for dataset in datasets if data_class in (None, dataset.policy.name)]
+    if not datasets:
+        cause = "it generates trading data, and the policy has no dataset of the shipped policy"
+        hint = "Load your own rows with `tiering load FILE --dataset NAME`, or INSERT them into hot.NAME."
+        raise errors.BadArgument("seed", data_class or "datasets", cause + " in this class" * bool(data_class), hint)
+    if states := [dataset.name for dataset in datasets if dataset.name in users.STATE_INSERTS]:
+        users.load_state(stores, now, scale.users, scale.seed, states)
+    seedable = [dataset for dataset in datasets if dataset.name in SEEDABLE]
+    results = [seed_dataset(stores, dataset.name, now, scale, progress) for dataset in seedable if dataset.is_tiered]
+    invalidate_cache(stores)
+    return results
+
+
+def units_to_seed(dataset: Dataset, now: datetime, scale: SeedScale) -> list[Unit]:
+    """List the units that seeding would fill in an empty dataset, oldest first."""
+    if dataset.name in RECIPES:
+        instants = [instant for instant, _ in RECIPES[dataset.name][0](dataset, now, scale)]
+        return sorted({Unit(dataset.name, *unit_bounds(instant, dataset.unit)) for instant in instants})
+    if dataset.name not in SEEDABLE:
+        raise _no_generator_error(dataset.name)
+    return [Unit(dataset.name, *bounds) for bounds in plan.sample_units(dataset, now, scale.days)]
+
+
+def seed_dataset(
+    stores: Stores, name: str, now: datetime, scale: SeedScale, progress: Progress = lambda *_: None
+) -> SeedResult:
+    """Seed one dataset, with one transaction per unit."""
+    dataset = lifecycle.require_dataset(stores, name)
+    if dataset.form is not Form.TABLE:
+        return _seed_units(stores, dataset, now, scale, progress)
+    if name not in RECIPES:
+        raise _no_generator_error(name)
+    periods, generate = RECIPES[name]
+    by_unit: dict[Unit, list[Any]] = {}
+    for instant, period in periods(dataset, now, scale):
+        by_unit.setdefault(Unit(name, *unit_bounds(instant, dataset.unit)), []).append(period)
+    occupied = merge_ranges(
+        (residence.unit.begin, residence.unit.end) for residence in lifecycle.survey_dataset(stores, dataset)[0]
+    )
+    new_units = {unit: group for unit, group in by_unit.items() if not overlaps_any(unit.begin, unit.end, occupied)}
+    install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in sorted(new_units)])
+    rows = 0
+    for unit, unit_periods in sorted(new_units.items()):
+        chunks = (chunk for period in unit_periods for chunk in generate(period, now, scale))
+        rows += _load_unit(stores, dataset, unit, chunks, progress)
+    return SeedResult(name, len(new_units), len(by_unit) - len(new_units), rows)
+
+
+def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: SeedScale, progress: Progress) -> SeedResult:
+    """Seed a dataset of documents or files, unit by unit, oldest first."""
+    units = units_to_seed(dataset, now, scale)
+    occupied = {residence.unit.begin for residence in lifecycle.survey_dataset(stores, dataset)[0]}
+    new_units = [unit for unit in units if unit.begin not in occupied]
+    rows = 0
+    for unit in new_units:
+        if dataset.form is Form.FILES:
+            added_rows = documents.load_files(stores, dataset, unit, now, scale.seed)
+        else:
+            counts = (scale.symbols, scale.users)
+            added_rows = documents.load_documents(stores, dataset, unit, now, counts, scale.seed)
+        rows += added_rows
+        progress(dataset.name, added_rows)
+    return SeedResult(dataset.name, len(new_units), len(units) - len(new_units), rows)
+
+
+def _no_generator_error(name: str) -> errors.NotFound:
+    return errors.NotFound("seed", name, "no generator for this dataset", f"Use one of {', '.join(SEEDABLE)}.")
+
+
+def _load_unit(stores: Stores, dataset: Dataset, unit: Unit, chunks: Iterable[pa.Table], progress: Progress) -> int:
+    rows = 0
+    target = partitions.hot_partition(unit)
+    with stores.hot.transaction("seed", str(unit)) as connection:
+        for chunk in chunks:
+            buffer = BytesIO()
+            csv.write_csv(chunk, buffer, csv.WriteOptions(include_header=False))
+            buffer.seek(0)
+            statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(
+                identifier(target), column_list(chunk.column_names)
+            )
+            with connection.cursor() as cursor:
+                cursor.copy_expert(statement, buffer)
+            rows += chunk.num_rows
+            progress(dataset.name, chunk.num_rows)
+    with stores.hot.transaction("analyze", str(unit)) as connection:
+        execute(connection, sql.SQL("ANALYZE {}").format(identifier(target)))
+    return rows
+
+
+def _rng(*words: object) -> np.random.Generator:
+    """Create a generator seeded by these values alone, so that each chunk is independent of the others."""
+    return np.random.Generator(np.random.PCG64(zlib.crc32(repr(words).encode())))
+
+
+def _symbol_chunks(scale: SeedScale) -> Iterator[list[str]]:
+    for first in range(0, scale.symbols, SYMBOLS_PER_CHUNK):
+        yield [f"S{n:05d}" for n in range(first, min(first + SYMBOLS_PER_CHUNK, scale.symbols))]
+
+
+def _decimals(values: Any, scale: int) -> pa.Array:
+    """Reinterpret integers as decimals with `scale` decimal places, without going through floats."""
+    low = np.ascontiguousarray(values, dtype=np.int64)
+    words = np.stack((low, low >> 63), axis=1)
+    return pa.Array.from_buffers(pa.decimal128(18, scale), len(low), [None, pa.py_buffer(words)])
+
+
+def _repeat_each(values: list[str], times: int) -> pa.Array:
+    return pa.array(values).take(pa.array(np.repeat(np.arange(len(values)), times)))
+
+
+def _constant_array(value: str, count: int) -> pa.Array:
+    return pa.repeat(pa.scalar(value), count)
+
+
+def _timestamp_array(first: datetime, step: timedelta, count: int, repeats: int) -> pa.Array:
+    begin = int(first.timestamp()) * 1_000_000
+    series = begin + np.arange(count, dtype=np.int64) * (step // timedelta(microseconds=1))
+    return pa.array(np.tile(series, repeats), pa.timestamp("us", "UTC"))
+
+
+# -- market_bars: minute bars of trading sessions --------------------------------------------------------------
+
+
+def _bar_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, datetime]]:
+    days = scale.days
+    if scale.rows is not None:
+        days = plan.days_for_rows(scale.rows, scale.symbols, len(plan.age_ranges(dataset.policy, now)))
+    return [(day, day) for day in plan.trading_days(dataset, now, days)]
+
+
+def _generate_bars(day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+    first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
+    minutes = min(plan.SESSION_MINUTES, (now - first) // timedelta(minutes=1) + 1)
+    for symbols in _symbol_chunks(scale):
+        yield _bars_table(symbols, first, minutes, scale.seed)
+
+
+def _bars_table(symbols: list[str], first: datetime, minutes: int, seed_number: int) -> pa.Table:
+    rng = _rng("bars", seed_number, first.date(), symbols[0])
+    count = len(symbols) * minutes
+    level = rng.integers(1_000, 40_000, size=(len(symbols), 1))
+    steps = rng.integers(-12, 13, size=(len(symbols), minutes))
+    close = np.maximum(level + np.cumsum(steps, axis=1), 100)
+    opens = np.concatenate((np.broadcast_to(level, (len(symbols), 1)), close[:, :-1]), axis=1)
+    high = np.maximum(opens, close) + rng.integers(0, 6, size=close.shape)
+    low = np.minimum(opens, close) - rng.integers(0, 6, size=close.shape)
+    volume = rng.integers(0, 2_000, size=close.shape) * 100
+    return pa.table(
+        {
+            "symbol": _repeat_each(symbols, minutes),
+            "market": _constant_array("US", count),
+            "timeframe": _constant_array("1m", count),
+            "ts": _timestamp_array(first, timedelta(minutes=1), minutes, len(symbols)),
+            "open": _decimals(opens.ravel(), 2),
+            "high": _decimals(high.ravel(), 2),
+            "low": _decimals(low.ravel(), 2),
+            "close": _decimals(close.ravel(), 2),
+            "volume": pa.array(volume.ravel()),
+            "amount": _decimals((volume * close).ravel(), 2),
+            "source": _constant_array("seed", count),
+        }
+    )
+
+
+# -- technical_indicators: hourly values of the same days -------------------------------------------------------
+
+
+def _indicator_days(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, datetime]]:
+    return [(day, day) for day in plan.trading_days(dataset, now, scale.days)]
+
+
+def _generate_indicators(day: datetime, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+    first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
+    hours = min(HOURS, (now - first) // timedelta(hours=1) + 1)
+    for symbols in _symbol_chunks(scale):
+        rng = _rng("indicators", scale.seed, day.date(), symbols[0])
+        count = len(symbols) * len(INDICATORS) * hours
+        value = rng.normal(50, 15, size=count)
+        value[:: 97 * hours] = np.nan  # an indicator whose window is not full yet
+        series = [f"{symbol} {indicator}" for symbol in symbols for indicator in INDICATORS]
+        yield pa.table(
+            {
+                "symbol": _repeat_each([s.split()[0] for s in series], hours),
+                "indicator": _repeat_each([s.split()[1] for s in series], hours),
+                "timeframe": _constant_array("1h", count),
+                "ts": _timestamp_array(first, timedelta(hours=1), hours, len(series)),
+                "value": pa.array(value),
+                "params": _constant_array('{"source": "close", "adjusted": true}', count),
+            }
+        )
+
+
+# -- financial_statements: one per symbol and quarter -----------------------------------------------------------
+
+
+def _quarters(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, tuple[date, datetime]]]:
+    return [(published, (quarter.date(), published)) for quarter, published in plan.report_dates(dataset, now)]
+
+
+def _generate_statements(period: tuple[date, datetime], now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+    quarter, published = period
+    for symbols in _symbol_chunks(scale):
+        rng = _rng("statements", scale.seed, quarter, symbols[0])
+        count = len(symbols)
+        revenue = rng.integers(10**10, 10**15, size=count)
+        income = (revenue * rng.integers(-10, 30, size=count)) // 100
+        assets = revenue * rng.integers(2, 9, size=count)
+        yield pa.table(
+            {
+                "symbol": pa.array(symbols),
+                "report_period": pa.array([quarter] * count, pa.date32()),
+                "report_type": _constant_array("quarterly", count),
+                "ts": pa.array([published] * count, pa.timestamp("us", "UTC")),
+                "source": _constant_array("seed", count),
+                "revenue": _decimals(revenue, 4),
+                "net_income": _decimals(income, 4),
+                "total_assets": _decimals(assets, 4),
+                "total_equity": _decimals(assets // 3, 4),
+                "currency": _constant_array("USD", count),
+                "raw": _constant_array('{"audited": true}', count),
+            }
+        )
+
+
+# -- user_activity, audit_log --------------------------------------------------------------------------------
+
+
+def _sample_units(dataset: Dataset, now: datetime, scale: SeedScale) -> list[tuple[datetime, Unit]]:
+    return [(bounds[0], Unit(dataset.name, *bounds)) for bounds in plan.sample_units(dataset, now, scale.days)]
+
+
+def _generate_activity(unit: Unit, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+    return users.activity(unit, now, scale.users, scale.seed)
+
+
+def _generate_audit_log(unit: Unit, now: datetime, scale: SeedScale) -> Iterator[pa.Table]:
+    return users.audit_log(unit, now, scale.users, scale.seed)
+
+
+RECIPES: dict[str, tuple[Callable[..., list[tuple[datetime, Any]]], Callable[..., Iterator[pa.Table]]]] = {
+    "market_bars": (_bar_days, _generate_bars),
+    "technical_indicators": (_indicator_days, _generate_indicators),
+    "financial_statements": (_quarters, _generate_statements),
+    "user_activity": (_sample_units, _generate_activity),
+    "audit_log": (_sample_units, _generate_audit_log),
+}
+"""Table dataset → a function that lists its periods, and one that generates the rows of a period."""
+
+SEEDABLE = (*RECIPES, *samples.SHAPES, *documents.FILES)

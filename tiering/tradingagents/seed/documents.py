@@ -1,0 +1,88 @@
+"""Seed documents and files into the hot collections and the files bucket, as an application would write them.
+
+The same seed gives the same bytes and `_id`s, so a rerun completes an interrupted run without duplicates.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from datetime import datetime, timedelta
+from io import BytesIO
+from random import Random
+
+from tiering import errors
+from tiering.lifecycle.documents import locations
+from tiering.model import Dataset, Unit
+from tiering.stores.bson.encode import encode_documents
+from tiering.stores.ledger.objects import ObjectRecord, put_objects
+from tiering.stores.opening import Stores
+from tiering.tradingagents.seed.samples import SHAPES, Document, DocumentSampler
+
+FILES = {
+    "chart_images": ("png", 2, 30_000),
+    "report_exports": ("pdf", 2, 60_000),
+    "model_artifacts": ("bin", 1, 200_000),
+    "training_sets": ("bin", 1, 200_000),
+}
+"""File dataset → the extension, the number of files per unit, and their maximum size in bytes."""
+
+BATCH_DOCUMENTS = 1000
+MS = timedelta(milliseconds=1)
+
+
+def load_documents(
+    stores: Stores, dataset: Dataset, unit: Unit, now: datetime, counts: tuple[int, int], seed: int
+) -> int:
+    """Insert a unit's missing documents and return their number. The newest document is dated exactly `now`.
+
+    `counts` is the number of symbols and of users.
+    """
+    hot = locations.hot_collection(stores, dataset)
+    total = max(1, round(SHAPES[dataset.name][1] * counts[0]))
+    inserted = 0
+    for first in range(0, total, BATCH_DOCUMENTS):
+        numbers = range(first, min(first + BATCH_DOCUMENTS, total))
+        documents = [make_document(dataset, unit, number, now, counts, seed) for number in numbers]
+        inserted += hot.documents.insert_missing(hot.collection, encode_documents(documents))
+    return inserted
+
+
+def make_document(
+    dataset: Dataset, unit: Unit, number: int, now: datetime, counts: tuple[int, int], seed: int
+) -> Document:
+    """Generate one document. Its random values depend only on the seed, the unit and its number."""
+    name = f"{seed} {unit.name} {number}"
+    rng = Random(name)
+    end = min(unit.end, now + MS)
+    at = end - MS if number == 0 else unit.begin + rng.randrange(max(1, (end - unit.begin) // MS)) * MS
+    generate, _ = SHAPES[dataset.name]
+    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | generate(DocumentSampler(rng, at, number, *counts))
+
+
+def load_files(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, seed: int) -> int:
+    """Upload a unit's files, and record their intended dates in the ledger.
+
+    An object store dates an object by its upload and resets that date when the storage class changes, so the ledger
+    holds the age of imported objects.
+    """
+    kind, count, size_max = FILES[dataset.name]
+    records = []
+    for number in range(count):
+        rng = Random(f"{seed} {unit.name} {number}")
+        at = min(unit.begin + (unit.end - unit.begin) * rng.random(), now).replace(microsecond=0)
+        key = f"{dataset.prefix}S{rng.randrange(10**5):05d}/{at:%Y%m%d}-{number}.{kind}"
+        data = rng.randbytes(rng.randrange(size_max // 2, size_max))
+        # If it exists, an earlier run uploaded it and died before recording its date.
+        with suppress(errors.AlreadyExists):
+            stores.files.put_new(key, BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
+        stat = stores.files.stat(key)
+        records.append(
+            ObjectRecord(
+                stores.files.bucket, key, dataset.name, unit.begin, stat.etag, stat.size, at, stat.storage_class
+            )
+        )
+    if records:
+        with stores.warm.transaction("seed", str(unit)) as connection:
+            put_objects(connection, records)
+    return len(records)

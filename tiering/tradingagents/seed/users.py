@@ -1,0 +1,128 @@
+"""Generate sample user data: activity, the audit log and the state tables."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from datetime import datetime, timedelta
+from decimal import Decimal
+from random import Random
+from typing import Any
+from uuid import UUID
+
+import pyarrow as pa
+
+from tiering.model import Unit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import execute
+from tiering.tradingagents.seed.samples import user_name
+
+ACTIONS = ("view_stock", "run_analysis", "add_favorite", "export_report", "search")
+OPERATIONS = (
+    ("user_login", "用户登录"),
+    ("stock_analysis", "运行分析"),
+    ("config_management", "修改配置"),
+    ("data_export", "导出报告"),
+)
+ROWS_PER_USER = 3
+MS = timedelta(milliseconds=1)
+
+
+def activity(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.Table]:
+    """Generate a unit of `user_activity`."""
+    rows = []
+    for rng, at, user in _row_inputs(unit, now, users, seed):
+        action = rng.choice(ACTIONS)
+        rows.append(
+            {
+                "user_id": user,
+                "activity_id": str(UUID(int=rng.getrandbits(128), version=4)),
+                "ts": at,
+                "action": action,
+                "symbol": f"S{rng.randrange(100):05d}" if action != "search" else None,
+                "details": _to_json(
+                    {"来源": rng.choice(("web", "app")), "seconds": rng.randrange(900), "page": action}
+                ),
+                "ip": _random_ip(rng),
+                "session_id": f"session-{rng.getrandbits(48):012x}",
+            }
+        )
+    yield _to_table(rows)
+
+
+def audit_log(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.Table]:
+    """Generate a unit of `audit_log`, including system events and failures."""
+    rows = []
+    for rng, at, user in _row_inputs(unit, now, users, seed):
+        kind, action = rng.choice(OPERATIONS)
+        is_system, is_success = rng.random() < 0.1, rng.random() < 0.95
+        rows.append(
+            {
+                "event_id": str(UUID(int=rng.getrandbits(128), version=4)),
+                "ts": at,
+                "user_id": None if is_system else user,
+                "actor": "system" if is_system else user,
+                "action_type": kind,
+                "action": action,
+                "details": _to_json({"path": f"/api/{kind}", "status": 200 if is_success else 500}),
+                "success": is_success,
+                "error_message": None if is_success else "连接超时 (timeout)",
+                "duration_ms": rng.randrange(5000),
+                "ip": _random_ip(rng),
+                "user_agent": "Mozilla/5.0 (X11; Linux x86_64)",
+            }
+        )
+    yield _to_table(rows)
+
+
+STATE_INSERTS = {
+    "user_configurations": "INSERT INTO hot.user_configurations VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
+    "positions": """INSERT INTO hot.positions (user_id, symbol, quantity, avg_price, currency, opened_at, updated_at)
+                    VALUES (%s, %s, %s, %s, 'CNY', %s, %s) ON CONFLICT DO NOTHING""",
+    "alert_triggers": """INSERT INTO hot.alert_triggers
+                             (alert_id, user_id, symbol, condition, threshold, is_active, updated_at)
+                         VALUES (%s, %s, %s, 'price_above', %s, true, %s) ON CONFLICT DO NOTHING""",
+}
+
+
+def load_state(stores: Stores, now: datetime, users: int, seed: int, names: Collection[str] = STATE_INSERTS) -> None:
+    """Fill the named state tables with settings, positions and alerts. Existing rows are left unchanged."""
+    with stores.hot.transaction("seed", "state tables") as connection:
+        for number in range(users):
+            for name, values in _state_rows(user_name(number), Random(f"{seed} state {number}"), now):
+                if name in names:
+                    execute(connection, STATE_INSERTS[name], values)
+
+
+def _state_rows(user: str, rng: Random, now: datetime) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    yield "user_configurations", (user, _to_json({"language": "zh-CN", "depth": rng.choice((1, 3, 5))}), now)
+    for symbol in sorted({f"S{rng.randrange(100):05d}" for _ in range(2)}):
+        price = Decimal(rng.randrange(100, 50_000)) / 100
+        quantity, opened_at = rng.randrange(1, 100) * 100, now - timedelta(days=rng.randrange(400))
+        yield "positions", (user, symbol, quantity, price, opened_at, now)
+    alert = str(UUID(int=rng.getrandbits(128), version=4))
+    symbol, threshold = f"S{rng.randrange(100):05d}", Decimal(rng.randrange(100, 50_000)) / 100
+    yield "alert_triggers", (alert, user, symbol, threshold, now)
+
+
+def _row_inputs(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[tuple[Random, datetime, str]]:
+    """Yield each row's random generator, timestamp and user. The newest row of the newest unit is dated `now`."""
+    end = min(unit.end, now + MS)
+    for number in range(users * ROWS_PER_USER):
+        rng = Random(f"{seed} {unit.name} {number}")
+        at = unit.begin + rng.randrange(max(1, (end - unit.begin) // MS)) * MS
+        yield rng, end - MS if number == 0 else at, user_name(number % users)
+
+
+def _to_table(rows: list[dict[str, Any]]) -> pa.Table:
+    types = {"ts": pa.timestamp("us", "UTC")}
+    names = list(rows[0])
+    return pa.table({name: pa.array([row[name] for row in rows], types.get(name)) for name in names})
+
+
+def _random_ip(rng: Random) -> str:
+    return f"10.{rng.randrange(256)}.{rng.randrange(256)}.{rng.randrange(1, 255)}"
+
+
+def _to_json(value: dict[str, Any]) -> str:
+    return json.dumps(value, ensure_ascii=False)

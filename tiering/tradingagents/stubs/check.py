@@ -1,0 +1,143 @@
+"""Check that every stub resolves: for `fsck`, `reconcile`, `delete` and the verification of a backup."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering import errors
+from tiering.context import open_current_stores
+from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
+from tiering.model.originals import ORIGINALS, VersionReference, is_originals
+from tiering.model.reconcile import Loss
+from tiering.model.text import plural
+from tiering.stores.opening import Stores
+from tiering.tradingagents.stubs.compare import find_mismatches, require_matching
+from tiering.tradingagents.stubs.plan.comparison import Document
+from tiering.tradingagents.stubs.plan.manifest import Manifest
+from tiering.tradingagents.stubs.resolve import ResolvedStub, StubResolver
+from tiering.tradingagents.stubs.stores.record import StubRecord
+from tiering.tradingagents.stubs.stores.server import ABSENT, STUBS, ServerStubs, open_stubs
+
+log = logging.getLogger(__name__)
+
+ManifestFilter = Callable[[str, Manifest], bool]
+
+
+@dataclass(frozen=True, slots=True)
+class UnresolvedStubs:
+    """The trimmed documents of a collection that are in no tier."""
+
+    namespace: str
+    documents: int
+    example: str
+
+    def __str__(self) -> str:
+        return f"no tier has the originals of {plural(self.documents, 'trimmed document')}, such as {self.example}"
+
+
+def resolve_stubs(
+    stores: Stores, stubs: ServerStubs | None, now: datetime, is_wanted: ManifestFilter = lambda *_: True
+) -> Iterator[tuple[str, ResolvedStub]]:
+    """Resolve the stubs of a server, or without one those that the ledger has recorded."""
+    record = StubRecord(stores.warm)
+    for name in sorted(stubs.namespaces() if stubs else record.identities()):
+        manifests = stubs.manifests(name, ABSENT) if stubs else record.manifests(name, record.names(name))
+        wanted = (manifest for manifest in manifests if is_wanted(name, manifest))
+        for resolved in StubResolver(stores, name, now).resolve(wanted):
+            yield name, resolved
+
+
+def find_unresolved(stores: Stores, stubs: ServerStubs | None, now: datetime) -> list[UnresolvedStubs]:
+    """List the collections with stubs whose originals are in no tier."""
+    unresolved: dict[str, UnresolvedStubs] = {}
+    for name, resolved in resolve_stubs(stores, stubs, now):
+        if missing := resolved.missing:
+            count = len(missing) + (unresolved[name].documents if name in unresolved else 0)
+            example = f"_id {missing[0].id}" if stubs else f"one of {missing[0].at:%F}"
+            unresolved[name] = UnresolvedStubs(name, count, example)
+    return list(unresolved.values())
+
+
+def trimmed_refs(
+    stores: Stores, stubs: ServerStubs, namespace: str, now: datetime, only: Document | None = None
+) -> Iterator[VersionReference]:
+    """Yield the versions that are trimmed or about to be, except erased ones. One that is in no tier has no hash."""
+    if namespace in stubs.namespaces([namespace.partition(".")[0]]):
+        for resolved in StubResolver(stores, namespace, now).resolve(stubs.manifests(namespace, only)):
+            yield from resolved.refs()
+
+
+def check_stubs(stores: Stores, now: datetime) -> list[FsckFinding]:
+    """Return the findings of `tiering fsck`."""
+    try:
+        mismatches, unresolved = _check_configured_server(stores, now, is_dry=True)
+    except errors.TieringError as exc:
+        return [FsckFinding(FindingCode.UNREADABLE, STUBS, str(exc))]
+    findings = [FsckFinding(FindingCode.STUBS_DIFFER, name, cause) for name, cause in mismatches.items()]
+    return findings + [FsckFinding(FindingCode.MISSING_ORIGINAL, lost.namespace, str(lost)) for lost in unresolved]
+
+
+def reconcile_stubs(stores: Stores, now: datetime, *, dry_run: bool) -> list[Loss]:
+    """Record the stubs that a restored ledger lacks, and return the losses. The application's server may be away."""
+    try:
+        _, unresolved = _check_configured_server(stores, now, is_dry=dry_run)
+    except errors.TieringError as exc:
+        log.warning("trimmed documents were not checked; run `tiering fsck` later: %s", exc)
+        return []
+    return [Loss(ORIGINALS, lost.namespace, lost.documents, str(lost)) for lost in unresolved]
+
+
+def require_resolvable(stubs: ServerStubs, subject: str, now: datetime) -> None:
+    """Raise VerificationError unless a restored server's stubs belong to it, and resolve in the configured stores."""
+    problems = [f"{name}: {cause}" for name, cause in find_mismatches(stubs, {}).items()]
+    try:
+        with open_current_stores() as stores:
+            problems += [f"{lost.namespace}: {lost}" for lost in find_unresolved(stores, stubs, now)]
+    except errors.TieringError as exc:  # which says nothing about the backup
+        raise errors.StoreUnavailable("resolve the stubs in", subject, str(exc)) from exc
+    if problems:
+        raise errors.VerificationError("verify", subject, problems[0], "Run `tiering fsck`, and back up again.")
+
+
+def named_rows(stores: Stores, begin: datetime, end: datetime, now: datetime) -> Iterator[tuple[str, VersionReference]]:
+    """Yield the namespace and version of at least all trimmed documents of a time range.
+
+    Without the server, or if it has lost its stubs, the ledger's record counts.
+    """
+    resolved_names = set[tuple[str, str]]()
+
+    def is_wanted(namespace: str, manifest: Manifest) -> bool:
+        is_new = (namespace, manifest.name) not in resolved_names
+        return is_new and any(begin <= member.at < end for member in manifest.members)
+
+    with open_stubs(stores.platform_url) if stores.platform_url else nullcontext() as stubs:
+        for source in dict.fromkeys((stubs, None)):
+            for namespace, resolved in resolve_stubs(stores, source, now, is_wanted):
+                resolved_names.add((namespace, resolved.manifest.name))
+                yield from ((namespace, original.ref) for original in resolved.found)
+
+
+def _check_configured_server(
+    stores: Stores, now: datetime, *, is_dry: bool
+) -> tuple[dict[str, str], list[UnresolvedStubs]]:
+    """Ask the server even if the ledger knows of no trim: it may have been restored to a time before the first."""
+    if not any(is_originals(dataset.name, dataset.key) for dataset in stores.policies.datasets):
+        return {}, []
+    if stores.platform_url is None:
+        return {}, find_unresolved(stores, None, now)
+    identities = StubRecord(stores.warm).identities()
+    with open_stubs(stores.platform_url) as stubs:
+        try:
+            mismatches = find_mismatches(stubs, identities)
+        except errors.TieringError as exc:
+            if identities:
+                raise
+            log.warning("TIERING_PLATFORM_URL was not checked for stubs: %s", exc.cause)  # it may have been retired
+            return {}, []
+        if not is_dry:
+            require_matching(stubs, StubRecord(stores.warm), "reconcile", stubs.namespaces() - mismatches.keys())
+        return mismatches, find_unresolved(stores, stubs, now)

@@ -1,0 +1,138 @@
+"""Find the originals that manifests name, in any tier."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cached_property
+
+from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.plan.compliance import ErasureRegistry
+from tiering.lifecycle.planning.survey import require_dataset
+from tiering.model.originals import DELETED, ORIGINALS, WITHHELD, Original, VersionReference, digest_of
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import BoundFilter
+from tiering.query.originals import VALUES_LISTED_MAX, VERSION, select_rows
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.partitions import relation_exists
+from tiering.tradingagents.stubs.plan.manifest import (
+    MASK,
+    MICROSECOND,
+    Manifest,
+    StubMember,
+    digest_versions,
+    mask_id,
+    mask_key,
+)
+
+MEMBERS_AT_ONCE = 20_000
+
+
+@dataclass(slots=True)
+class ResolvedStub:
+    """The members of a manifest that were found and that are in no tier. The others were erased."""
+
+    manifest: Manifest
+    found: list[Original] = field(default_factory=list)
+    missing: list[StubMember] = field(default_factory=list)
+
+    def refs(self) -> list[VersionReference]:
+        """List the versions of both kinds of members. One that is in no tier has no hash."""
+        lost_refs = [VersionReference(lost.key, lost.at, lost.id, "", 0, lost.subject) for lost in self.missing]
+        return [original.ref for original in self.found] + lost_refs
+
+
+class StubResolver:
+    """Resolves the manifests of one collection. Without `has_documents`, it reads only their references."""
+
+    def __init__(self, stores: Stores, namespace: str, now: datetime, *, has_documents: bool = False) -> None:
+        self._stores, self._now, self._has_documents = stores, now, has_documents
+        self._in_namespace = BoundFilter("namespace", "=", (namespace,))
+
+    def resolve(self, manifests: Iterable[Manifest]) -> Iterator[ResolvedStub]:
+        """Yield a result for each manifest, in order, with one query for many. Raises like `query`."""
+        part, count = list[Manifest](), 0
+        for manifest in manifests:
+            part.append(manifest)
+            if (count := count + len(manifest.members)) >= MEMBERS_AT_ONCE:
+                yield from self._resolve_part(part)
+                part, count = [], 0
+        if part:
+            yield from self._resolve_part(part)
+
+    def _resolve_part(self, part: Sequence[Manifest]) -> Iterator[ResolvedStub]:
+        named, latest = self._match_rows([member for manifest in part for member in manifest.members])
+        for manifest in part:
+            result = ResolvedStub(manifest)
+            # After a restore, the same version may have been saved again. Only the digest can tell.
+            likely = [row for member in manifest.members if (row := named.get(member) or latest.get(member))]
+            if digest_versions(row.ref for row in likely) == manifest.digest:
+                result.found = likely
+            elif absent := [member for member in manifest.members if member not in named]:
+                result.found = [named[member] for member in manifest.members if member in named]
+                result.missing = [member for member in absent if not self._is_erased(member)]
+            else:
+                result.missing = list(manifest.members)
+            result.found = [row for row in result.found if not self._is_erased(row.ref)]
+            yield result
+
+    def _match_rows(self, members: Sequence[StubMember]) -> tuple[dict[StubMember, Original], ...]:
+        """Return the row that each member names, and the latest other row of its document."""
+        by_place = defaultdict[tuple[str, datetime], list[StubMember]](list)
+        for member in members:
+            by_place[member.id, member.at].append(member)
+        named, latest, latest_saved = {}, {}, dict[StubMember, int]()
+        has_masked_ids = any(member.id.startswith(MASK) for member in members)
+        for row, saved in self._read_rows(members):
+            ref = row.ref
+            # One manifest may name a document by its `_id`, and another by its mask.
+            masked_members = by_place.get((mask_id(ref.id), ref.at), []) if has_masked_ids else []
+            for member in by_place.get((ref.id, ref.at), []) + masked_members:
+                if saved == member.saved or ref.version == member.version:
+                    named[member] = row
+                elif saved > latest_saved.get(member, member.saved):
+                    latest[member], latest_saved[member] = row, saved
+        return named, latest
+
+    def _read_rows(self, members: Sequence[StubMember]) -> Iterator[tuple[Original, int]]:
+        """Yield the intact versions that could be those of the members, each with its time of saving."""
+        dataset = require_dataset(self._stores, ORIGINALS)
+        with self._stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
+            if not relation_exists(connection, dataset.hot_table):
+                return
+        keys, ids = {member.key for member in members}, [member.id for member in members]
+        keys = {real for key in keys for real in (self._keys_by_mask[key] if key.startswith(MASK) else [key])}
+        if any(identity.startswith(MASK) for identity in ids):
+            ids = []
+        times = [member.at for member in members]
+        bounds = [self._in_namespace, BoundFilter("ts", ">=", (min(times),)), BoundFilter("ts", "<=", (max(times),))]
+        for column, values in (("series", keys), ("id", ids)):
+            if 0 < len(values) <= VALUES_LISTED_MAX:
+                bounds.append(BoundFilter(column, "=", tuple(values)))
+        select_list = "document" if self._has_documents else "NULL"
+        select_list += f", epoch_us(saved_at), series, epoch_us(ts), id, {VERSION}, size, subject"
+        rows = select_rows(self._stores, dataset, select_list, bounds, self._now, ("id", ids))
+        for document, saved, key, at, *rest in rows:
+            row = Original(VersionReference(key, EPOCH + at * MICROSECOND, *rest), document or b"")
+            is_intact = not self._has_documents or digest_of(row.document) == row.ref.version
+            if is_intact and row.ref.version not in (DELETED, WITHHELD):
+                yield row, saved
+
+    def _is_erased(self, member: StubMember | VersionReference) -> bool:
+        """A masked member says only that it is about somebody, so any erasure explains its absence."""
+        if member.subject == MASK:
+            return bool(self._registry.requests)
+        return member.subject is not None and self._registry.covers(member.subject, member.at)
+
+    @cached_property
+    def _registry(self) -> ErasureRegistry:
+        return erased.read_registry(self._stores)
+
+    @cached_property
+    def _keys_by_mask(self) -> defaultdict[str, list[str]]:
+        dataset, keys = require_dataset(self._stores, ORIGINALS), defaultdict[str, list[str]](list)
+        for (key,) in select_rows(self._stores, dataset, "DISTINCT series", [self._in_namespace], self._now, ("", ())):
+            keys[mask_key(key)].append(key)
+        return keys
