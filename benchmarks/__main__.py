@@ -68,7 +68,9 @@ from tests.support.interrupts import run_interruptible
 
 OUT = Path(__file__).parents[1] / "build" / "bench.json"
 PREFIX = "lifecycle."
-FULL_ROWS, SMALL_ROWS, SEED = 2_400_000, 120_000, 20
+FULL_ROWS = 2_400_000
+SMALL_ROWS = 120_000
+SEED = 20
 CHECKS_FOUND_DIFFERENCES = 3
 
 
@@ -148,7 +150,8 @@ def conclude(results: list[Result], rows: list[Row], size: str) -> int:
     failed = [f"{result.name} ({result.problem})" for result in results if result.problem]
     missed = [row.name for row in rows if row.ours is not None and not row.ok]
     absent = [row.name for row in rows if row.ours is None]
-    met, withheld = sum(row.bar is not None and row.ok for row in rows), sum(row.full_bar is not None for row in rows)
+    met = sum(row.bar is not None and row.ok for row in rows)
+    withheld = sum(row.full_bar is not None for row in rows)
     say(f"{len(results)} groups at size {size} took {describe_cost(results)}; {met} targets met")
     if withheld:
         say(f"{withheld} targets (in parentheses) are evaluated only at full size: make bench FULL=1")

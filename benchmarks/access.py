@@ -36,9 +36,11 @@ LASTING = replace(PRICE, by_session=False, by_volatility=False, seconds=3600)
 
 KEYS = 500
 SLICE = 400
-READERS, READS = 64, 60
+READERS = 64
+READS = 60
 STAMPEDE = 10_000
-BEHIND_ROWS, BY_ROW = 10_000, 300
+BEHIND_ROWS = 10_000
+BY_ROW = 300
 WRITERS = 250
 COPY_ROWS = 1000
 
@@ -139,9 +141,12 @@ async def _hits(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
     async def theirs(number: int) -> Any:
         return decode(await bare.redis.get(f"bare:{keys[number % KEYS].text}"))
 
-    p50, p99, rates = [], [], []
+    p50 = []
+    p99 = []
+    rates = []
     for place in range(slices + 1):
-        a, b = await _times(ours, range(SLICE)), await _times(theirs, range(SLICE))
+        a = await _times(ours, range(SLICE))
+        b = await _times(theirs, range(SLICE))
         rate = await _rate(ours, READERS, READS), await _rate(theirs, READERS, READS)
         if place:  # the first warms up
             p50.append((a[SLICE // 2] * 1e6, b[SLICE // 2] * 1e6))
@@ -173,7 +178,8 @@ async def _misses(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
 
     pairs = []
     for place in range(slices + 1):
-        a, b = await _times(ours, range(SLICE)), await _times(theirs, range(SLICE))
+        a = await _times(ours, range(SLICE))
+        b = await _times(theirs, range(SLICE))
         if place:
             pairs.append((median(a) * 1e6, median(b) * 1e6))
     note = f"{slices} pairs of {SLICE} misses; ours takes a lease in between, so that no filler overwrites a writer"
@@ -214,13 +220,15 @@ async def _through(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
         )
 
     async def theirs(_: int) -> Any:
-        user, value = f"u{dice.randrange(100_000)}", {"theme": "dark", "n": next(numbers)}
+        user = f"u{dice.randrange(100_000)}"
+        value = {"theme": "dark", "n": next(numbers)}
         await bare.pool.execute(statement, user, f'{{"theme": "dark", "n": {value["n"]}}}', now)
         await bare.redis.set(f"bare:{user}", msgpack.packb(value), ex=60)
 
     pairs = []
     for place in range(slices + 1):
-        a, b = await _times(ours, range(SLICE // 2)), await _times(theirs, range(SLICE // 2))
+        a = await _times(ours, range(SLICE // 2))
+        b = await _times(theirs, range(SLICE // 2))
         if place:
             pairs.append((median(a) * 1e6, median(b) * 1e6))
     note = f"{slices} pairs of {SLICE // 2} writes; synchronous_commit on; ours fences the row's keys first"
@@ -236,7 +244,8 @@ async def _behind(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
         return [bar(f"{name}.{number // 60}", number % 60) for number in range(count)]
 
     columns = list(bar("X", 0))
-    listed, marks = ", ".join(columns), ", ".join(f"${place}" for place in range(1, len(columns) + 1))
+    listed = ", ".join(columns)
+    marks = ", ".join(f"${place}" for place in range(1, len(columns) + 1))
 
     async def one_by_one() -> float:
         many = [tuple(row.values()) for row in rows(BY_ROW)]
@@ -270,7 +279,8 @@ async def _behind(access: Access, bare: BareDrivers, slices: int) -> list[Row]:
         assert await access.flush(120)
         return BEHIND_ROWS / (time.perf_counter() - began)
 
-    by_row, by_copies = [], []
+    by_row = []
+    by_copies = []
     for place in range(slices + 1):
         pair = await singly(), await one_by_one()
         other = await by_batch(), await by_copy()

@@ -39,7 +39,9 @@ ROWS_PER_SCALE = 37_000
 """pgbench's scale for the bench's rows: 65, about 1 GB, for all of them."""
 
 BARMAN = "barman==3.19.1"
-PAIRS_RAW_MAX, PAIRS_BARMAN_MAX, INCREMENT_MAX = 1.4, 1.0, 1.3
+PAIRS_RAW_MAX = 1.4
+PAIRS_BARMAN_MAX = 1.0
+INCREMENT_MAX = 1.3
 CHURN = 0.02
 BLOCK_BYTES = 8192
 
@@ -92,7 +94,8 @@ class BackupTools:
     @contextmanager
     def streaming(self) -> Iterator[None]:
         """Stream WAL, as in production; yield once it has caught up."""
-        receiver, stop = WalReceiver(self._catalogue, self._url, "main"), threading.Event()
+        receiver = WalReceiver(self._catalogue, self._url, "main")
+        stop = threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:
@@ -164,7 +167,8 @@ class BackupTools:
     def told(self) -> str:
         """Describe the size of what was measured."""
         assert self.last is not None
-        size, stored = self.last.size_bytes >> 20, self.last.stored_bytes >> 20
+        size = self.last.size_bytes >> 20
+        stored = self.last.stored_bytes >> 20
         return f"{size} MiB, {stored} MiB stored; CRC32C, zstd and AES-256-GCM included"
 
     def _backup(self, kind: BackupKind) -> tuple[Backup, dict[str, float]]:

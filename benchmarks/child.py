@@ -26,7 +26,8 @@ from benchmarks.moves.peers import duckdb, pandas, pipe, rivet, run_program
 
 Found = dict[str, Any]
 
-REST_LOOKS, IDLE_SECONDS_MAX = 6, 0.1
+REST_LOOKS = 6
+IDLE_SECONDS_MAX = 0.1
 """Servers are idle once they have used less than this fraction of a CPU for this many seconds."""
 
 
@@ -67,7 +68,8 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     _warm_up()
     _import_as_a_flow_run()
     with opened(settings_of(values), YEAR) as (stores, dataset):
-        libraries_mb, before = peak_mb(), used()
+        libraries_mb = peak_mb()
+        before = used()
         began = time.perf_counter()
         (move_id,) = begin(stores, dataset, Transition.WARM_TO_COLD)
         lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.SEAL])
@@ -99,7 +101,9 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     from tiering.stores.postgres.fingerprint import hash_sums
     from tiering.stores.postgres.partitions import described_columns
 
-    data, key, seconds = os.urandom(size_bytes), f"parts/{uuid.uuid4()}", {}
+    data = os.urandom(size_bytes)
+    key = f"parts/{uuid.uuid4()}"
+    seconds = {}
     sha256 = hashlib.sha256(data).hexdigest()
     copy = [program, "-X", "-o", os.devnull, "-c", f"COPY {table} TO STDOUT (FORMAT binary)"]
     with (
@@ -206,7 +210,8 @@ def pump(source: str, source_table: str, target: str, target_table: str) -> Foun
     from tiering.stores.postgres.connection import identifier
 
     _warm_up()
-    reading, writing = psycopg2.connect(source), psycopg2.connect(target)
+    reading = psycopg2.connect(source)
+    writing = psycopg2.connect(target)
     columns = plan_columns(partitions.described_columns(reading, source_table))
     began = time.perf_counter()
     rows, size = pgcopy.stream_table(reading, identifier(source_table), writing, identifier(target_table), columns)
@@ -270,10 +275,14 @@ def small_units(environment: dict[str, str], dataset: str, instants: list[str], 
     from flows.lifecycle import hot_to_warm
     from tiering.embedded.progress import measure_work
 
-    told, seconds, server_seconds, idle = "", 0.0, 0.0, 0.0
+    told = ""
+    seconds = 0.0
+    server_seconds = 0.0
+    idle = 0.0
     for instant in instants:
         began = time.monotonic()
-        seconds, server_seconds = time.process_time(), measure_work(servers)[0]
+        seconds = time.process_time()
+        server_seconds = measure_work(servers)[0]
         told = str(hot_to_warm(dataset=dataset, at=datetime.fromisoformat(instant), return_state=True).message)
         APILogWorker.drain_all(timeout=60)
         EventsWorker.drain_all(timeout=60)
@@ -346,7 +355,9 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
     from tiering.model import Transition
     from tiering.tradingagents.adoption.plan.routes import DATASETS
 
-    at, before, moved = datetime.fromisoformat(now), _work(servers), 0
+    at = datetime.fromisoformat(now)
+    before = _work(servers)
+    moved = 0
     with opened(settings_of(values), YEAR) as (stores, _):
         for dataset in (moves.require_dataset(stores, name) for name in DATASETS):
             for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):

@@ -29,12 +29,15 @@ BARS = "'S' || n % 100 AS symbol, (n % 9973)::bigint AS volume, " + ", ".join(
     f"(100 + 50 * sin(n + {shift}))::numeric(18, 4) AS {name}" for shift, name in enumerate(PRICES)
 )
 EVERY_COLUMN = "SELECT " + ", ".join(f"count({name})" for name in ("id", "ts", "symbol", "volume", *PRICES))
-LAST_COLD_MONTH, ROWS_PER_MONTH = "2025-10-01Z", 1500
+LAST_COLD_MONTH = "2025-10-01Z"
+ROWS_PER_MONTH = 1500
 
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Tier three tables: a large one, one of wide rows, and one of many months."""
-    rows, wide_rows, months = ground.size(120_000, 600_000), ground.size(300, 3000), ground.size(12, 120)
+    rows = ground.size(120_000, 600_000)
+    wide_rows = ground.size(300, 3000)
+    months = ground.size(12, 120)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     changes = {"lake_service_listen": f"127.0.0.1:{port}", "policies": ground.directory / "deployments/policies.yaml"}

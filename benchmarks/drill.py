@@ -15,7 +15,8 @@ from tiering.recovery.plan.report import failure_codes
 from tiering.tradingagents.seed.api import SeedScale
 
 SECONDS_MAX = 120.0
-SYMBOLS, DAYS = 20, 4
+SYMBOLS = 20
+DAYS = 4
 """As the demo has them."""
 
 

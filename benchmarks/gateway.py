@@ -27,7 +27,8 @@ KEPT, BYTES, BYTES_LATER, IDLE, RANGE, NEWEST, RECALL, MEMORY = NAMES = (
 )
 ROWS_PER_SHARE = 6000
 """Of `--rows`, whose default gives 20 shares."""
-READS, RECALLS = 2000, 5
+READS = 2000
+RECALLS = 5
 HOT_READS: dict[str, Call] = {
     RANGE: lambda db: list(db[BARS].find({"symbol": "600000", "trade_date": {"$gte": DAYS[-20]}}).sort("trade_date")),
     NEWEST: lambda db: db[BARS].find_one({"symbol": "600000", "data_source": "tushare"}, sort=[("trade_date", -1)]),
@@ -44,7 +45,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     ):
         world.server.admin.command("setParameter", wiredTigerEngineRuntimeConfig="cache_size=2G")
         total = fill_bars(world.direct, shares, random.Random(ground.seed))
-        alone_mb, platform = mongo_mb(world.direct), world.enter_context(closing(platform_at(url)))
+        alone_mb = mongo_mb(world.direct)
+        platform = world.enter_context(closing(platform_at(url)))
         ground.say(f"copying {total:,} bars")
         adopt.install_targets(world.stores)
         copied, _ = adopt.copy(world.stores, platform, quiet)
@@ -55,7 +57,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         wait_until(lambda: is_port_open(world.port))
         through = world.enter_context(world.client())[APP]
         ground.say(f"trimming {total:,} bars")
-        seconds, stubs = _seconds(lambda _: world.trim(BARS), through), world.stubs.count_documents({})
+        seconds = _seconds(lambda _: world.trim(BARS), through)
+        stubs = world.stubs.count_documents({})
         kept = world.direct[BARS].count_documents({}) + stubs
         each = world.stubs.database.command("collStats", "stubs")["size"] / world.trimmed()
         note = f"of {total:,} bars, with {stubs:,} stubs of {each:.0f} bytes per bar; the trim took {seconds:.0f} s"
@@ -72,7 +75,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         note = f"the slowest of the first {RECALLS} shares, from the lake; the median is {median(took):.2f} s"
         yield at_most(RECALL, "s", max(took), 2.0, note, _seconds(lambda db: _history(db, 0), through), "once recalled")
         read_count(through[BARS], {"symbol": {"$in": [symbol_of(shares - 1 - n) for n in range(shares // 10)]}})
-        early, seconds = peak_mb(gateway.pid), _seconds(lambda db: read_count(db[BARS], {}), through)
+        early = peak_mb(gateway.pid)
+        seconds = _seconds(lambda db: read_count(db[BARS], {}), through)
         assert world.direct[BARS].count_documents({}) == total
         note = f"after one command recalled all other shares, in {seconds:.0f} s"
         yield at_most(MEMORY, "MB", peak_mb(gateway.pid), 512, note, early, "after a tenth of the shares")

@@ -38,10 +38,12 @@ def fill_bars(database: Db, shares: int, chance: random.Random) -> int:
 
 def _walk_bars(share: int, chance: random.Random) -> Iterator[dict[str, Any]]:
     """Yield a random walk with the platform's fields, whose volume and amount fit its prices."""
-    symbol, close = symbol_of(share), round(chance.uniform(5, 60), 2)
+    symbol = symbol_of(share)
+    close = round(chance.uniform(5, 60), 2)
     names = {"symbol": symbol, "code": symbol, "full_symbol": f"{symbol}.SH", "market": "CN"}
     for number, day in enumerate(DAYS):
-        previous, written = close, NOW + timedelta(seconds=10 * share, milliseconds=number // 4)
+        previous = close
+        written = NOW + timedelta(seconds=10 * share, milliseconds=number // 4)
         first, close = (max(1.0, round(previous * chance.gauss(1, spread), 2)) for spread in (0.005, 0.02))
         high = round(max(first, close) * chance.uniform(1, 1.02), 2)
         low = round(min(first, close) * chance.uniform(0.98, 1), 2)

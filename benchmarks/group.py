@@ -25,7 +25,8 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--full", action="store_true")
     arguments = parser.parse_args()
-    began, found = time.monotonic(), []
+    began = time.monotonic()
+    found = []
     (group,) = [one for one in importlib.import_module(arguments.module).GROUPS if one.names[0] == arguments.name]
 
     def say(text: str) -> None:

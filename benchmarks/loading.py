@@ -24,16 +24,21 @@ from tiering.stores.postgres.connection import execute
 from tiering.tradingagents.adoption.api import install_targets
 from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE
 
-CSV_ROWS, BARS, REPORTS = 5_000_000, 1_250_000, 10_000
+CSV_ROWS = 5_000_000
+BARS = 1_250_000
+REPORTS = 10_000
 SMALLER = 50
 """The small size divides these by so much."""
 
-RATIO_MIN, CSV_MB_MAX = 0.7, 400
-SECONDS_MAX, ADOPT_MB_MAX = 20 * 60 * 2, 500
+RATIO_MIN = 0.7
+CSV_MB_MAX = 400
+SECONDS_MAX = 20 * 60 * 2
+ADOPT_MB_MAX = 500
 """Twenty minutes on two cores."""
 
 FIRST = datetime(2024, 1, 1, tzinfo=UTC)
-DAYS, YEAR_DAYS = 250, 365
+DAYS = 250
+YEAR_DAYS = 365
 FIRST_BAR = FIRST - timedelta(days=DAYS // 2)
 """Of a platform: half of its bars are of the year before, and due."""
 
@@ -88,7 +93,9 @@ def measure_adopt(ground: BenchmarkContext) -> Iterator[Row]:
     ground.say(f"adopted: {adopted}")
     assert (adopted["rows"], adopted["wrong"]) == (BARS // times + REPORTS // times + others, 0)
     tiered = ground.child("tier", now=(FIRST + timedelta(days=YEAR_DAYS)).isoformat(), **arguments)
-    copied, compared, moved = adopted["copy_seconds"], adopted["verify_seconds"], tiered["seconds"]
+    copied = adopted["copy_seconds"]
+    compared = adopted["verify_seconds"]
+    moved = tiered["seconds"]
     note = f"{what}: {copied:,.0f} s to copy, {compared:,.0f} to compare, {moved:,.0f} for {tiered['moves']:,} moves"
     note += f", with servers; {(adopted['process_seconds'] + tiered['process_seconds']) / 60:.0f} minutes by the clock"
     yield at_most("load.adopt_cpu_s", "s", copied + compared + moved, SECONDS_MAX, note, None, "")
@@ -112,7 +119,8 @@ def _series(count: int, seed: int, first: datetime = FIRST) -> Iterator[tuple[st
     """Yield a share, its days, prices in cents and volumes, until there are so many bars."""
     days = [f"{first + timedelta(days=number):%Y-%m-%d}" for number in range(DAYS)]
     for number in range(-(-count // DAYS)):
-        dice, length = np.random.default_rng((seed, number)), min(DAYS, count - number * DAYS)
+        dice = np.random.default_rng((seed, number))
+        length = min(DAYS, count - number * DAYS)
         yield f"{number:06}", days[:length], dice.integers(1000, 9000, length), dice.integers(100, 9999, length) * 100
 
 
@@ -128,7 +136,8 @@ def _write_csv(file: Path, count: int, seed: int) -> None:
 
 
 def _fill(client: MongoClient[dict[str, Any]], bars: int, reports: int, seed: int) -> None:
-    home, part = client[MAIN_DATABASE], list[dict[str, Any]]()
+    home = client[MAIN_DATABASE]
+    part = list[dict[str, Any]]()
     written = datetime(2025, 12, 1, tzinfo=UTC)
     for symbol, days, cents, volumes in _series(bars, seed, FIRST_BAR):
         part += [
@@ -170,7 +179,9 @@ def _fill_the_rest(client: MongoClient[dict[str, Any]], days: int) -> int:
 
 
 def _document(collection: str, at: datetime, number: int) -> dict[str, Any]:
-    code, local, text = f"{number % 5000:06}", at + HOURS, f"消息 {number} " * 50
+    code = f"{number % 5000:06}"
+    local = at + HOURS
+    text = f"消息 {number} " * 50
     published = {"symbol": code, "content": text, "publish_time": local, "sentiment_score": 0.5}
     by_collection: dict[str, dict[str, Any]] = {
         "stock_financial_data": {
@@ -192,7 +203,8 @@ def _document(collection: str, at: datetime, number: int) -> dict[str, Any]:
     return by_collection[collection]
 
 
-CSV, ADOPT = ("load.csv_rows_per_cpu_s", "load.csv_rss_mb"), ("load.adopt_cpu_s", "load.adopt_rss_mb")
+CSV = ("load.csv_rows_per_cpu_s", "load.csv_rss_mb")
+ADOPT = ("load.adopt_cpu_s", "load.adopt_rss_mb")
 GROUPS = (
     Group(CSV, measure_csv, full_only=CSV, services=WITH_MONGO),
     Group(ADOPT, measure_adopt, full_only=ADOPT, services=WITH_MONGO),

@@ -23,7 +23,9 @@ from benchmarks.rows import Group, Row
 from tiering.regions.mirror import BucketMirror, BucketPair
 from tiering.stores.objects.s3 import S3Objects
 
-DELAY_MS, EVERY_SECONDS, SIZE_BYTES = 40, 0.1, 51_200
+DELAY_MS = 40
+EVERY_SECONDS = 0.1
+SIZE_BYTES = 51_200
 LAG_SECONDS_MAX = 5.0
 DAY = timedelta(days=1)
 
@@ -64,7 +66,8 @@ def running(mirror: BucketMirror, ground: BenchmarkContext) -> Iterator[None]:
 
 def measure(ground: BenchmarkContext) -> Iterator[Row]:
     """Write ten objects a second and time their arrival; then delete one copy and corrupt another."""
-    settings, count = ground.stack.settings(), ground.size(30, 300)
+    settings = ground.stack.settings()
+    count = ground.size(30, 300)
     source = S3Objects(settings.s3_url, "bench-home", settings.s3_access_key, settings.s3_secret_key)
     target = replace(source, bucket="bench-there")
     for bucket in (source, target):
@@ -73,7 +76,8 @@ def measure(ground: BenchmarkContext) -> Iterator[Row]:
         mirror = BucketMirror(BucketPair("backups", "far", source, replace(target, endpoint_url=url)), DAY, None)
         put(source, f"log/{0:08}")
         mirror.catch_up()
-        written, seen = {}, {}
+        written = {}
+        seen = {}
         with running(mirror, ground):
             for number in range(1, count + 1):
                 written[f"log/{number:08}"] = time.monotonic()
@@ -84,11 +88,13 @@ def measure(ground: BenchmarkContext) -> Iterator[Row]:
                 _note(target, seen)
                 time.sleep(EVERY_SECONDS)
         lags = sorted(seen[key] - at for key, at in written.items())
-        lag, middle = lags[int(len(lags) * 0.99)], lags[len(lags) // 2]
+        lag = lags[int(len(lags) * 0.99)]
+        middle = lags[len(lags) // 2]
         note = f"{count} objects of 51 kB, ten a second, 80 ms there and back; half of them within {middle:.2f} s"
         yield Row("regions.mirror_lag_p99_s", "s", lag, None, "", None, LAG_SECONDS_MAX, lag <= LAG_SECONDS_MAX, note)
 
-        flipped, missing = f"log/{count // 2:08}", f"log/{count // 3:08}"
+        flipped = f"log/{count // 2:08}"
+        missing = f"log/{count // 3:08}"
         target.delete([flipped, missing])
         target.put_new(flipped, io.BytesIO(data := b"x" * SIZE_BYTES), SIZE_BYTES, hashlib.sha256(data).hexdigest())
         began = time.monotonic()

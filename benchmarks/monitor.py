@@ -28,11 +28,14 @@ from tiering.monitor.plan.history import POLLS_MAX
 from tiering.monitor.polling import Poller
 from tiering.stores.opening import open_stores
 
-LOOKS, EVERY_SECONDS = 100, 0.1
+LOOKS = 100
+EVERY_SECONDS = 0.1
 """Collectors that run less often keep their share of the polls."""
 
-LOOK_MS_MAX, PAGE_MS_MAX = 25.0, 50.0
-OVERVIEW_SECONDS_MAX, OVERVIEWS = 0.3, 10
+LOOK_MS_MAX = 25.0
+PAGE_MS_MAX = 50.0
+OVERVIEW_SECONDS_MAX = 0.3
+OVERVIEWS = 10
 
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
@@ -54,7 +57,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     state = poller.state
     for number in range(POLLS_MAX):
         poller.history.add(state.now + 15 * number, state.values)
-    took, poller.state = [], replace(state, now=state.now + 15 * POLLS_MAX)
+    took = []
+    poller.state = replace(state, now=state.now + 15 * POLLS_MAX)
     for _ in range(9):
         began = time.process_time()
         _, page = MonitorSite(poller).get("/stores/storage?range=24h")
@@ -78,10 +82,12 @@ def run_overview(ground: BenchmarkContext) -> Iterator[Row]:
     with open_stores(settings, load_policies(settings.policies)) as stores:
         site = MonitorSite(Poller([]), PageSources(settings, stores, is_reused=False), wait_seconds=600)
         site.get("/")  # connects, and compiles the templates
-        own, others = _cpu_seconds([psutil.Process()]), _cpu_seconds(servers, with_children=True)
+        own = _cpu_seconds([psutil.Process()])
+        others = _cpu_seconds(servers, with_children=True)
         for _ in range(OVERVIEWS):
             _, page = site.get("/")
-        own, others = _cpu_seconds([psutil.Process()]) - own, _cpu_seconds(servers, with_children=True) - others
+        own = _cpu_seconds([psutil.Process()]) - own
+        others = _cpu_seconds(servers, with_children=True) - others
     assert (page.count(b'href="datasets/'), page.count(b'title="PITR window'), b"unknown" in page) == (16, 1, False)
     note = f"16 datasets of {decade.UNITS:,} units and one backup without later WAL; {len(page) // 1000} kB"
     yield at_most("monitor.overview_cpu_seconds", "s", own / OVERVIEWS, OVERVIEW_SECONDS_MAX, note, None, "")

@@ -19,7 +19,8 @@ from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.redis.errors import connect_redis
 
 LAGS_MAX = {"postgresql": 1.0, "mongodb": 2.0, "redis": 1.0}
-FAILOVER_MAX, WAY_BACK_MAX = 15.0, 10.0
+FAILOVER_MAX = 15.0
+WAY_BACK_MAX = 10.0
 LOOK_SECONDS = 0.05
 
 
@@ -62,7 +63,8 @@ def _lags(pair: AlternatingRegions, writers: list[Writer], writes: int) -> list[
         copies.refresh()
         of_redis = []
         for number in range(writes):
-            stream, sent_at = f"lag:{number}", time.monotonic()
+            stream = f"lag:{number}"
+            sent_at = time.monotonic()
             masters.xadd(stream, {"n": number})
             while not copies.xrevrange(stream, 1):
                 time.sleep(LOOK_SECONDS / 10)
@@ -72,7 +74,8 @@ def _lags(pair: AlternatingRegions, writers: list[Writer], writes: int) -> list[
 
 def _watch(writer: Writer, read: Callable[[int], set[int]], writes: int) -> list[float]:
     writer.await_writes(1)
-    newest, seen_at = max(writer.journal.copy()), dict[int, float]()
+    newest = max(writer.journal.copy())
+    seen_at = dict[int, float]()
     while len(seen_at) < writes:
         time.sleep(LOOK_SECONDS)
         seen_at |= dict.fromkeys(read(max(seen_at, default=newest) + 1), time.monotonic())

@@ -90,7 +90,8 @@ def at_most(name: str, unit: str, ours: float, bar: float | None, note: str, pee
 
 def flat(name: str, small: list[float], big: list[float], bar: float, note: str) -> Row:
     """A cost that must not grow with the rows: medians over several units of 10× and of 1× rows."""
-    ours, peer = median(big), median(small)
+    ours = median(big)
+    peer = median(small)
     return Row(name, "s", ours, peer, "ours at 1x rows", ours / peer, bar, ours / peer <= bar, note)
 
 
@@ -104,5 +105,6 @@ def _row(
     ok: bool,
     note: str,
 ) -> Row:
-    ours, peer = median(p[0] for p in pairs), median(p[1] for p in pairs)
+    ours = median(p[0] for p in pairs)
+    peer = median(p[1] for p in pairs)
     return Row(name, unit, ours, peer, peer_name, ratio, bar, ok, note)

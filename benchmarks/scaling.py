@@ -21,8 +21,12 @@ from tiering.scaling import api as scaling
 from tiering.scaling.redis import RedisStore
 from tiering.settings import Settings
 
-DATABASE, NAME = "bench_scaling", "regions.redis_scale_s"
-USERS, WRITERS, NODES, BAR = 30_000, 3, (6, 3), 30.0
+DATABASE = "bench_scaling"
+NAME = "regions.redis_scale_s"
+USERS = 30_000
+WRITERS = 3
+NODES = (6, 3)
+BAR = 30.0
 AT_ONCE = 500
 
 
@@ -41,7 +45,9 @@ async def _measure(settings: Settings) -> Row:
     async with open_access(settings, policies=policies) as access:
         for server in await access.cache.masters(10):
             await server.wait_until_storing(10)
-        until, failed, told = asyncio.Event(), list[str](), dict[str, int]()
+        until = asyncio.Event()
+        failed = list[str]()
+        told = dict[str, int]()
         writers = [asyncio.create_task(_write(access, part, until, told, failed)) for part in range(WRITERS)]
         seconds = []
         while len(told) < USERS:

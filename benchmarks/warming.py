@@ -23,11 +23,14 @@ from tiering.access.preload.keys import SlotTtls, symbol_of
 from tiering.access.preload.plan.habits import ReadHabits
 from tiering.access.preload.plan.model import rejection_reason
 
-FIRST, DAYS, HELD_OUT = date(2026, 3, 2), 26, 3
+FIRST = date(2026, 3, 2)
+DAYS = 26
+HELD_OUT = 3
 ENTRIES = 8000
 """Of some 13,500 keys that there are."""
 
-SMALL_ENTRIES, SMALL_DESK = 320, {"symbols": 60, "people": 16, "sectors": 4, "news_a_day": 1}
+SMALL_ENTRIES = 320
+SMALL_DESK = {"symbols": 60, "people": 16, "sectors": 4, "news_a_day": 1}
 
 FLOW_SLOTS = (48, 57, 72, 99)
 """08:00, 09:30, 12:00 and 16:30: when the warming flows run."""
@@ -97,11 +100,13 @@ def _spread(loads: int, weights: Mapping[Slot, float]) -> dict[Slot, int]:
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Play as many desks as there are repeats; report medians, and by how many points of hit ratio we are better."""
-    played, entries = [], ground.size(SMALL_ENTRIES, ENTRIES)
+    played = []
+    entries = ground.size(SMALL_ENTRIES, ENTRIES)
     for seed in range(1, ground.repeats + 1):  # docs/reference/performance.md quotes these
         played.append(play(seed, entries, **ground.size(SMALL_DESK, {})))
         ground.say(f"  {played[-1]}")
-    learned, loads = median(one.learned for one in played), median(one.loads for one in played)
+    learned = median(one.learned for one in played)
+    loads = median(one.loads for one in played)
     note = (
         f"ratio: points between; {entries:,} entries, {loads:,.0f} loads a day; days held out; median of {len(played)}"
     )

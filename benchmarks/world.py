@@ -23,7 +23,8 @@ DATASET = "market_bars"
 NOW = datetime(2024, 6, 20, 12, tzinfo=UTC)
 OWNER = "bench"
 
-DAY, YEAR = Span(days=1), Span(months=12)
+DAY = Span(days=1)
+YEAR = Span(months=12)
 """A whole year as one unit, so that one move has all the rows; or a day, as the policy file has it."""
 
 

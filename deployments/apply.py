@@ -69,7 +69,9 @@ def deploy(
         AlreadyExists: as `DeployPlan.require_deployable`; nothing has been changed.
     """
     zoneinfo.reset_tzpath(())  # as in `runtime.prefect_settings.SERVER_TUNING`
-    project, (lines, exported), survey = Path.cwd(), read_variables(), ServerSurvey(server)
+    project = Path.cwd()
+    (lines, exported) = read_variables()
+    survey = ServerSurvey(server)
     settings = lines | exported
     default = choose_pool(survey.pools.values(), survey.deployments.values(), if_unused=not forward)
     pool = pool or settings.get("TIERING_PREFECT_POOL") or default
@@ -87,7 +89,8 @@ def deploy(
     plan.require_deployable(take_over)
 
     is_plain = definitions.is_plain_document(document)
-    pools, removals = plan.pool_changes(), [*plan.removals(), *plan.limit_removals(former_limits())]
+    pools = plan.pool_changes()
+    removals = [*plan.removals(), *plan.limit_removals(former_limits())]
     deployments = (
         plan.deployment_changes()
         if is_plain
@@ -131,12 +134,14 @@ def send_changes(server: PrefectServer, changes: Iterable[ServerChange]) -> None
 
 def deploy_with_prefect(plan: DeployPlan) -> None:
     """Run `prefect deploy` on a copy of the document that keeps pauses, users' edits and references to blocks."""
-    server, entries = plan.found.server, []
+    server = plan.found.server
+    entries = []
     for name, definition in plan.entries.items():
         entry = definition | {"parameters": plan.merged[name].parameters, "schedules": plan.merged[name].schedules}
         if deployment := plan.our_deployments.get(name):
             send_changes(server, [ServerChange("deployment", name, CHANGED, "", plan.schedule_updates(name))])
-            slugs, path = plan.our_schedules(name), f"/deployments/{deployment['id']}/schedules"
+            slugs = plan.our_schedules(name)
+            path = f"/deployments/{deployment['id']}/schedules"
             pairs = definitions.match_schedules(deployment, entry["schedules"], slugs)
             slug_by_id = {remote["id"]: spec["slug"] for spec, remote, _ in pairs if remote}
             for remote in deployment["schedules"]:

@@ -57,7 +57,8 @@ def merge(definition: Entry, existing: Entry | None) -> Entry:
         "tags": sorted({AUTOMATION_TAG, *definition["tags"], *(existing.get("tags") or [])}),
     }
     for key in ("actions", "actions_on_trigger", "actions_on_resolve"):
-        type_counts, extra_actions = Counter(action["type"] for action in definition[key]), []
+        type_counts = Counter(action["type"] for action in definition[key])
+        extra_actions = []
         for action in existing.get(key, []):
             type_counts[action["type"]] -= 1
             if type_counts[action["type"]] < 0:

@@ -33,7 +33,11 @@ from tiering.launch import PROJECT, command_of
 from tiering.policy.reader import read_yaml
 from tiering.settings import read_text
 
-CREATED, CHANGED, REMOVED, UNCHANGED, LEFT = "created", "changed", "removed", "unchanged", "left"
+CREATED = "created"
+CHANGED = "changed"
+REMOVED = "removed"
+UNCHANGED = "unchanged"
+LEFT = "left"
 CONFLICT = "conflict"
 INVENTORY = "tiering_deployments"
 """A Prefect variable with a checksum of the name of each deployment that we have created, to notice a deleted one."""
@@ -170,7 +174,8 @@ class DeployPlan:
         return {name: self._merge(name, entry) for name, entry in self.entries.items()}
 
     def _merge(self, name: str, entry: Entry) -> MergedDeployment:
-        deployment, names = self.our_deployments.get(name), load_flow(entry["entrypoint"]).parameters.properties
+        deployment = self.our_deployments.get(name)
+        names = load_flow(entry["entrypoint"]).parameters.properties
         defined = dict.fromkeys((schedule["slug"] for schedule in entry["schedules"]), True)
         if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.reset) or not (
             deployment or self._was_deleted(name)
@@ -203,7 +208,8 @@ class DeployPlan:
         stem = re.sub(r"[^a-z0-9]+", "-", deployment_name_of(entry).lower())
         schedules = [spec | {"slug": spec.get("slug") or f"{stem}-{at}"} for at, spec in enumerate(specs, 1)]
         pool = entry["work_pool"]
-        variables, server_pool = dict(pool.get("job_variables") or {}), self.found.pools.get(pool["name"])
+        variables = dict(pool.get("job_variables") or {})
+        server_pool = self.found.pools.get(pool["name"])
         if server_pool and server_pool["type"] == "process" and pool["name"] not in self.found.our_pools:
             # Its workers may run in another virtual environment and directory.
             properties = server_pool["base_job_template"].get("variables", {}).get("properties", {})
@@ -347,7 +353,8 @@ class DeployPlan:
         version = asyncio.run(get_inferred_version_info())  # the commit, if the project is a Git repository
         changes = []
         for name, entry in self.entries.items():
-            flow, deployment = load_flow(entry["entrypoint"]), self.our_deployments.get(name)
+            flow = load_flow(entry["entrypoint"])
+            deployment = self.our_deployments.get(name)
             merged = self.merged[name]
             definition = entry | {"parameters": merged.parameters}
             spec = definitions.describe_deployment(definition, flow, self.project, self.document.get("pull"))
@@ -402,7 +409,8 @@ class DeployPlan:
         """
         changes = []
         for name in sorted(self.our_deployments.keys() - self.entries.keys()):
-            deployment, path = self.our_deployments[name], f"/deployments/{self.our_deployments[name]['id']}"
+            deployment = self.our_deployments[name]
+            path = f"/deployments/{self.our_deployments[name]['id']}"
             runs = read_runs(self.found.server, [deployment], ["SCHEDULED", "PAUSED", *UNFINISHED])
             scheduled_runs = [run for run in runs if run["state_type"] == "SCHEDULED"]
             requests: list[Request] = [
@@ -460,7 +468,8 @@ class DeployPlan:
         """Create and update the automations; the shipped ones match the runs of the deployments with these ids."""
         changes = []
         for definition in self.automations:
-            name, existing = definition["name"], self._find_our_automation(definition)
+            name = definition["name"]
+            existing = self._find_our_automation(definition)
             body = automations.merge(
                 automations.limit_to_deployments(definition, deployments)
                 if name in automations.SHIPPED

@@ -57,7 +57,8 @@ def reveal_blocks(variables: Entry) -> Entry:
 
 def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull: list[Entry] | None) -> Entry:
     """Convert an entry of prefect.yaml, without its schedules and its form, to the format of Prefect's API."""
-    pool, limit = entry.get("work_pool") or {}, entry.get("concurrency_limit")
+    pool = entry.get("work_pool") or {}
+    limit = entry.get("concurrency_limit")
     limit = limit if isinstance(limit, dict) else {"limit": limit}
     body = {
         "version": flow.version,
@@ -99,7 +100,8 @@ def describe_schedule(schedule: Entry) -> Entry:
 
 def differing_fields(deployment: Entry, spec: Entry) -> list[str]:
     """List the wanted fields that a deployment on the server lacks. Others, such as a pause, are ignored."""
-    limit, options = deployment["global_concurrency_limit"], deployment["concurrency_options"] or {}
+    limit = deployment["global_concurrency_limit"]
+    options = deployment["concurrency_options"] or {}
     deployment = deployment | {
         "concurrency_limit": limit and limit["limit"],
         "concurrency_options": {key: value for key, value in options.items() if value is not None} or None,

@@ -102,7 +102,8 @@ def _derive(
     deployed: Collection[str] = (),
     has_platform: bool = False,
 ) -> DerivedDeployments:
-    text, policies = read_policies(policy_file), load_policies(policy_file)
+    text = read_policies(policy_file)
+    policies = load_policies(policy_file)
     deployments = derive_deployments(text, str(policy_file), policies, has_platform=has_platform)
     for _, error, is_mistake in check_schedules(text, str(policy_file), deployments):
         if is_mistake:

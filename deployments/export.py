@@ -27,7 +27,8 @@ class _Dumper(yaml.SafeDumper):
 
 def render(document: Entry, checksums: Checksums) -> str:
     """Write a document with a line for each key of a deployment, and a line for each schedule."""
-    entries, anchored = document["deployments"], {}
+    entries = document["deployments"]
+    anchored = {}
     for key in ANCHORS:
         if values := [entry[key] for entry in entries if isinstance(entry.get(key), dict) and entry[key]]:
             anchored[key] = max(values, key=values.count)

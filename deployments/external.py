@@ -17,8 +17,11 @@ from tiering.embedded.processes import is_running
 from tiering.embedded.state import StackState, write_private
 from tiering.settings import read_text, read_variables
 
-SERVER, WORKER, BACKUP_WORKER = "prefect-server", "prefect-worker", "backup-worker"
-UI_URL, UI_PATH = "PREFECT_UI_URL", "/v2"
+SERVER = "prefect-server"
+WORKER = "prefect-worker"
+BACKUP_WORKER = "backup-worker"
+UI_URL = "PREFECT_UI_URL"
+UI_PATH = "/v2"
 """The server's root redirects to its current UI, but a link to a run without this path opens the former one."""
 
 
@@ -46,7 +49,8 @@ def find_external(stack_dir: Path, env_file: Path) -> PrefectServer | None:
 
 def without_embedded_variables(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str]:
     """Leave out the variables that an `up` has written for an embedded server, this stack's or another one's."""
-    state, prefect_home = StackState(stack_dir.resolve()), Path(variables.get("PREFECT_HOME", ""))
+    state = StackState(stack_dir.resolve())
+    prefect_home = Path(variables.get("PREFECT_HOME", ""))
     has_our_home = is_embedded(variables) or prefect_home == state.directory / "prefect"
     port = re.fullmatch(r"http://127\.0\.0\.1:(\d+)/api", variables.get(URL, ""))
     # Unless the stack has run a server, it has no login to compare with.

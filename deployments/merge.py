@@ -83,7 +83,8 @@ def record_definition(entry: Entry) -> Entry:
 
 def record_evaluated(entry: Entry, merged: MergedDeployment, before: Entry, deployment: Entry) -> Entry:
     """Complete `record_definition` with the values that `prefect deploy` has stored, or for an edit the earlier one."""
-    record, edited = record_definition(entry), {edit.name for edit in merged.edits}
+    record = record_definition(entry)
+    edited = {edit.name for edit in merged.edits}
     defined = {"parameters": entry.get("parameters") or {}, "schedules": [spec["slug"] for spec in entry["schedules"]]}
     stored = {
         "parameters": deployment["parameters"],
@@ -167,8 +168,10 @@ def _merge_schedules(
     unnamed = [_stored_schedule(schedule) for schedule in on_server if schedule["slug"] is None]
     has_none_left = bool(created) and by_slug.keys().isdisjoint(created)
     for schedule in specs:
-        slug, defined = schedule["slug"], _defined_schedule(schedule)
-        before, remote = applied.get(slug, UNKNOWN), by_slug.get(slug)
+        slug = schedule["slug"]
+        defined = _defined_schedule(schedule)
+        before = applied.get(slug, UNKNOWN)
+        remote = by_slug.get(slug)
         is_conflict = slug not in created or (defined is not None and before not in (UNKNOWN, defined))
         label = _show_schedule(defined or {"schedule": schedule, "parameters": schedule.get("parameters")})
         is_active = schedule.get("active") is not False

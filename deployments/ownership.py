@@ -28,7 +28,8 @@ from dataclasses import dataclass
 from tiering.config.prefect_api import TAG, Entry, read_mark
 
 ENGINE = "deployments.engine"
-DEFAULT_POOL, SECOND_POOL = "local", "tiering"
+DEFAULT_POOL = "local"
+SECOND_POOL = "tiering"
 POOL_DESCRIPTION = "Runs the flows of Tiering. Managed by `tiering deploy`."
 AUTOMATION_TAG = "managed-by-tiering"
 RELEASED_MESSAGE = re.compile(r"from the ledger; nothing is lost\.|for 5 minutes\. Its worker (has )?died")

@@ -13,7 +13,8 @@ from deployments.runtime.restart import log_to_stderr
 from tiering.errors import NotFound, TieringError
 from tiering.settings import read_variables, require_prefect_server
 
-POLL_SECONDS, WAIT_SECONDS_MAX = 3.0, 1800.0
+POLL_SECONDS = 3.0
+WAIT_SECONDS_MAX = 1800.0
 
 
 def wait_for_pool() -> str:
@@ -23,7 +24,9 @@ def wait_for_pool() -> str:
         NotFound: it does not exist after WAIT_SECONDS_MAX.
     """
     lines, exported = read_variables()
-    configured_pool, server, is_first = (lines | exported).get("TIERING_PREFECT_POOL"), require_prefect_server(), True
+    configured_pool = (lines | exported).get("TIERING_PREFECT_POOL")
+    server = require_prefect_server()
+    is_first = True
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while True:
         pools = server.read_all("work_pools")

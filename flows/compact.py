@@ -40,7 +40,8 @@ def compact(
     tasks.compact.prepare(dry_run)
     futures = tasks.compact.compact_dataset.map(datasets, owner(), dry_run)
 
-    results, problems = [], {}
+    results = []
+    problems = {}
     for name, state in zip(datasets, states_of(futures), strict=True):
         if state.is_completed():
             results += state.result()

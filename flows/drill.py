@@ -139,14 +139,16 @@ def recover(
         return failed(None, problem)
     run_dir = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     choice = tasks.drill.choose_destinations(incident, stores or [], into or {}, run_dir, return_state=True)
-    destinations, previous = result_of(choice), after_stages(choice)
+    destinations = result_of(choice)
+    previous = after_stages(choice)
     if not destinations.into:
         return completed(None, "no store is down or empty; to restore one anyway, name it in `stores`", "Skipped")
     if check:
         searched = tasks.drill.find_last_good_time(check, wait_for=previous, return_state=True)
         if (target := result_of(searched)) is None:
             return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
-        to, previous = target, after_stages(searched)
+        to = target
+        previous = after_stages(searched)
     planned = tasks.drill.plan_recovery(
         to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True
     )

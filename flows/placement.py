@@ -43,7 +43,8 @@ def placement(
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
     futures = place_dataset.map(datasets, run_now(at), owner(), dry_run)
 
-    date_count, problems = 0, {}
+    date_count = 0
+    problems = {}
     for name, state in zip(datasets, states_of(futures), strict=True):
         if not state.is_completed():
             problems[name] = error_of(state)

@@ -40,7 +40,8 @@ def rehydrate(
     units = tasks.rehydrate.find_units(dataset, begin, end)
     futures = tasks.rehydrate.rehydrate_unit.map([entry.unit.name for entry in units], units, now, until, owner())
 
-    results, problems = [], {}
+    results = []
+    problems = {}
     for requested, state in zip(units, states_of(futures), strict=True):
         if state.is_completed():
             results.append(state.result())

@@ -39,7 +39,8 @@ def rehydrate_objects(
         speed: "Standard" (12 hours) or "Bulk" (48 hours, cheapest).
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    now, requested = run_now(at), []
+    now = run_now(at)
+    requested = []
     if dataset or prefix or begin or end:
         requested = tasks.restores.request_restores(dataset, begin, end, prefix, now, owner(), days, speed)
         tasks.restores.show_requested(requested)

@@ -32,7 +32,8 @@ Result = TypeVar("Result", bound=FlowResult)
 
 SUBJECTS = ("data_class", "dataset", "store", "market")
 """The parameters that say what a run works on."""
-PROBLEMS_MAX, PROBLEM_CHARACTERS_MAX = 5, 400
+PROBLEMS_MAX = 5
+PROBLEM_CHARACTERS_MAX = 400
 OUTCOME_CHARACTERS_MAX = 80
 _CLAUSE_END = re.compile(r"; |\. |\n")
 

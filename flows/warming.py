@@ -45,7 +45,8 @@ def warm_cache(
         at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: publish what would be loaded, and load nothing.
     """
-    now, log = run_now(at), get_run_logger()
+    now = run_now(at)
+    log = get_run_logger()
     reasons = {
         exchange: tasks.warming.market_closed_reason(exchange, now) for exchange in ([market] if market else MARKETS)
     }

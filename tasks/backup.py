@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from tiering.backup.retention import RetentionResult
     from tiering.backup.steps import BackupSteps
 
-FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
+FAILED_EVENT = "tiering.backup.failed"
+GAP_EVENT = "tiering.log.gap"
 NO_BACKUP = "no backup was taken"
 ALREADY_PROVEN = "a backup has passed a test restore already"
 NOTHING_TO_TEST = "no new backup needs a test restore"

@@ -108,7 +108,8 @@ def run_checkpoint(
     """
     from tiering.lifecycle import api
 
-    span, now = TimeRange(begin, end), _now(at)
+    span = TimeRange(begin, end)
+    now = _now(at)
     with reuse_stores():
         members = [member for member in _family_of(dataset) if member.name == dataset]
         _move_due_units(_task_steps("range-checkpoint", now, (seal, check)), members, [LEAVING_HOT], span)

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from tiering.lifecycle.lake.deep_archive import RestoreChange
     from tiering.stores.ledger.objects import ObjectRecord
 
-AVAILABLE_EVENT, GONE_EVENT = "tiering.object.available", "tiering.object.archived-again"
+AVAILABLE_EVENT = "tiering.object.available"
+GONE_EVENT = "tiering.object.archived-again"
 
 
 @task(name="request restores", **EFFECT)

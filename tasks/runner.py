@@ -60,7 +60,8 @@ class ThreadsOrDask(TaskRunner[Any]):
         """Submit a task to the threads or the cluster, and return its future."""
         if not isinstance(self._runner, ThreadPoolTaskRunner):
             # Dask turns `allow_failure` into a plain tuple. Pass the result or the error instead, and keep the edge.
-            parameters, dependencies = dict(parameters), dict(dependencies or {})
+            parameters = dict(parameters)
+            dependencies = dict(dependencies or {})
             for name, value in parameters.items():
                 if isinstance(value, allow_failure):
                     upstream: Any = value.unwrap()

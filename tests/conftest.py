@@ -165,7 +165,8 @@ def module_settings(stack: Stack) -> Iterator[Settings]:
 def fresh_two_database_settings(stack: Stack) -> Iterator[Settings]:
     """Empty buckets, and separate empty hot and warm databases; removed after the test."""
     name = f"t{next(_numbers)}_{secrets.token_hex(3)}"
-    hot, warm = f"{name}_hot", f"{name}_warm"
+    hot = f"{name}_hot"
+    warm = f"{name}_warm"
     yield _open_fresh(stack, name, hot, warm)
     _drop_fresh(stack, [hot, warm], name)
 

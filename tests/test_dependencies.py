@@ -28,7 +28,8 @@ def imported_packages():
 
 def test_every_imported_package_is_declared():
     for_users = [line for extra, lines in EXTRAS.items() if extra not in ("test", "bench") for line in lines]
-    declared, providers = names_of(PROJECT["dependencies"] + for_users), packages_distributions()
+    declared = names_of(PROJECT["dependencies"] + for_users)
+    providers = packages_distributions()
     packages = set(imported_packages()) - {*sys.stdlib_module_names, *PRODUCT}
     assert "prefect" in packages
     assert not {package for package in packages if declared.isdisjoint(names_of(providers.get(package, [package])))}

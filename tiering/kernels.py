@@ -36,13 +36,19 @@ def warm_up() -> float:
     return time.monotonic() - started_at
 
 
-_NUMBER, _BYTES, _VECTOR = types.int64, types.uint8[::1], types.int64[::1]
-_MATRIX, _STATES, _SHORT = types.int64[:, ::1], types.uint8[:, ::1], types.int16[::1]
+_NUMBER = types.int64
+_BYTES = types.uint8[::1]
+_VECTOR = types.int64[::1]
+_MATRIX = types.int64[:, ::1]
+_STATES = types.uint8[:, ::1]
+_SHORT = types.int16[::1]
 
 
 def warm_reading() -> None:
     """Compile the kernels that decode COPY rows into columns."""
-    i8, u1, line = _NUMBER, _BYTES, _VECTOR
+    i8 = _NUMBER
+    u1 = _BYTES
+    line = _VECTOR
     rows = (line, line, types.boolean[::1], line, line, line, _MATRIX, _MATRIX, _STATES, u1, _MATRIX, types.uint64[::1])
     _compile(
         (decode.decode_rows, rows),
@@ -54,8 +60,12 @@ def warm_reading() -> None:
 
 def warm_writing() -> None:
     """Compile the kernels that encode columns as COPY rows, and those that hash and sort them."""
-    i8, u1, line, short = _NUMBER, _BYTES, _VECTOR, _SHORT
-    flags, hashes = types.boolean[::1], types.uint64[::1]
+    i8 = _NUMBER
+    u1 = _BYTES
+    line = _VECTOR
+    short = _SHORT
+    flags = types.boolean[::1]
+    hashes = types.uint64[::1]
     gather_types = (types.uint8, types.int16, types.int32, types.int64)
     _compile(
         (encode.encode_rows, (line, line, _MATRIX, _MATRIX, _STATES, u1)),

@@ -21,7 +21,8 @@ def backlog(environment: dict[str, str], dataset: str, now: str, processes: dict
 
     at = datetime.fromisoformat(now)
     warm_to_cold(dataset=dataset, at=at, dry_run=True)
-    began, before = time.monotonic(), used()
+    began = time.monotonic()
+    before = used()
     message = warm_to_cold(dataset=dataset, at=at, return_state=True).message
     seconds = time.monotonic() - began
     return {"message": message, "seconds": seconds, "cpu": {name: s - before[name] for name, s in used().items()}}

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb")
 IDLE_STACK = "flow.idle_stack_mb"
-DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
+DRY_RUN_SECONDS_MAX = 1.5
+IDLE_HOUR_SECONDS_MAX = 60.0
+RESIDENT_MB_MAX = 450.0
 STACK_MB_MAX = 1200.0
 
 

@@ -153,7 +153,8 @@ def _expire_runs(ground: BenchmarkContext, stack: Stack, api: PrefectApiClient) 
         return _terminal(api, run)
 
     def once() -> list[float]:
-        began, before = datetime.now(UTC), [measure_work([pid])[0] for pid in pids.values()]
+        began = datetime.now(UTC)
+        before = [measure_work([pid])[0] for pid in pids.values()]
         paths = (f"/deployments/{one['id']}/create_flow_run" for one in deployments)
         runs = [api.post(path, parameters={"at": NOW.isoformat()})["id"] for path in paths]
         ended = [wait_until(partial(poll, run), "the flow run to end") for run in runs]
@@ -195,7 +196,8 @@ def _task_seconds(api: PrefectApiClient, run_id: str) -> float | None:
     """Seconds from each group's seal to the end of its commit, once all are recorded (events, so a little later)."""
     runs = api.post("/task_runs/filter", flow_runs={"id": {"any_": [run_id]}})
     ended = {run["name"]: run for run in runs if run["state_type"] == "COMPLETED"}
-    seconds, units = 0.0, 0
+    seconds = 0.0
+    units = 0
     for group in (name.removeprefix("commit ") for name in ended if name.startswith("commit ")):
         if seal := ended.get(f"seal {group}"):
             end = datetime.fromisoformat(ended[f"commit {group}"]["end_time"])

@@ -21,7 +21,8 @@ SECONDS_MAX = 0.2
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Move a few units, then many, by the flow itself, in a process that has all its imports."""
-    settings, units = ground.create("small_units"), ground.size(10, 80)
+    settings = ground.create("small_units")
+    units = ground.size(10, 80)
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
         walk = bars.Walk(ground.seed)
@@ -42,7 +43,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
             servers=[server.pid, postgres.pid],
         )
     assert found["told"].startswith(f"{units} units done"), found["told"]
-    own, servers = found["seconds"] / units, found["server_seconds"] / units
+    own = found["seconds"] / units
+    servers = found["server_seconds"] / units
     shares = f"{own:.3f} s the run's process, {servers:.3f} s Prefect's server and PostgreSQL"
     note = f"hot → warm, {units} days of {MINUTES * bars.SYMBOLS:,} bars: {shares}"
     yield at_most("flow.unit_cpu_s", "s", own + servers, SECONDS_MAX, note, None, "")

@@ -66,7 +66,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
             cursor.execute(STARTED)
             earlier = {run_id for (run_id,) in cursor.fetchall()}
         assert planned, "no run was scheduled"
-        began, instant = time.monotonic(), datetime.now(UTC)
+        began = time.monotonic()
+        instant = datetime.now(UTC)
         bringup.up(stack.directory, project, guarded=False)
         api = PrefectApiClient.of(stack)
         ground.say(f"up again, {planned} runs were planned")

@@ -17,13 +17,15 @@ from tests.support.setups.flow_runs import environment
 from tiering.model import Transition, Unit
 from tiering.policy.spans import unit_bounds
 
-TEMPLATE, UNITS = "backlog", 16
+TEMPLATE = "backlog"
+UNITS = 16
 NAMES = {count: f"flow.backlog_{count}_workers_rows_per_s" for count in (1, 2, 4)}
 
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Compress some days, as the shipped policy does, and export a copy of them with each number of workers."""
-    rows, walk = 0, bars.Walk(ground.seed)
+    rows = 0
+    walk = bars.Walk(ground.seed)
     with opened(ground.create(TEMPLATE), DAY) as (stores, dataset):
         lay_out(stores, dataset)
         for day in (OLD + timedelta(days=number) for number in range(UNITS)):
@@ -31,7 +33,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
             rows += fill(stores, dataset, Unit(DATASET, *unit_bounds(day, DAY)), [chunk])
         for step, now in ((Transition.HOT_TO_WARM, NOW), (Transition.COMPRESS, OLD + timedelta(days=100))):
             carry_out(stores, begin(stores, dataset, step, now), now)
-    servers, first = {name: ground.stack.pids(name) for name in ("postgres", "s3")}, None
+    servers = {name: ground.stack.pids(name) for name in ("postgres", "s3")}
+    first = None
     with serve(ground.stack) as server:
         for count, name in NAMES.items():
             ground.say(f"{UNITS} units with {count} of 4 workers")

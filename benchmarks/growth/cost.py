@@ -34,13 +34,15 @@ def cost(ground: BenchmarkContext, action: Callable[[], object], servers: Sequen
 
 def told(seconds: Mapping[int, float], what: str) -> str:
     """Write the seconds at each size as a row's note."""
-    sizes, figures = ", ".join(f"{size:,}" for size in seconds), ", ".join(f"{one:.3g}" for one in seconds.values())
+    sizes = ", ".join(f"{size:,}" for size in seconds)
+    figures = ", ".join(f"{one:.3g}" for one in seconds.values())
     return f"CPU seconds at {sizes} {what}: {figures}"
 
 
 def level(name: str, seconds: Mapping[int, float], what: str) -> Row:
     """A cost that is to be the same at the largest size as at the smallest."""
-    least, most = seconds[min(seconds)], seconds[max(seconds)]
+    least = seconds[min(seconds)]
+    most = seconds[max(seconds)]
     peer = f"at {min(seconds):,} {what}"
     return Row(name, "s", most, least, peer, most / least, FLAT, most / least <= FLAT, told(seconds, what))
 
@@ -48,6 +50,7 @@ def level(name: str, seconds: Mapping[int, float], what: str) -> Row:
 def in_step(name: str, seconds: Mapping[int, float], what: str) -> Row:
     """A cost that must grow no faster than the size, between the two largest sizes."""
     *_, smaller, largest = sorted(seconds)
-    ratio, bar = seconds[largest] / seconds[smaller], FLAT * largest / smaller
+    ratio = seconds[largest] / seconds[smaller]
+    bar = FLAT * largest / smaller
     peer = f"at {smaller:,} {what}"
     return Row(name, "s", seconds[largest], seconds[smaller], peer, ratio, bar, ratio <= bar, told(seconds, what))

@@ -22,8 +22,10 @@ from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.opening import Stores, open_stores
 
-DATASET, HOUR = "social_sentiment", timedelta(hours=1)
-EACH, MOVED = 3, 10
+DATASET = "social_sentiment"
+HOUR = timedelta(hours=1)
+EACH = 3
+MOVED = 10
 NAMES = PLAN, COUNT, MOVE = tuple(f"growth.documents_{name}_cpu_s" for name in ("plan", "count", "move"))
 
 

@@ -31,7 +31,8 @@ from tiering.policy.spans import unit_bounds
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 
-RANGES_EACH, BACKUPS_BAR = 100, 3.0
+RANGES_EACH = 100
+BACKUPS_BAR = 3.0
 SYMBOLS = ("600000", "000001", "300750")
 BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "readers": 5.0, "move": None}
 """CPU seconds at the largest size; per reader for concurrent reads. A move's target is its growth."""
@@ -51,7 +52,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     found = {days: measure_history(ground, days) for days in sizes}
     *_, smaller, largest = sizes
     for name, bar in BARS.items():
-        row, seconds = f"growth.{name}_cpu_s", {days: found[days][name] for days in sizes}
+        row = f"growth.{name}_cpu_s"
+        seconds = {days: found[days][name] for days in sizes}
         if bar is None:
             yield level(row, seconds, "daily units")
         else:
@@ -88,9 +90,12 @@ def run_day(ground: BenchmarkContext) -> Iterator[Row]:
 
 def measure_day(ground: BenchmarkContext, symbols: int) -> tuple[dict[str, float], str]:
     """Measure each transition of a day with so many symbols, and the bytes it takes in each tier."""
-    rows, name = symbols * bars.SESSION_MINUTES, f"day_{symbols}"
+    rows = symbols * bars.SESSION_MINUTES
+    name = f"day_{symbols}"
     ground.say(f"a day of {symbols:,} symbols, {rows:,} bars")
-    settings, steps, sizes = ground.create(name), {}, []
+    settings = ground.create(name)
+    steps = {}
+    sizes = []
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
         unit = Unit(DATASET, *unit_bounds(FIRST, DAY))
@@ -110,7 +115,9 @@ def measure_day(ground: BenchmarkContext, symbols: int) -> tuple[dict[str, float
 def measure_history(ground: BenchmarkContext, days: int) -> dict[str, float]:
     """Make a history of so many days in a database of its own, and use it."""
     ground.say(f"{days:,} days of bars")
-    name, readers, moved = f"growth_{days}", ground.size(4, 50), ground.size(4, 20)
+    name = f"growth_{days}"
+    readers = ground.size(4, 50)
+    moved = ground.size(4, 20)
     settings = ground.create(name)
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
@@ -147,7 +154,8 @@ def run_backups(ground: BenchmarkContext) -> Iterator[Row]:
     """List the backups of a growing bucket and check its WAL archive for gaps, as `tiering backups` does."""
     settings = ground.create("growth_backups")
     vault = open_vault(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))
-    seconds, counts = [], ground.size((1, 5), (5, 50, 500))
+    seconds = []
+    counts = ground.size((1, 5), (5, 50, 500))
     for before, count in pairwise((0, *counts)):
         ground.say(f"{count:,} backups, {count * RANGES_EACH:,} ranges of log")
         with ThreadPoolExecutor(4) as pool:

@@ -58,12 +58,12 @@ def measure(ground: BenchmarkContext, days: int) -> float:
 
 def lengthen(stores: Stores, days: int, dice: random.Random, *, snapshots: int, size_bytes: int = 0) -> list[str]:
     """Put days before the lake's first, each like it or of the given size, and earlier snapshots; name their files."""
-    record, table = stores.ledger.units(DATASET)[0], stores.lake._load_table(DATASET)
-    record, like = (
-        replace(record, size_bytes=size_bytes or record.size_bytes),
-        next(stores.lake._live_data_files(table)),
-    )
-    old_location, locations = table.metadata_location, []
+    record = stores.ledger.units(DATASET)[0]
+    table = stores.lake._load_table(DATASET)
+    record = replace(record, size_bytes=size_bytes or record.size_bytes)
+    like = next(stores.lake._live_data_files(table))
+    old_location = table.metadata_location
+    locations = []
     with (
         stores.warm.transaction("lengthen", DATASET) as connection,
         table.transaction() as transaction,

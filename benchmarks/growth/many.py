@@ -31,7 +31,9 @@ ROWS = {
     Transition.WARM_TO_COLD: "many_units_to_cold_seconds",
 }
 OF_DOCUMENTS = {transition: f"documents.{name}" for transition, name in ROWS.items()}
-FILES, FILE_BYTES, OF_FILES = "chart_images", 128 << 10, "many_units_archived_seconds"
+FILES = "chart_images"
+FILE_BYTES = 128 << 10
+OF_FILES = "many_units_archived_seconds"
 
 
 def unit_minutes(ground: BenchmarkContext) -> tuple[int, ...]:
@@ -45,7 +47,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     ground.say(f"{len(sizes)} units of {min(sizes) * bars.SYMBOLS:,} to {max(sizes) * bars.SYMBOLS:,} bars")
     with opened(ground.create(NAME), DAY) as (stores, dataset):
         lay_out(stores, dataset)
-        walk, rows = bars.Walk(ground.seed), 0
+        walk = bars.Walk(ground.seed)
+        rows = 0
         for day, minutes in enumerate(sizes):
             unit = Unit(DATASET, *unit_bounds(OLD + timedelta(days=day), DAY))
             rows += fill(stores, dataset, unit, [walk.chunk(unit.begin, minutes)])
@@ -70,7 +73,8 @@ def run_documents(ground: BenchmarkContext) -> Iterator[Row]:
 def run_files(ground: BenchmarkContext) -> Iterator[Row]:
     """Archive a file for each minute of bars."""
     settings = ground.create(f"{NAME}_files")
-    bucket, client = settings.lake_bucket, ground.stack.s3.client()
+    bucket = settings.lake_bucket
+    client = ground.stack.s3.client()
     client.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     with opened(settings.model_copy(update={"files_bucket": bucket}), DAY) as (stores, of_bars):
         lay_out(stores, of_bars)
@@ -88,7 +92,9 @@ def fill_files(
     ground: BenchmarkContext, stores: Stores, dataset: Dataset, counts: Mapping[datetime, int], body: bytes
 ) -> None:
     """Store this many files per day, and record their days in the ledger, since S3 cannot backdate an object."""
-    bucket, client, records = stores.files.bucket, ground.stack.s3.client(), []
+    bucket = stores.files.bucket
+    client = ground.stack.s3.client()
+    records = []
     for day, count in counts.items():
         begin = unit_bounds(day, dataset.unit)[0]
         for key in (f"{dataset.prefix}{day:%F}-{number}" for number in range(count)):

@@ -38,7 +38,8 @@ VALUES = {"text": "x", "uuid": str(uuid.UUID(int=1)), "boolean": "true", "date":
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Load one dataset after the other, then count and plan each beside all others."""
     warm_up()
-    url, settings = SecretStr(ground.stack.mongo.url(NAME)), ground.create(NAME)
+    url = SecretStr(ground.stack.mongo.url(NAME))
+    settings = ground.create(NAME)
     changed = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": settings.lake_bucket}
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     datasets = [

@@ -40,7 +40,8 @@ NAME = "growth_questions"
 MINUTES = 10
 OF_SYMBOL = f"SELECT ts, close FROM {DATASET} WHERE symbol = '600007.SH'"
 SUMS = f"SELECT symbol, sum(volume), max(high) FROM {DATASET}"
-COLD, NEAR = "ts < '2023-01-01'", "ts >= '2023-01-01'"
+COLD = "ts < '2023-01-01'"
+NEAR = "ts >= '2023-01-01'"
 QUESTIONS = {
     "access.query_cold_point_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND ts = '{OLD + timedelta(days=10, minutes=1):%F %T}'"),
     "access.query_cold_symbol_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND {COLD}"),
@@ -55,7 +56,8 @@ TARGETS = {COMPACTED: 0.4, "access.query_near_symbol_cpu_s": 1.5, "access.query_
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Run each query in alternation with its peer, which also opens its own connection."""
-    cold_days, near_days = ground.size(20, 250), range(2, 42, ground.size(10, 2))
+    cold_days = ground.size(20, 250)
+    near_days = range(2, 42, ground.size(10, 2))
     ground.say(f"{cold_days} days in the lake and {len(near_days)} in PostgreSQL, {MINUTES * bars.SYMBOLS:,} bars each")
     settings = ground.create(NAME)
     with opened(settings, DAY) as (stores, dataset):
@@ -98,12 +100,15 @@ def ask_psql(stores: Stores, statement: str) -> int:
 
 def fill_lake(stores: Stores, dataset: Dataset, first: datetime, days: int, minutes: int) -> list[str]:
     """Write days into the lake as their moves would, in one commit and without fingerprints; name the files."""
-    columns, walk, files = record_layout(stores, stores.policies.dataset(DATASET), OWNER).stored, bars.Walk(0), []
+    columns = record_layout(stores, stores.policies.dataset(DATASET), OWNER).stored
+    walk = bars.Walk(0)
+    files = []
     stores.lake.ensure_table(DATASET, columns, DAY, dataset.time_column)
     schema = arrow_schema(columns)
     with stores.warm.transaction("fill", "the lake") as connection:
         for day in range(days):
-            unit, file = Unit(DATASET, *unit_bounds(first + timedelta(days=day), DAY)), io.BytesIO()
+            unit = Unit(DATASET, *unit_bounds(first + timedelta(days=day), DAY))
+            file = io.BytesIO()
             rows = walk.chunk(unit.begin, minutes)
             rows = rows.append_column(EXACT_COLUMN, pa.nulls(len(rows), pa.string())).cast(schema)
             made = write_parquet(rows.to_batches(), columns, dataset.sort, file)

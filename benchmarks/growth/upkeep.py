@@ -21,7 +21,8 @@ from tiering.lifecycle.plan.compact import SMALL_BYTES
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, Transition
 
-JOINED_DAYS, JOINED_MONTHS = 90, 3
+JOINED_DAYS = 90
+JOINED_MONTHS = 3
 
 
 def run_sweep(ground: BenchmarkContext) -> Iterator[Row]:
@@ -34,7 +35,8 @@ def measure_sweep(ground: BenchmarkContext, count: int) -> float:
     """Count the CPU seconds of a sweep; each earlier day has a one-byte object."""
     ground.say(f"a lake of {count:,} objects")
     name = f"growth_sweep_{count}"
-    settings, client = ground.create(name), ground.stack.s3.client()
+    settings = ground.create(name)
+    client = ground.stack.s3.client()
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
         load_file(stores, write_history(ground.directory / f"{name}.csv", 1, OLD), DATASET)
@@ -73,5 +75,6 @@ def measure_compact(ground: BenchmarkContext, days: int) -> float:
     return seconds
 
 
-SWEEP, COMPACT = ("growth.sweep_cpu_s",), ("growth.compact_cpu_s",)
+SWEEP = ("growth.sweep_cpu_s",)
+COMPACT = ("growth.compact_cpu_s",)
 GROUPS = (Group(SWEEP, run_sweep, full_only=SWEEP), Group(COMPACT, run_compact, full_only=COMPACT))

@@ -34,7 +34,8 @@ class Walk:
 
     def chunk(self, begin: datetime, minutes: int) -> pa.Table:
         """Make `minutes` × 500 bars, minute after minute."""
-        dice, shape = self._dice, (minutes, SYMBOLS)
+        dice = self._dice
+        shape = (minutes, SYMBOLS)
         steps = np.rint(dice.normal(0, 4, shape)).astype(np.int64) * self._tick
         close = np.maximum(self._close + np.cumsum(steps, axis=0), 1_000)
         opened = np.vstack((self._close, close[:-1]))
@@ -64,7 +65,9 @@ class Walk:
 
 def sessions(first: datetime, rows: int, seed: int) -> Iterator[pa.Table]:
     """Make trading days from `first` on until there are `rows` bars (the last day may be short)."""
-    walk, day, left = Walk(seed), first, max(1, rows // SYMBOLS)
+    walk = Walk(seed)
+    day = first
+    left = max(1, rows // SYMBOLS)
     while left > 0:
         minutes = min(left, SESSION_MINUTES)
         yield walk.chunk(day.replace(hour=1, minute=30), minutes)

@@ -34,7 +34,8 @@ from tiering.stores.warm.timescale import TimescaleWarm
 FIRST = bars.day("2023-01-02")
 """Old enough to be compressed, too young for the lake."""
 
-SEGMENTS_MAX, COLUMNSTORE_MAX = 0.45, 0.30
+SEGMENTS_MAX = 0.45
+COLUMNSTORE_MAX = 0.30
 SEGMENTS_SHARE = 4
 """Segments are measured on a quarter of the bench's rows: the ratio does not depend on how many there are."""
 
@@ -142,7 +143,8 @@ def _prepared(url: str) -> Connection:
 
 def _pack_chunk(connection: Connection, seed: int, minutes: int) -> tuple[int, int, list[sql.Composable]]:
     """Compress one unit as segments and as a chunk; return the chunk's bytes after and before, and both relations."""
-    warm, dataset = TimescaleWarm(), _dataset()
+    warm = TimescaleWarm()
+    dataset = _dataset()
     unit = Unit(DATASET, *unit_bounds(FIRST, DAY))
     columns = plan_columns(partitions.described_columns(connection, partitions.hot_parent(dataset)))
     warm.install(connection, dataset, columns)

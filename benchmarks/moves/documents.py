@@ -66,7 +66,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         install.install_dataset(stores, dataset)
     _fill(settings, spare, count, ground.seed)
     ground.say(f"{count:,} documents hot to warm, then to cold, against a raw cursor and raw inserts")
-    values, moved = as_values(settings), []
+    values = as_values(settings)
+    moved = []
 
     def ours() -> None:
         _fill(settings, spare - timedelta(days=300 + len(moved)), count, ground.seed)

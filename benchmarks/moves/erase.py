@@ -15,7 +15,8 @@ from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
 
 NAME = "bench_erase"
-USERS, SECONDS_MAX = 1000, 60.0
+USERS = 1000
+SECONDS_MAX = 60.0
 ROWS_FOR_EACH = 240_000
 """Of the bench's rows: one more row for each person and file."""
 
@@ -23,7 +24,8 @@ ROWS_FOR_EACH = 240_000
 def erase_user(ground: BenchmarkContext) -> Iterator[Row]:
     """Erase one person; this can be measured only once."""
     settings = ground.create(NAME)
-    each, files = max(1, ground.rows // ROWS_FOR_EACH), ground.size(5, 100)
+    each = max(1, ground.rows // ROWS_FOR_EACH)
+    files = ground.size(5, 100)
     with open_people(settings) as people:
         ground.say(f"{USERS} persons with {each} rows in each of {files} lake files")
         _fill(people, each, files)

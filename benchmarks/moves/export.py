@@ -23,9 +23,14 @@ from benchmarks.rows import Group, Row, alternate, at_most, higher, lower
 from benchmarks.world import DATASET, NOW, POLICIES, PROJECT, YEAR, begin, carry_out, opened
 from tiering.model import Transition
 
-TRIPLE, PACKED = "bench_triple", "bench_packed"
-RSS_MB_MAX, MOVE_MB_MAX = 400, 420
-COPY_MIN, MOVE_MIN, SEGMENTS_MIN, RIVET_MIN = 1.1, 0.7, 1.0, 3.0
+TRIPLE = "bench_triple"
+PACKED = "bench_packed"
+RSS_MB_MAX = 400
+MOVE_MB_MAX = 420
+COPY_MIN = 1.1
+MOVE_MIN = 0.7
+SEGMENTS_MIN = 1.0
+RIVET_MIN = 3.0
 WITHOUT_AVX512 = {
     "NUMBA_CPU_NAME": "haswell",
     "NUMBA_CPU_FEATURES": "",
@@ -58,7 +63,9 @@ def copy_stage(ground: BenchmarkContext) -> Iterator[Row]:
 
 
 def _copies(ground: BenchmarkContext, variables: dict[str, str]) -> list[tuple[Found, Found]]:
-    table, values, out = ground.big(), _access(ground, BIG)[0], str(ground.directory / "ours.parquet")
+    table = ground.big()
+    values = _access(ground, BIG)[0]
+    out = str(ground.directory / "ours.parquet")
     pairs = alternate(
         lambda: ground.child("export", variables, values=values, table=table, out=out),
         lambda: _duckdb(ground, BIG, table),
@@ -102,7 +109,8 @@ def whole_move(ground: BenchmarkContext) -> Iterator[Row]:
     _demand_rows(ground, pairs + whole)
     note = f"plan to commit, without our start-up; seconds: {_medians(moves, 'stages')}"
     yield higher("verified_move_rows_per_s", "rows/s", _rates(pairs), "rivet run --validate", None, note)
-    rates, note = _rates(whole), "`tiering run warm-to-cold` and rivet, each from its start to its exit"
+    rates = _rates(whole)
+    note = "`tiering run warm-to-cold` and rivet, each from its start to its exit"
     yield higher("verified_move_rows_per_s_whole_process", "rows/s", rates, "rivet run --validate", RIVET_MIN, note)
     shares = [(found["stages"]["check"], found["stages"]["copy"]) for found in moves]
     note = "the checkpoint at SEALED beside the copy it guards, in the whole move"
@@ -148,7 +156,8 @@ def _against_parts(ground: BenchmarkContext, table: str, moves: list[Found]) -> 
 
 def _against_pandas(ground: BenchmarkContext, table: str, moves: list[Found]) -> Row:
     ground.say("chunked pandas.read_sql")
-    out, rows = str(ground.directory / "pandas.parquet"), min(ground.rows, PANDAS_ROWS_MAX)
+    out = str(ground.directory / "pandas.parquet")
+    rows = min(ground.rows, PANDAS_ROWS_MAX)
     url = ground.stack.postgres.url(BIG)
     found = [ground.child("pandas", url=url, table=table, rows=rows, out=out) for _ in range(ground.repeats)]
     pairs = _rates(list(zip(moves, found, strict=False)))
@@ -161,7 +170,8 @@ def triple_memory(ground: BenchmarkContext) -> Iterator[Row]:
     table = ground.warm_database(TRIPLE, 3 * ground.rows)
     ground.say("memory of the copy stage and of the whole move at 3x rows")
     peer = _duckdb(ground, TRIPLE, table)["rss_mb"]
-    values, out = _access(ground, TRIPLE)[0], ground.directory / "ours.parquet"
+    values = _access(ground, TRIPLE)[0]
+    out = ground.directory / "ours.parquet"
     copied = ground.child("export", values=values, table=table, out=str(out))
     note = f"{copied['rows']:,} rows"
     yield at_most("export_peak_rss_mb_3x", "MB", copied["rss_mb"], RSS_MB_MAX, note, peer, "DuckDB COPY")
@@ -190,7 +200,8 @@ def move_once(ground: BenchmarkContext, template: str) -> Found:
 
 def _move_by_command(ground: BenchmarkContext) -> Found:
     """Like `move_once`, with the command that a user runs."""
-    name, policies = f"bench_move_{next(_numbers)}", ground.directory / "yearly.yaml"
+    name = f"bench_move_{next(_numbers)}"
+    policies = ground.directory / "yearly.yaml"
     policies.write_text(re.sub(rf"(\n  {DATASET}:.*?unit:) 1d", r"\1 1y", POLICIES.read_text(), flags=re.DOTALL))
     values = as_values(ground.create(name, BIG)) | {"policies": str(policies)}
     variables = {f"TIERING_{key.upper()}": value for key, value in values.items()} | {"PYTHONPATH": str(PROJECT)}

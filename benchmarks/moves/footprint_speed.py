@@ -14,7 +14,8 @@ from tests.support.setups.installation import NOW, Installation
 from tiering.launch import command_of
 
 SPEED_MIN = {"events": 0.3, "reports": None}
-TEMPLATE, DATABASE = "bench_template", "bench_copy"
+TEMPLATE = "bench_template"
+DATABASE = "bench_copy"
 
 
 def _move(context: BenchmarkContext, table: str) -> float:

@@ -55,7 +55,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         after = add_span(NOW, Span(months=12 * 10))
         reach(stores, dataset, after)
         expired = carry_out(stores, begin(stores, dataset, Transition.EXPIRE, after), after)
-        cold, warm = expired[: len(old)], expired[len(old) :]
+        cold = expired[: len(old)]
+        warm = expired[len(old) :]
         note = f"the whole move, metadata only; median of {{}} units each of {sizes}"
         yield flat("expiry_seconds_10x", *_by_size(cold, STAGES), GROWTH_MAX, note.format(len(cold) // 2))
         yield flat("expiry_warm_seconds_10x", *_by_size(warm, STAGES), GROWTH_MAX, note.format(len(warm) // 2))

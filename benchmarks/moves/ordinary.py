@@ -11,7 +11,8 @@ from benchmarks.moves.ordinary_jobs import BATCH_ROWS, Found
 from benchmarks.rows import Group, Row, alternate, higher, lower
 from tests.support.setups.installation import NOW, Installation
 
-SPEED_MIN, GROWTH_MAX = 3.0, 1.5
+SPEED_MIN = 3.0
+GROWTH_MAX = 1.5
 POLICY = """
 telemetry: {warm_to_cold: 6mo, retention: 20y}
 datasets:
@@ -60,7 +61,8 @@ def _cpu(found: Found) -> float:
 
 
 def beside_a_script(ground: BenchmarkContext) -> Iterator[Row]:
-    rows, peer = _rows(ground), f"a script, {BATCH_ROWS:,} rows a batch"
+    rows = _rows(ground)
+    peer = f"a script, {BATCH_ROWS:,} rows a batch"
     pairs = alternate(
         lambda: _once(ground, rows, is_ours=True),
         lambda: _once(ground, rows, is_ours=False),
@@ -78,7 +80,8 @@ def beside_a_script(ground: BenchmarkContext) -> Iterator[Row]:
 
 
 def at_ten_times(ground: BenchmarkContext) -> Iterator[Row]:
-    rows, peer = _rows(ground), "ours at 1x rows"
+    rows = _rows(ground)
+    peer = "ours at 1x rows"
     small, big = (_once(ground, count, is_ours=True) for count in (rows, 10 * rows))
     note = f"{10 * rows:,} rows, in units ten times as large"
     yield lower("ordinary_10x_peak_rss_mb", "MB", [(big["rss_mb"], small["rss_mb"])], peer, GROWTH_MAX, note)

@@ -17,7 +17,8 @@ def _measured(work: Callable[[], int], servers: dict[str, int]) -> Found:
     def used() -> dict[str, float]:
         return {"client": time.process_time(), **{name: measure_work([pid])[0] for name, pid in servers.items()}}
 
-    before, began = used(), time.perf_counter()
+    before = used()
+    began = time.perf_counter()
     rows = work()
     seconds = time.perf_counter() - began
     return {"rows": rows, "seconds": seconds, "cpu": {name: total - before[name] for name, total in used().items()}}
@@ -60,7 +61,8 @@ def archive_script(values: dict[str, str], before: str, servers: dict[str, int])
                 pq.write_table(pa.table(columns, schema=schema), file := io.BytesIO(), compression="zstd")
                 s3.put_object(Bucket=values["lake_bucket"], Key=f"{table}/{last}.parquet", Body=file.getvalue())
                 cursor.execute(f"DELETE FROM {table} WHERE id = ANY(%s)", (list(columns[0]),))
-                count, last = count + cursor.rowcount, columns[0][-1]
+                count = count + cursor.rowcount
+                last = columns[0][-1]
 
     archive("tiny")
     return _measured(lambda: archive("events"), servers)

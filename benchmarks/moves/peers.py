@@ -72,7 +72,8 @@ def pandas(url: str, table: str, rows: int, out: str) -> Found:
 
     engine = sqlalchemy.create_engine(url.replace("postgresql://", "postgresql+psycopg2://", 1))
     began = time.perf_counter()
-    writer, count = None, 0
+    writer = None
+    count = 0
     with engine.connect().execution_options(stream_results=True, max_row_buffer=100_000) as connection:
         for frame in pd.read_sql(sqlalchemy.text(f"SELECT * FROM {table} LIMIT {rows}"), connection, chunksize=100_000):
             part = pa.Table.from_pandas(frame, preserve_index=False)

@@ -17,8 +17,10 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
 
 DATABASE = "bench_plan"
-UNITS, HOT_UNITS = 10_000, 1_000
-SECONDS_MAX, REPEATS = 1.0, 3
+UNITS = 10_000
+HOT_UNITS = 1_000
+SECONDS_MAX = 1.0
+REPEATS = 3
 COLUMNS = 11
 """Fingerprinted columns of every unit in the ledger, as bars have them."""
 
@@ -31,7 +33,9 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         ground.say(f"{UNITS:,} units, {HOT_UNITS:,} of them hot")
         lay_out_units(stores, dataset)
         ground.settle()
-        took, surveys, memory = [], [], resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        took = []
+        surveys = []
+        memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         for _ in range(REPEATS + 1):
             began = time.perf_counter()
             planned = saved_plans.make_plans(stores, [dataset], NOW)

@@ -11,7 +11,8 @@ from benchmarks.rows import Group, Row, at_most
 from tests.onboarding.round_trip import round_trip
 from tests.support.setups.installation import Installation
 
-NAME, WAIT_MS_MAX = "bench_round_trip", 100.0
+NAME = "bench_round_trip"
+WAIT_MS_MAX = 100.0
 NAMES = ("existing.writer_wait_ms",)
 
 

@@ -15,9 +15,13 @@ from benchmarks.moves.footprint_tables import FULL_ROWS, create_table, policy_te
 from benchmarks.rows import Group, Row, lower
 from tests.support.setups.installation import NOW, Installation
 
-ERROR_MAX, GROWTH_MAX, SHRUNK_MAX = 0.3, 1.3, 0.4
-FULL_BUDGET_MB, SMALL_SHARE = 100, 20
-COMMANDS, COSTS = ("init", "plan"), ("extra", "wal", "lake")
+ERROR_MAX = 0.3
+GROWTH_MAX = 1.3
+SHRUNK_MAX = 0.4
+FULL_BUDGET_MB = 100
+SMALL_SHARE = 20
+COMMANDS = ("init", "plan")
+COSTS = ("extra", "wal", "lake")
 SIZE = "SELECT pg_database_size(current_database())"
 
 
@@ -36,7 +40,8 @@ def _move(site: Installation) -> tuple[dict[str, Any], int]:
     sizes = []
     with ThreadPoolExecutor(1) as pool, closing(psycopg2.connect(site.setting("hot_pg_url"))) as connection:
         connection.autocommit = True
-        run, cursor = pool.submit(site.ok, "run", "warm-to-cold", "--at", NOW, "--json"), connection.cursor()
+        run = pool.submit(site.ok, "run", "warm-to-cold", "--at", NOW, "--json")
+        cursor = connection.cursor()
         while wait([run], 0.2).not_done:
             cursor.execute(SIZE)
             sizes += cursor.fetchall()
@@ -60,7 +65,8 @@ def compare_estimates(table: str, context: BenchmarkContext) -> Iterator[Row]:
         )
     pairs = [(estimates[command][f"{cost}_bytes"], measured[cost]) for command in COMMANDS for cost in COSTS]
     for name, (estimate, actual) in zip(_estimate_names(table), pairs, strict=True):
-        ratio, note = estimate / actual, "the ratio must be within the target of 1"
+        ratio = estimate / actual
+        note = "the ratio must be within the target of 1"
         yield Row(
             name, "MB", estimate / 1e6, actual / 1e6, "measured", ratio, ERROR_MAX, abs(ratio - 1) <= ERROR_MAX, note
         )
@@ -69,7 +75,9 @@ def compare_estimates(table: str, context: BenchmarkContext) -> Iterator[Row]:
 def move_within_budget(context: BenchmarkContext) -> Iterator[Row]:
     budget_mb = FULL_BUDGET_MB // context.size(SMALL_SHARE, 1)
     with _open_site(context, "events", f"sweep: {{disk_budget: {budget_mb}MB}}") as site:
-        [(first_bytes,)], peaks, is_waiting = site.sql(SIZE), [], True
+        [(first_bytes,)] = site.sql(SIZE)
+        peaks = []
+        is_waiting = True
         while is_waiting:
             result, peak_bytes = _move(site)
             assert result["receipts"], result
@@ -78,13 +86,15 @@ def move_within_budget(context: BenchmarkContext) -> Iterator[Row]:
             site.ok("sweep", "--at", NOW + timedelta(days=2))
         [step] = site.ok("shrink", "events", "--apply", "--json").json["steps"]
         [(last_bytes,)] = site.sql(SIZE)
-    growth, note = [((max(peaks) - first_bytes) / 1e6, float(budget_mb))], f"{len(peaks)} runs, each with a sweep"
+    growth = [((max(peaks) - first_bytes) / 1e6, float(budget_mb))]
+    note = f"{len(peaks)} runs, each with a sweep"
     yield lower("space_budget_growth_mb", "MB", growth, "the budget", GROWTH_MAX, note)
     note = f"the whole database; {step['method']} stated that it needs {step['needed_bytes'] / 1e6:.0f} MB"
     yield lower("space_shrunk_mb", "MB", [(last_bytes / 1e6, first_bytes / 1e6)], "its first size", SHRUNK_MAX, note)
 
 
-_EVENTS, _REPORTS = _estimate_names("events"), _estimate_names("reports")
+_EVENTS = _estimate_names("events")
+_REPORTS = _estimate_names("reports")
 GROUPS = (
     Group(_EVENTS, lambda context: compare_estimates("events", context), full_only=_EVENTS),
     Group(_REPORTS, lambda context: compare_estimates("reports", context), full_only=_REPORTS),

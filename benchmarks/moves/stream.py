@@ -16,7 +16,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     table = ground.big()
     ground.create(TARGET)
     ground.say("streamed hot to warm against psql | psql")
-    source, target = ground.stack.postgres.url(BIG), ground.stack.postgres.url(TARGET)
+    source = ground.stack.postgres.url(BIG)
+    target = ground.stack.postgres.url(TARGET)
     program = str(ground.stack.postgres.bin / "psql")
 
     def pump() -> float:

@@ -15,7 +15,8 @@ from benchmarks.moves.footprint_tables import policy_text
 from benchmarks.rows import Group, Row, at_most, lower
 from tests.support.setups.installation import NOW, Installation
 
-PEAK_MB_MAX, GROWTH_MAX = 600.0, 1.1
+PEAK_MB_MAX = 600.0
+GROWTH_MAX = 1.1
 UNIT_BYTES = 64 << 20
 """Eight sorted runs, and enough of the largest rows for the three readers, their queue and the sort."""
 ROW_BYTES = {"1kb": 1 << 10, "20kb": 20 << 10, "256kb": 256 << 10, "8mb": 8 << 20}
@@ -51,7 +52,8 @@ def _run_command(context: BenchmarkContext, peaks: dict[str, float], *words: str
 
 def _round_trip(context: BenchmarkContext, totals: Mapping[int, int]) -> tuple[float, str]:
     """Take a unit with these bytes in rows of each size there and back. Return the highest peak, and a note of all."""
-    name, peaks = f"bench_wide_{next(_numbers)}", dict[str, float]()
+    name = f"bench_wide_{next(_numbers)}"
+    peaks = dict[str, float]()
     site = Installation.configured(context.create(name), context.directory)
     context.admin(f"ALTER DATABASE {name} SET default_toast_compression = lz4")  # pglz would take most of the time
     (site.directory / "deployments" / "policies.yaml").write_text(policy_text("wide"))

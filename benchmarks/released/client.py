@@ -19,7 +19,8 @@ from tests.support.setups.table_dataset import open_world
 from tests.upgrade.releases import check_out
 
 RELEASE = "554dd816"
-IMPORT, HIT = "released.client_import_cpu_s", "released.client_hit_cpu_us"
+IMPORT = "released.client_import_cpu_s"
+HIT = "released.client_hit_cpu_us"
 
 
 def _variables(project: Path) -> dict[str, str]:
@@ -38,7 +39,8 @@ def _time_slice(reader: subprocess.Popen[str]) -> float:
 
 
 def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
-    command, sides = [sys.executable, "-P", Path(__file__).with_name("client_hits.py")], []
+    command = [sys.executable, "-P", Path(__file__).with_name("client_hits.py")]
+    sides = []
     settings = ground.create("released_hits")
     with one_redis() as server, open_world(settings), ExitStack() as readers:
         values = as_values(settings) | {"redis_url": server.url.get_secret_value()}

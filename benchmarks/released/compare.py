@@ -30,7 +30,9 @@ LATEST_MOVES = tuple(
 LATEST_DOCUMENTS = "latest.documents_per_s"
 NOISE = 1.05
 """What still counts as no slower."""
-DAY, DOCUMENTS, QUERY = "released.day_cpu_s", "released.documents_per_s", "released.small_query_cpu_s"
+DAY = "released.day_cpu_s"
+DOCUMENTS = "released.documents_per_s"
+QUERY = "released.small_query_cpu_s"
 TENFOLD = ("growth.tenfold_day_cpu_per_row", "growth.tenfold_day_rss_mb")
 STATEMENT = "SELECT count(*), max(close) FROM market_bars WHERE symbol = '600007.SH'"
 _numbers = itertools.count(1)

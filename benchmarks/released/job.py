@@ -24,7 +24,8 @@ else:  # the release's checkout
     from tests.bench.moves import bars, documents
     from tests.bench.world import DATASET, DAY, NOW, begin, carry_out, opened, opened_documents
 
-FIRST, LATER = bars.day("2023-01-02"), NOW + timedelta(days=3 * 365)
+FIRST = bars.day("2023-01-02")
+LATER = NOW + timedelta(days=3 * 365)
 
 
 def fill_day(settings, symbols, seed):

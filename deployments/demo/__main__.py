@@ -58,7 +58,8 @@ def _describe_cost(began: float) -> str:
         while os.waitpid(-1, os.WNOHANG)[0]:  # a child's CPU time counts only once it has been reaped
             pass
     usages = [resource.getrusage(scope) for scope in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-    user, system = sum(usage.ru_utime for usage in usages), sum(usage.ru_stime for usage in usages)
+    user = sum(usage.ru_utime for usage in usages)
+    system = sum(usage.ru_stime for usage in usages)
     cpu = f"{user + system:.0f} CPU seconds in all processes ({user:.0f} user, {system:.0f} system)"
     return f"{time.monotonic() - began:.0f} s elapsed; {cpu}"
 

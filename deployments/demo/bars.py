@@ -17,7 +17,8 @@ from tiering.query.api import query
 from tiering.stores.opening import Stores
 
 INDEX = "index_bars"
-SP500, NASDAQ = "^GSPC", "^IXIC"
+SP500 = "^GSPC"
+NASDAQ = "^IXIC"
 FILES = {SP500: "data/sp500/sp500.csv.gz", NASDAQ: "data/nasdaq/nasdaq.csv.gz"}
 SOURCE = "arch"
 CREDIT = "the Python package arch, by Kevin Sheppard"

@@ -42,7 +42,8 @@ def _insert_document(stores: Stores, unit: Unit, document: dict[str, Any], name:
 def query_cold_news(stores: Stores) -> str:
     """Run one SQL query over the documents that are now Parquet files in the lake."""
     cold = [record for record in stores.ledger.units(NEWS) if record.tier is Tier.COLD]
-    begin, end = cold[0].unit.begin, cold[-1].unit.end
+    begin = cold[0].unit.begin
+    end = cold[-1].unit.end
     answer = query(
         stores,
         f"""SELECT count(*) AS n, count(DISTINCT symbol) AS symbols, round(avg(sentiment_score), 3) AS mean
@@ -100,7 +101,8 @@ def erase_person(stores: Stores, expected: DemoExpectations, now: datetime) -> t
     Returns:
         A description of the refusal, and one of the certificate.
     """
-    person, reason = DataSubject(expected.person), "demo: the user's request"
+    person = DataSubject(expected.person)
+    reason = "demo: the user's request"
     try:
         erasure.erase_person(stores, person, reason, "demo", now)
     except ErasureRefused as exc:

@@ -22,7 +22,8 @@ from tiering.tradingagents.seed.api import SEEDABLE, SeedScale, units_to_seed
 from tiering.tradingagents.seed.samples import SHAPES, user_name
 
 SEED = 2026
-SYMBOLS, DAYS = 20, 4
+SYMBOLS = 20
+DAYS = 4
 MARKET = "market-data"
 OTHERS = ("news-data", "social-data", "analysis-results", "user-data", "audit-logs")
 # The runs of a wave are concurrent, like scheduled runs; each wave waits for the previous one.
@@ -40,7 +41,11 @@ RELEASED = (
 )
 """The waves that run after the late rows are inserted, the quarantine is released and the hold is lifted."""
 
-BARS, NEWS, POSTS, AUDIT, CHARTS = "market_bars", "news", "social_posts", "audit_log", "chart_images"
+BARS = "market_bars"
+NEWS = "news"
+POSTS = "social_posts"
+AUDIT = "audit_log"
+CHARTS = "chart_images"
 
 
 class Impossible(DemoFailed):
@@ -82,7 +87,8 @@ def compute_expectations(policies: Policies, now: datetime) -> DemoExpectations:
     """
     bars, news = (_tiers_by_unit(policies, name, now) for name in (BARS, NEWS))
     expired = _units_in_tier(bars, Tier.EXPIRED, 2)
-    warm, cold = _units_in_tier(bars, Tier.WARM, 2), _units_in_tier(bars, Tier.COLD, 1)
+    warm = _units_in_tier(bars, Tier.WARM, 2)
+    cold = _units_in_tier(bars, Tier.COLD, 1)
     person, places = _choose_person(policies, now)
     return DemoExpectations(
         bad_bars=warm[-1],

@@ -26,7 +26,8 @@ def play(demo: Demo) -> None:
     Raises:
         Broken: a result differs from what was expected.
     """
-    expected, report = compute_expectations(demo.stores.policies, demo.now), DemoReport()
+    expected = compute_expectations(demo.stores.policies, demo.now)
+    report = DemoReport()
     source = _load_data(demo)
     before, with_late = _run_transitions(demo, expected, report)
     later = demo.now + timedelta(days=3)  # past the undo window and the grace period
@@ -56,7 +57,8 @@ def _load_data(demo: Demo) -> list[bars.DailyBar]:
     for seeded in data.seed(demo.stores, demo.now):
         say(f"{seeded.dataset}: {plural(seeded.rows, 'row')} in {plural(seeded.units, 'unit')}")
     step("Load the daily bars of the S&P 500 and the NASDAQ, 1999 to 2018")
-    source, price = bars.read(bars.SP500, bars.NASDAQ), Decimal(1)
+    source = bars.read(bars.SP500, bars.NASDAQ)
+    price = Decimal(1)
     bars.load(demo.stores, bars.INDEX, source, demo.place)
     # Ages count back from the newest row: with a bar of today, all the others are old enough for the lake.
     bars.load(
@@ -74,7 +76,10 @@ def _run_transitions(
     demo: Demo, expected: DemoExpectations, report: DemoReport
 ) -> tuple[data.RowInventory, data.RowInventory]:
     """Run every transition, with bad units, a hold and late rows; return the inventory without and with these rows."""
-    stores, bad_bars, bad_news, held = demo.stores, expected.bad_bars, expected.bad_news, expected.held
+    stores = demo.stores
+    bad_bars = expected.bad_bars
+    bad_news = expected.bad_news
+    held = expected.held
     step("Add faults: a low above its high, a sentiment of 7.5, a legal hold past the retention")
     data.corrupt_bar(stores, bad_bars)
     classes.insert_invalid_news(stores, bad_news)

@@ -99,7 +99,8 @@ def run_archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> It
     receiver = WalReceiver(catalogue, settings.hot_pg_url, "main")
     threads = [threading.Thread(target=receiver.run, args=(stop,), daemon=True)]
     if with_oplog:
-        arguments, options = (catalogue, settings.hot_mongo_url, "main"), {"clock": _now, "stop": stop}
+        arguments = (catalogue, settings.hot_mongo_url, "main")
+        options = {"clock": _now, "stop": stop}
         threads.append(threading.Thread(target=oplog.stream_oplog, args=arguments, kwargs=options, daemon=True))
     with ExitStack() as exit_stack:
         heartbeat = exit_stack.enter_context(HeartbeatWriter(open_beat_ledgers(stores)))

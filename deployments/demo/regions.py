@@ -29,7 +29,8 @@ from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
-OLD, NEW = "us-east-1", "us-west-2"
+OLD = "us-east-1"
+NEW = "us-west-2"
 POLICIES = f"market_data: 7d/2y/7d/10y\nregions: {{primary: {OLD}, backups: [{NEW}], witness: eu-west-1}}\n"
 ORDERS = "trading.orders"
 TAKEN_MIN = 200
@@ -90,7 +91,8 @@ class OrderApplication:
 def lose_region(directory: Path) -> None:
     """Start two regions and a witness, kill one under writes, let the other take over, and bring the old one back."""
     directory.mkdir(parents=True)
-    env, file = directory / ".env", directory / "policies.yaml"
+    env = directory / ".env"
+    file = directory / "policies.yaml"
     file.write_text(POLICIES, encoding="utf-8")
     policy = parse_regions(POLICIES, str(file))
     assert policy is not None
@@ -143,7 +145,8 @@ def _count_surviving_orders(orders: OrderApplication, survivor: OrderApplication
     counts = []
     reached = dict(switch.reached)
     for store, lost_ids in survivor.missing_from(orders).items():
-        acked, until = orders.taken[store], reached[store]
+        acked = orders.taken[store]
+        until = reached[store]
         if until is None or any(acked[number] <= until for number in lost_ids):
             raise DemoFailed(f"{store} lacks orders from before {until}, the point that the failover reported")
         counts.append(f"{store} {len(acked) - len(lost_ids)} of {len(acked)}")

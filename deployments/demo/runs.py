@@ -124,7 +124,8 @@ def _summarize(name: str, flow_run: Any) -> CompletedRun:
     """
     if not flow_run.state.is_completed():
         raise DemoFailed(f"{name} ended as {flow_run.state.name}: {flow_run.state.message}")
-    due, began = flow_run.expected_start_time, flow_run.start_time
+    due = flow_run.expected_start_time
+    began = flow_run.start_time
     waited = max(0.0, (began - due).total_seconds()) if began else 0.0
     wall = (flow_run.state.timestamp - due).total_seconds()
     return CompletedRun(name, wall, waited, f"{flow_run.state.name}: {flow_run.state.message or ''}")

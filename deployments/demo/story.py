@@ -26,7 +26,8 @@ from tiering.errors import TieringError
 from tiering.settings import BackupLocation
 
 PLACE = Path("build") / "demo"
-SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
+SPACE_BYTES = 3_000_000_000
+FULL_BYTES = 50_000_000
 
 
 def play(at: datetime | None, *, full: bool, keep: bool) -> str:
@@ -34,21 +35,26 @@ def play(at: datetime | None, *, full: bool, keep: bool) -> str:
 
     An interrupt stops everything even with `keep`.
     """
-    demo_dir, failure, is_kept = PLACE.resolve(), "interrupted", False
+    demo_dir = PLACE.resolve()
+    failure = "interrupted"
+    is_kept = False
     try:
         _play(demo_dir, at, full=full)
         if keep:
             _complete_platform(demo_dir)
-        failure, is_kept = "", keep
+        failure = ""
+        is_kept = keep
     except (DemoFailed, TieringError) as exc:
-        failure, is_kept = " ".join(str(exc).split()), keep
+        failure = " ".join(str(exc).split())
+        is_kept = keep
     except OSError as exc:
         failure = f"{type(exc).__name__}: {exc}"
         if exc.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
             failure = f"cannot write {exc.filename or demo_dir}: run the demo in a writable directory"
     except Exception as exc:  # a bug: the last line names it, and the traceback says where
         out.print_exception()
-        failure, is_kept = f"{type(exc).__name__}: {exc}", keep
+        failure = f"{type(exc).__name__}: {exc}"
+        is_kept = keep
     finally:
         if failure and demo_dir.exists() and shutil.disk_usage(demo_dir).free < FULL_BYTES:
             # On a full disk, the first failure may not even have been logged.

@@ -21,7 +21,8 @@ from tiering.model.backup import BackupState, StoreName
 from tiering.model.text import format_bytes
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
-HOT_FROM, WARM_FROM = 2018, 2016
+HOT_FROM = 2018
+WARM_FROM = 2016
 """The first years that are still hot (7 days) and warm (2 years); a unit is a year, and its age is that of its end."""
 
 LIVE = "market_bars"

@@ -420,7 +420,8 @@ def _start_fork_server(stack: Stack, project: Path, services: Collection[str], r
         if read_setting(project, monitor_settings.LISTEN) not in ("", address):
             report(MONITOR, f"still on {address}: {monitor_settings.LISTEN} takes effect after `tiering down`")
         return
-    prefect_home, logs = stack.directory / "prefect", stack.directory / "logs"
+    prefect_home = stack.directory / "prefect"
+    logs = stack.directory / "logs"
     arguments = ["deployments.resident", *services, "--home", str(prefect_home), "--logs", str(logs)]
     environment = {
         **PRELOAD_VARIABLES,
@@ -450,7 +451,8 @@ def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environm
 
 
 def _wait_healthy(stack: Stack) -> None:
-    server, port = stack.state.process(SERVER), _server_port(stack)
+    server = stack.state.process(SERVER)
+    port = _server_port(stack)
     assert server is not None
 
     def is_healthy() -> bool:

@@ -60,7 +60,8 @@ def stop_detached_gateway(state: StackState, report: Report) -> None:
 @contextmanager
 def replacing_detached_gateway(state: StackState, fork_server: str, report: Report) -> Iterator[None]:
     """Stop it after a block that starts the fork server, once a gateway there is ready to take over."""
-    earlier, offset = state.process(fork_server), len(_read_log(state))
+    earlier = state.process(fork_server)
+    offset = len(_read_log(state))
     yield
     process = state.process(fork_server)
     if state.detached_gateway() and process and process != earlier:

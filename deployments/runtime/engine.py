@@ -39,7 +39,8 @@ SLOW_START = (
 
 def main() -> None:
     """Pass the run to the fork server, or execute it here."""
-    prefect_home, arguments = os.environ.get("PREFECT_HOME", ""), sys.argv[1:]
+    prefect_home = os.environ.get("PREFECT_HOME", "")
+    arguments = sys.argv[1:]
     # Prefect's server answers 500 while its database is down. Without retries, a run would die, its worker could not
     # report that, and it would keep its deployment's slot.
     os.environ.setdefault("PREFECT_CLIENT_RETRY_EXTRA_CODES", "500")

@@ -22,7 +22,8 @@ from tiering.settings import Settings, load_settings, require_prefect_server
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres
 
-POLL_SECONDS, RETRY_SECONDS = 5.0, 60.0
+POLL_SECONDS = 5.0
+RETRY_SECONDS = 60.0
 STAGGER = timedelta(minutes=1)
 
 
@@ -49,7 +50,8 @@ class FirstBackups:
 
     def run(self, stop: threading.Event) -> None:
         """Poll until every store has a verified backup, or `stop` is set."""
-        delay, last_error = POLL_SECONDS, ""
+        delay = POLL_SECONDS
+        last_error = ""
         while delay and not stop.wait(delay):
             try:
                 delay = self.advance()
@@ -95,7 +97,8 @@ def _find_untested(settings: Settings) -> list[tuple[StoreName, bool]]:
     _, catalogue = api.open_configured_catalogue()
     untested = []
     for strategy in api.read_strategy(settings).stores:
-        store, sources = strategy.store, sources_to_back_up(settings, strategy.store)
+        store = strategy.store
+        sources = sources_to_back_up(settings, strategy.store)
         if not all(api.has_proven_backup(catalogue, store, source) for source in sources):
             untested.append((store, any(entry.exists for entry in catalogue.list_backups(store))))
     return untested

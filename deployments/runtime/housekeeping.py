@@ -25,7 +25,8 @@ class Housekeeping(Service):
     """Runs each chore every two minutes. One that fails does not stop the others."""
 
     def __init__(self, log: Reporter) -> None:
-        self._log, self._lost_runs = log, LostRuns()
+        self._log = log
+        self._lost_runs = LostRuns()
         self._action_count = 0
 
     @override

@@ -15,7 +15,8 @@ from typing import Any
 from tiering.config.prefect_api import UNFINISHED, PrefectServer
 from tiering.errors import AccessDenied, StoreUnavailable, TimedOut
 
-POLL_SECONDS, WAIT_SECONDS_MAX = 1.0, 3600.0
+POLL_SECONDS = 1.0
+WAIT_SECONDS_MAX = 3600.0
 
 
 @contextmanager

@@ -43,7 +43,9 @@ class ForkServer:
     """
 
     def __init__(self, listener: socket.socket | None, services: Sequence[str], logs: Path | None) -> None:
-        self._listener, self._services, self._logs = listener, services, logs
+        self._listener = listener
+        self._services = services
+        self._logs = logs
         self._is_stopping = False
         self._services_pid = self._services_exit_code = 0
         self._signals, self._wakeup = socket.socketpair()

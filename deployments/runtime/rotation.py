@@ -43,7 +43,8 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
     Raises:
         StackError: a server did not restart, or the worker exited abnormally.
     """
-    pending, log = list(names), stack_dir / "logs" / "secrets.log"
+    pending = list(names)
+    log = stack_dir / "logs" / "secrets.log"
     for _ in range(WORKERS_MAX):
         command = command_of(__name__, str(stack_dir.resolve()), str(project.resolve()), *pending)
         with log.open("ab") as errors:

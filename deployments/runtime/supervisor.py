@@ -38,7 +38,8 @@ from tiering.embedded.expected_processes import open_expected_stack, read_status
 from tiering.embedded.processes import ProcessIdentity, read_start_token
 from tiering.launch import command_of
 
-POLL_SECONDS, SIGNAL_POLL_SECONDS = 2.0, 0.2
+POLL_SECONDS = 2.0
+SIGNAL_POLL_SECONDS = 0.2
 RESTART_DELAYS = (1.0, 300.0)
 
 

@@ -25,9 +25,12 @@ from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stde
 from tiering.launch import command_of
 
 HANDLED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
-FORK_SERVER, WORKER, BACKUP_WORKER = "fork server", "worker", "worker for backups"
+FORK_SERVER = "fork server"
+WORKER = "worker"
+BACKUP_WORKER = "worker for backups"
 START = ("deployments.engine", "worker", "start")
-SOCKET_SECONDS_MAX, STOP_SECONDS_MAX = 120.0, 20.0
+SOCKET_SECONDS_MAX = 120.0
+STOP_SECONDS_MAX = 20.0
 RESTART_DELAYS = (DELAY_SECONDS, 10.0)
 """Signals wait during the delay, and a container has 30 s to stop."""
 
@@ -42,7 +45,8 @@ def start_fork_server() -> int:
     """Start the fork server and wait for its socket; a worker that started earlier would import everything itself."""
     prefect_home = Path(os.environ["PREFECT_HOME"])
     (prefect_home / SOCKET).unlink(missing_ok=True)
-    pid, deadline = spawn("deployments.resident", "--home", str(prefect_home)), time.monotonic() + SOCKET_SECONDS_MAX
+    pid = spawn("deployments.resident", "--home", str(prefect_home))
+    deadline = time.monotonic() + SOCKET_SECONDS_MAX
     while not (prefect_home / SOCKET).exists() and not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
         if time.monotonic() > deadline:
             log_to_stderr(f"the fork server has no socket after {SOCKET_SECONDS_MAX:.0f} s: continuing without it")

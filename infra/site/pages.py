@@ -61,7 +61,9 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 def adapt_layout(markdown: str) -> str:
     """Add what Python-Markdown needs and GitHub does not: empty lines between blocks, and four spaces inside lists."""
     lines = []
-    previous, is_code, list_indent = "", False, 0
+    previous = ""
+    is_code = False
+    list_indent = 0
     for line in markdown.splitlines():
         if list_indent and line.startswith(" " * list_indent):
             line = "    " + line[list_indent:]

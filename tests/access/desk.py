@@ -30,7 +30,8 @@ PANELS = ("tech:{}:rsi", "tech:{}:macd", "tech:{}:boll", "tech:{}:ma", "tech:{}:
           "sentiment:{}:1d", "news:{}:today", "ohlcv:{}:before")  # fmt: skip
 """The panels that a layout can show for a symbol, as habits (tiering/access/preload/keys.py)."""
 
-MINUTE, HOUR = 60.0, 3600.0
+MINUTE = 60.0
+HOUR = 3600.0
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 News = list[tuple[float, int, float]]
@@ -155,7 +156,8 @@ class SimulatedTraders:
         found = [(np.full(len(person.watchlist), at), person.watchlist.copy()) for at in pages]
         found.append(self._browse(person, comes, goes))
         for at, symbol, size in news:
-            follows, is_near = symbol in person.watchlist, self.sector_of[symbol] == person.sector
+            follows = symbol in person.watchlist
+            is_near = self.sector_of[symbol] == person.sector
             if dice.random() < (0.85 if follows else 0.35 if is_near else 0.1) * size:
                 first = at + dice.exponential((6 if follows else 15) * MINUTE)
                 again = first + np.cumsum(dice.exponential(15 * MINUTE, dice.poisson(1.5)))

@@ -17,7 +17,8 @@ from tiering.access import SESSION, Budgets, open_access, open_sync_access
 BUDGETS = Budgets(hot=20, warm=20, write=20)
 USERS = [f"hosted-{number}" for number in range(50)]
 TABLE = "user_configurations"
-resources, async_resources = ExitStack(), AsyncExitStack()
+resources = ExitStack()
+async_resources = AsyncExitStack()
 
 
 def rows_of(user):

@@ -95,7 +95,8 @@ def test_concurrent_misses_get_their_own_copies(ready):
                 users.append(user)
                 return users
 
-            key, uncopyable = INFERENCE.key("copies", "x"), (number for number in ())
+            key = INFERENCE.key("copies", "x")
+            uncopyable = (number for number in ())
             for read in (
                 lambda: access.get(key, returning({"settings": {"users": []}}, 0.01)),
                 lambda: access.get(key, returning({"settings": {"users": []}, "other": uncopyable}, 0.01)),
@@ -121,7 +122,9 @@ def test_forget_frees_a_key_whose_load_hangs(ready):
 
 def test_a_hung_load_is_replaced_and_cancelled_once_nobody_waits():
     async def work():
-        loads, started, now = SharedLoads(), asyncio.Queue(), asyncio.get_running_loop().time()
+        loads = SharedLoads()
+        started = asyncio.Queue()
+        now = asyncio.get_running_loop().time()
 
         async def hang(shared):
             started.put_nowait(shared)

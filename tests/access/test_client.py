@@ -203,7 +203,9 @@ def test_batches_and_values_without_a_source(place: Place) -> None:
 
 def test_range_across_all_tiers_returns_each_row_once(place: Place) -> None:
     world, settings = place
-    old, middle, new = days_ago(900), days_ago(30), days_ago(1)
+    old = days_ago(900)
+    middle = days_ago(30)
+    new = days_ago(1)
     for day in (old, middle, new):
         world.insert_day(day)
     world.run(Transition.HOT_TO_WARM)
@@ -216,7 +218,8 @@ def test_range_across_all_tiers_returns_each_row_once(place: Place) -> None:
             assert [await access.tier_of("market_bars", day) for day in (old, middle, new)] == [
                 Tier.COLD, Tier.WARM, Tier.HOT,
             ]  # fmt: skip
-            begin, end = old - timedelta(days=1), new + timedelta(days=2)
+            begin = old - timedelta(days=1)
+            end = new + timedelta(days=2)
             rows = await access.read("market_bars", begin, end)
             assert sorted((tuple(row.values()) for row in rows), key=lambda row: tuple(map(str, row))) == everything
             warm = await access.read("market_bars", middle, end, where={"symbol": ["S1", "S2"]}, form="arrow")
@@ -247,7 +250,8 @@ def test_client_notices_moved_units(place: Place) -> None:
 
     async def work() -> None:
         async with client(settings) as access:
-            begin, end = days_ago(901), days_ago(898)
+            begin = days_ago(901)
+            end = days_ago(898)
             rows = await access.read("market_bars", begin, end)
             await asyncio.to_thread(world.run, Transition.WARM_TO_COLD)
             again = await access.read("market_bars", begin, end)
@@ -276,7 +280,8 @@ def test_two_databases(fresh_two_database_settings: Settings, redis_url: SecretS
 
         async def work() -> None:
             async with client(settings) as access:
-                begin, end = days_ago(31), days_ago(-1)
+                begin = days_ago(31)
+                end = days_ago(-1)
                 rows = await access.read("market_bars", begin, end)
                 found = sorted((tuple(row.values()) for row in rows), key=lambda row: tuple(map(str, row)))
                 assert len(found) == 121

@@ -122,11 +122,13 @@ def test_expired_sessions_are_removed_from_every_master(url):
 def test_keys_of_a_migrating_slot_stay_usable(settings: Settings, url: SecretStr) -> None:
     """With half of the keys migrated, each is read, written and deleted on its master (ASK). Then all are MOVED."""
     user = "u-4711"
-    slot, source = slot_of(hash_tags()[range_of(user)]), master_of(url, user)
+    slot = slot_of(hash_tags()[range_of(user)])
+    source = master_of(url, user)
     target = next(master for master in read_topology(url).masters if master != source)
     users = [name for name in (f"u-{n}" for n in range(20_000)) if range_of(name) == range_of(user)][:20]
 
-    tokens, prefs = [SESSION.key(name) for name in users], [PREFS.key(name) for name in users]
+    tokens = [SESSION.key(name) for name in users]
+    prefs = [PREFS.key(name) for name in users]
 
     async def work() -> None:
         async with client(settings) as access:
@@ -168,8 +170,11 @@ async def _play(access: Access, users: list[str], dice: random.Random, numbers: 
                 noted: list[tuple[str, Operation]]) -> None:  # fmt: skip
     """Read, write and delete sessions at random, and record the history."""
     while not until.is_set():
-        key, began, ended = SESSION.key(dice.choice(users)), time.monotonic(), inf
-        what, value = dice.random(), None
+        key = SESSION.key(dice.choice(users))
+        began = time.monotonic()
+        ended = inf
+        what = dice.random()
+        value = None
         try:
             if what < 0.6:
                 value = await access.get(key, budget=5)
@@ -191,13 +196,15 @@ def test_ranges_are_rebalanced_while_sessions_are_used(settings: Settings, url: 
     print(f"seed {SEED}")
     dice = random.Random(SEED)
     busy = read_topology(url).masters[0]
-    users, sleepers = users_of(url, busy, 12), users_of(url, busy, 300)[12:]
+    users = users_of(url, busy, 12)
+    sleepers = users_of(url, busy, 300)[12:]
 
     async def work() -> list[tuple[str, Operation]]:
         async with client(settings) as one, client(settings) as two:
             await asyncio.gather(*(one.put(SESSION.key(name), 7) for name in sleepers))
             noted: list[tuple[str, Operation]] = []
-            until, numbers = asyncio.Event(), itertools.count(1)
+            until = asyncio.Event()
+            numbers = itertools.count(1)
             players = [
                 asyncio.create_task(_play(access, users, random.Random(dice.random()), numbers, until, noted))
                 for access in (one, two) for _ in range(2)
@@ -270,7 +277,8 @@ async def _watch(access: Access, user: str, acknowledged: Counted, until: asynci
 @contextlib.asynccontextmanager
 async def counting(settings: Settings, users: list[str]) -> AsyncIterator[tuple[Access, Callable[[], Awaitable[None]]]]:
     """Run users on two clients. `progress()` returns once every user has advanced."""
-    acknowledged, until = [Counted() for _ in users], asyncio.Event()
+    acknowledged = [Counted() for _ in users]
+    until = asyncio.Event()
 
     async def progress() -> None:
         before = [one.session for one in acknowledged]
@@ -292,7 +300,8 @@ def test_master_failover_loses_nothing(settings: Settings, url: SecretStr, clust
     """Until the replica takes over, the master's sessions are unavailable and all other reads succeed."""
     dead, other = read_topology(url).masters[:2]
     assert url.get_secret_value().endswith(f":{dead.port}/0"), "the node in the client's URL"
-    mine, theirs = users_of(url, dead, 4), users_of(url, other, 1)[0]
+    mine = users_of(url, dead, 4)
+    theirs = users_of(url, other, 1)[0]
     with node(url, dead.port) as victim:
         pid = int(victim.info("server")["process_id"])
 

@@ -6,7 +6,8 @@ from tiering.access.read.single_flight import LoadResult, SharedLoads
 
 
 def test_a_finished_load_is_not_its_own_successor():
-    loads, late_reads = SharedLoads(), []
+    loads = SharedLoads()
+    late_reads = []
 
     async def load_new(shared):
         shared.note_query(3)

@@ -55,7 +55,8 @@ def test_wrong_parts_are_rejected(parts: tuple[str, ...]) -> None:
 
 @given(st.sampled_from([keys.QUOTE, keys.ANALYSIS, keys.ROW]), *[st.text(min_size=1) for _ in range(4)])
 def test_parts_cannot_cause_collisions_or_inject_a_hash_tag(kind: Kind, a: str, b: str, c: str, d: str) -> None:
-    one, other = kind.key(a, b), kind.key(c, d)
+    one = kind.key(a, b)
+    other = kind.key(c, d)
     assert (one.text == other.text) == ((a, b) == (c, d))
     assert "{" not in one.text
     assert one.text.count(":") == kind.pattern.count(":")

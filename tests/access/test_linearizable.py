@@ -74,7 +74,8 @@ def test_slow_fill_does_not_restore_an_old_value(settings: Settings) -> None:
         async with client(settings) as one, client(settings) as other:
             await one.write("user_configurations", [configuration("s", v=1)])
             await one.forget(PREFS.key("s"))
-            looked, go_on = asyncio.Event(), asyncio.Event()
+            looked = asyncio.Event()
+            go_on = asyncio.Event()
 
             async def slow() -> object:
                 rows = await one.hot.fetch(
@@ -125,7 +126,8 @@ def test_forget_keeps_a_writers_fence(redis: OneRedis) -> None:
     async def work() -> None:
         writer, flush, reader = (CacheClient(redis.url, epoch=1) for _ in range(3))
         for drop in (flush.forget("k"), flush.forget_many(["k", "other"])):
-            token, lease = new_token(), FillLease(new_token())
+            token = new_token()
+            lease = FillLease(new_token())
             await writer.fence(["k"], token, 60_000)
             await drop
             found = await reader.acquire("k", lease, 60_000)
@@ -147,7 +149,8 @@ def test_steady_writes_neither_prolong_nor_shorten_another_writers_fence(redis: 
     """A dead writer's fence would keep the key uncached, and a slow writer relies on its own."""
 
     async def work() -> None:
-        cache, slow_token = CacheClient(redis.url, epoch=1), new_token()
+        cache = CacheClient(redis.url, epoch=1)
+        slow_token = new_token()
 
         async def write(key: str, milliseconds: int) -> bytes:
             token = new_token()
@@ -298,7 +301,8 @@ def test_histories_are_linearizable(settings: Settings, redis: OneRedis, trouble
     async def work() -> list[tuple[str, Operation]]:
         async with client(settings) as one, client(settings) as two, client(settings) as three:
             await until_values_are_taken(one)
-            ends_at, numbers = time.monotonic() + seconds, itertools.count(1)
+            ends_at = time.monotonic() + seconds
+            numbers = itertools.count(1)
             players = [
                 _play(access, random.Random(dice.random()), numbers, ends_at)
                 for access in (one, two, three) for _ in range(2)

@@ -138,7 +138,8 @@ def test_cache_resumes_under_steady_writes(settings: Settings, redis: OneRedis) 
             redis.kill()
             assert not (await access.write("user_configurations", [configuration("s", v=0)])).is_cached
             redis.start()
-            version, first_epoch = 0, access.trust.epoch
+            version = 0
+            first_epoch = access.trust.epoch
             while (answer := await access.look(PREFS.key("s"))).source != "cache":
                 assert access.trust.epoch < first_epoch + 10, "the bypass is still renewed"
                 version += 1

@@ -32,7 +32,8 @@ from tiering.stores.opening import Stores, open_stores
 from tiering.stores.redis import reads
 from tiering.stores.redis.reads import model_objects
 
-FIRST, DAYS = date(2026, 3, 4), 16
+FIRST = date(2026, 3, 4)
+DAYS = 16
 NOW = datetime(2026, 3, 20, 9, 0, tzinfo=ZONES["CN"])
 DESK = {"symbols": 60, "people": 16, "sectors": 4, "news_a_day": 1.0}
 
@@ -234,7 +235,8 @@ def test_prediction_horizon_is_the_ttl() -> None:
 
 
 def test_habits_are_independent_of_the_date() -> None:
-    monday, friday = date(2026, 3, 9), date(2026, 3, 6)
+    monday = date(2026, 3, 9)
+    friday = date(2026, 3, 6)
     assert day_before(trading_hours_for("CN", monday), monday) == friday
     assert habit_of("news:600519:2026-03-09", monday, friday) == "news:600519:today"
     assert habit_of("ohlcv:600519:2026-03-06", monday, friday) == "ohlcv:600519:before"

@@ -24,7 +24,8 @@ from tiering.model import Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
 
-DAYS, SYMBOLS = 7, 40
+DAYS = 7
+SYMBOLS = 40
 
 
 @pytest.fixture
@@ -64,7 +65,8 @@ def test_symbol_read_uses_the_index_and_only_the_requested_days(place: tuple[Ins
     with world.stores.hot.transaction("analyze", "all") as connection:
         for (name,) in fetch(connection, "SELECT oid::regclass::text FROM pg_class WHERE relname ~ '^market_bars_2'"):
             execute(connection, sql.SQL("ANALYZE {}").format(sql.SQL(name)))
-    week, old = days_ago(DAYS), days_ago(DAYS + 3)
+    week = days_ago(DAYS)
+    old = days_ago(DAYS + 3)
 
     async def work() -> None:
         async with client(settings) as access:
@@ -99,11 +101,14 @@ def test_sentiment_and_price_in_one_call(place: tuple[InstalledTable, Settings])
     world, settings = place
     social = lifecycle.require_dataset(world.stores, "social_sentiment")
     install.install_dataset(world.stores, social)
-    begin, hours = TODAY - timedelta(hours=12), range(12)
+    begin = TODAY - timedelta(hours=12)
+    hours = range(12)
     scores = [(-1) ** n * n / 12 for n in hours]
 
     async def write(access: Access) -> None:
-        price, bars, said = 100.0, [], []
+        price = 100.0
+        bars = []
+        said = []
         for hour, score in zip(hours, scores, strict=True):
             at = begin + timedelta(hours=hour)
             said += [sentiment(symbol, at + timedelta(minutes=m), score) for symbol in ("A", "B", "C") for m in (0, 20)]

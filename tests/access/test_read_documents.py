@@ -17,7 +17,8 @@ from tiering.access import ANALYSIS, NEWS, Budgets, open_access, open_sync_acces
 
 EASY = Budgets(hot=60, warm=60, cold=60, write=60)
 EVER = (datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC))
-OLD, MIDDLE = days_ago(1000), days_ago(30)
+OLD = days_ago(1000)
+MIDDLE = days_ago(30)
 OID = ObjectId("65a000000000000000000001")
 SCALARS = [
     None, True, False, 0, 1, Int64(1), 1.0, Decimal128("1.0"), 0.1, Decimal128("0.1"), float("nan"), 2**53 + 1,

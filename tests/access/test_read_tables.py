@@ -21,7 +21,8 @@ from tiering.settings import load_settings
 
 EASY = Budgets(hot=60, warm=60, cold=60, write=60)
 EVER = (datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC))
-OLD, MIDDLE = days_ago(1000), days_ago(30)
+OLD = days_ago(1000)
+MIDDLE = days_ago(30)
 ODD = "  odd: {class: market_data, time_column: ts, key: [name, grade, size, day, ts], unit: 1d}\n"
 COLUMNS = """name text COLLATE "und-x-icu", grade grade, size numeric, day date, ts timestamptz, price numeric(10, 2),
     small smallint, ratio real, weight float8, flag boolean, code char(4), short varchar(3), body bytea, id uuid,
@@ -181,7 +182,8 @@ def test_every_type_and_filter(databases, request, caplog):
 
 @pytest.mark.slow
 def test_jsonb_stays_a_dict_in_the_lake(one):
-    begin, end = datetime(2024, 1, 1, tzinfo=UTC), datetime(2024, 2, 1, tzinfo=UTC)
+    begin = datetime(2024, 1, 1, tzinfo=UTC)
+    end = datetime(2024, 2, 1, tzinfo=UTC)
     row = {"symbol": "SHAPE", "indicator": "rsi", "timeframe": "1d", "value": 55.5, "params": {"window": 14}}
     with one.entered(), open_sync_access(budgets=EASY) as access:
         access.write("technical_indicators", [row | {"ts": at} for at in (datetime(2024, 1, 10, tzinfo=UTC), NOW)])
@@ -250,7 +252,8 @@ def test_a_limit_stops_at_the_first_units_that_have_enough_rows(one):
 @pytest.mark.parametrize("databases", ["one", "two"])
 def test_keys_have_the_same_values_when_their_rows_have_moved(databases, request):
     site = request.getfixturevalue(databases)
-    lately, later = datetime.now(UTC) - timedelta(days=2), datetime.now(UTC) + timedelta(days=100)
+    lately = datetime.now(UTC) - timedelta(days=2)
+    later = datetime.now(UTC) + timedelta(days=100)
     for first, at in ((0, OLD), (0, OLD - timedelta(days=1)), (2, lately), (9, later)):
         site.add_bars(at, 2, first=first)
     insert = "INSERT INTO hot.technical_indicators VALUES (%s, 'rsi', '1d', %s, 5, '{\"window\": 14}')"
@@ -284,7 +287,8 @@ def test_a_view_that_refuses_cold_ranges_and_a_role_that_policies_limit(one):
         one.move("market_bars", "hot-to-warm", "warm-to-cold")
         assert access.read("market_bars", *EVER) == hot
         assert access.read("market_bars", *EVER, newest_first=True, limit=5) == hot[:0:-1]
-    role, url = f"limited_{secrets.token_hex(4)}", one.setting("hot_pg_url")
+    role = f"limited_{secrets.token_hex(4)}"
+    url = one.setting("hot_pg_url")
     one.sql(f"""CREATE ROLE {role} LOGIN PASSWORD 'test' IN ROLE pg_read_all_data;
                 ALTER TABLE hot.market_bars ENABLE ROW LEVEL SECURITY;
                 CREATE POLICY own ON hot.market_bars USING (symbol = 'S0')""")

@@ -17,8 +17,10 @@ from tests.support.setups.killed_writer import write_and_kill
 from tiering.access import open_access, open_sync_access
 from tiering.settings import load_settings
 
-ID, AT = UUID(int=0xABCDEF), datetime(2024, 1, 4, 16, 30, tzinfo=UTC)
-NAIVE, SECOND = AT.replace(tzinfo=None), timedelta(seconds=1)
+ID = UUID(int=0xABCDEF)
+AT = datetime(2024, 1, 4, 16, 30, tzinfo=UTC)
+NAIVE = AT.replace(tzinfo=None)
+SECOND = timedelta(seconds=1)
 Mood = Enum("Mood", {"GLAD": "glad"}, type=str)
 CACHED = {
     "uuid": [ID, str(ID).upper(), ID.hex],
@@ -95,7 +97,8 @@ def test_every_spelling_reads_what_any_other_has_written(types, fresh_settings, 
 
 @pytest.mark.slow
 def test_keys_are_rounded_and_parsed_as_postgresql_does(fresh_settings, redis_url, tmp_path):
-    dice, types = random.Random(choose_seed()), ["numeric(40,2)", "timestamptz(1)", "timestamptz", "date"]
+    dice = random.Random(choose_seed())
+    types = ["numeric(40,2)", "timestamptz(1)", "timestamptz", "date"]
     site = install(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path, types)
     numbers = [Decimal(f"{dice.randint(-(10**35), 10**35) * 5}E-{dice.randint(0, 4)}") for _ in range(50)]
     times = [AT + timedelta(milliseconds=25 * dice.randint(-(10**11), 10**10)) for _ in range(50)]
@@ -118,7 +121,8 @@ def test_keys_are_rounded_and_parsed_as_postgresql_does(fresh_settings, redis_ur
 @pytest.mark.slow
 def test_a_replay_finds_rows_by_any_text_and_spelling(fresh_settings, redis_url, tmp_path):
     site = install(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path, ["citext"])
-    dice, pieces = random.Random(choose_seed()), [*'a"\\,{} \t\n|股', "null", "\\n"]
+    dice = random.Random(choose_seed())
+    pieces = [*'a"\\,{} \t\n|股', "null", "\\n"]
     keys = sorted({"".join(dice.choices(pieces, k=dice.randint(0, 4))) for _ in range(200)})
     site.sql("INSERT INTO hot.t0 SELECT unnest(%s), 0", (keys,))
     with site.entered():

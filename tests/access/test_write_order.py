@@ -206,7 +206,8 @@ def test_a_transaction_id_that_is_reused_after_a_restore_is_a_later_change(fresh
 
     with tempfile.TemporaryDirectory() as name, Stack(Path(name), ("postgres",)) as stack:
         url = SecretStr(stack.variables()["TIERING_HOT_PG_URL"])
-        data, backup = Path(name, "postgres"), Path(name, "backup")
+        data = Path(name, "postgres")
+        backup = Path(name, "backup")
         changes = {"hot_pg_url": url, "warm_pg_url": url, "redis_url": redis_url, "journal_dir": tmp_path / "j"}
         bank = Bank(fresh_settings.model_copy(update=changes), tmp_path)
         bank.open_accounts(2)
@@ -330,7 +331,8 @@ def test_the_lookups_of_several_tables_in_a_hung_database_fit_into_one_budget():
 
 def test_a_forked_child_neither_keeps_nor_frees_the_journal(tmp_path):
     (journal,) = open_journals(tmp_path)
-    (started, has_started), (finish, may_finish) = os.pipe(), os.pipe()
+    (started, has_started) = os.pipe()
+    (finish, may_finish) = os.pipe()
     if not (child := os.fork()):
         os.write(has_started, b".")
         os.read(finish, 1)

@@ -49,7 +49,8 @@ def priced(row: dict[str, Any], price: int) -> dict[str, Any]:
 @pytest.mark.slow
 def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
     world, settings = place
-    warm, cold = days_ago(30), days_ago(900)
+    warm = days_ago(30)
+    cold = days_ago(900)
     for day in (warm, cold, days_ago(0)):
         world.insert_day(day, symbols=1, minutes=2)
     world.run(Transition.HOT_TO_WARM)
@@ -84,7 +85,8 @@ def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
 def test_partial_row_is_rejected_before_its_unit_starts_to_move(place: Place) -> None:
     """Between seal and commit the ledger still shows the unit as hot, but such a row would null the other columns."""
     world, settings = place
-    old, young = bar("P", 1, "1", ts=days_ago(30)), bar("P", 1, "1")
+    old = bar("P", 1, "1", ts=days_ago(30))
+    young = bar("P", 1, "1")
     key = {name: young[name] for name in world.dataset.key}
 
     async def work() -> None:
@@ -128,7 +130,8 @@ def test_archival_rows_are_in_the_lake_on_return(place: Place) -> None:
 def test_rows_may_name_their_columns_in_any_order(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
-            one, other = bar("O", 1, "1"), bar("O", 2, "2")
+            one = bar("O", 1, "1")
+            other = bar("O", 2, "2")
             backwards = dict(reversed(other.items()))
             without = {name: value for name, value in bar("O", 3, "3").items() if name != "amount"}
             await access.write("market_bars", [one, backwards, without], mode="analytical")

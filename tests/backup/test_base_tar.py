@@ -78,7 +78,8 @@ def test_every_file_is_extracted_unchanged(tmp_path: Path) -> None:
 
 def link() -> tarfile.TarInfo:
     found = tarfile.TarInfo("pg_tblspc/1")
-    found.type, found.linkname = tarfile.SYMTYPE, "/etc"
+    found.type = tarfile.SYMTYPE
+    found.linkname = "/etc"
     return found
 
 
@@ -106,7 +107,8 @@ def test_malformed_backup_is_refused(tmp_path: Path, stream: bytes, said: str) -
 def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[bytes, bytes]:
     """Return the stored form of a server's stream, and the separately stored manifest."""
     told: list[int] = []
-    tar, data = HashedTar(told.append, "backup"), memoryview(stream)
+    tar = HashedTar(told.append, "backup")
+    data = memoryview(stream)
     kept = b"".join(tar.consume_block(data[at : at + size]) for at in range(0, len(data), size))
     assert sum(told) == len(kept)
     return kept + tar.finish(manifest), manifest

@@ -38,7 +38,8 @@ from tiering.stores.ports import ObjectStore
 SEED = 20261123
 NOW = datetime(2026, 11, 23, 2, tzinfo=UTC)
 KEY, OTHER = (b64encode(bytes([number]) * 32).decode() for number in (1, 2))
-PG, MONGO = StoreName.POSTGRESQL, StoreName.MONGODB
+PG = StoreName.POSTGRESQL
+MONGO = StoreName.MONGODB
 LIFE = timedelta(seconds=3)
 
 
@@ -282,7 +283,10 @@ def test_second_concurrent_backup_is_refused(catalogue: Catalogue, objects: Obje
 
 
 def test_one_of_many_contenders_gets_the_lease(catalogue: Catalogue, objects: ObjectStore) -> None:
-    start, done, won, lost = threading.Barrier(8, timeout=60), threading.Barrier(8, timeout=60), [], []
+    start = threading.Barrier(8, timeout=60)
+    done = threading.Barrier(8, timeout=60)
+    won = []
+    lost = []
 
     def contend(number: int) -> None:
         mine = patient(objects)
@@ -367,7 +371,8 @@ def test_holder_of_an_expired_lease_cannot_publish(catalogue: Catalogue, objects
     lease = backup_lease.hold_lease(catalogue.vault, what, "stalled", NOW, timedelta(days=1))
     stalled = lease.__enter__()
     catalogue._held[(PG, "main")] = stalled
-    early, late = upload(catalogue), upload(catalogue)
+    early = upload(catalogue)
+    late = upload(catalogue)
     impatient = Catalogue(opened(objects).vault, expires_after=timedelta(seconds=-5))
     with impatient.lease(PG, "main", "successor", NOW):
         with pytest.raises(errors.LeaseHeld, match="another process took it over"):

@@ -33,7 +33,8 @@ from tiering.recovery.recover import plan_recovery
 
 pytestmark = pytest.mark.slow
 
-PRODUCTION, STAGING = set(range(5)), {100}
+PRODUCTION = set(range(5))
+STAGING = {100}
 
 
 @pytest.fixture(scope="module")
@@ -115,7 +116,8 @@ def test_latest_is_refused_until_a_newer_cluster_is_named_or_confirmed(
         new = newcomer.backup()
         [later] = newcomer.insert(101, 1)
         newcomer.await_stored(receiver)
-    backups, into = production.backups, {"postgresql": str(tmp_path / "data")}
+    backups = production.backups
+    into = {"postgresql": str(tmp_path / "data")}
 
     listed = rf"(?s)cluster {old.incarnation} \(PostgreSQL.*cluster {new.incarnation} \(PostgreSQL.*--cluster"
     with pytest.raises(errors.NotFound, match=listed):

@@ -254,7 +254,8 @@ def test_chunks_are_deleted_with_the_last_backup_that_references_them(catalogue:
 
 def test_snapshot_dated_in_the_future_is_not_the_latest(catalogue: Catalogue, tmp_path: Path) -> None:
     (data := tmp_path / "data").mkdir()
-    sources, now = SnapshotSources({"": data}), datetime.now(UTC)
+    sources = SnapshotSources({"": data})
+    now = datetime.now(UTC)
     (data / "note").write_text("taken with a wrong clock")
     future = backup_files.take_snapshot(catalogue, FILES, sources, now + timedelta(days=400))
     backups = ApplicationDataBackups(catalogue)
@@ -270,10 +271,12 @@ def test_snapshot_dated_in_the_future_is_not_the_latest(catalogue: Catalogue, tm
 
 
 def test_recovery_replaces_a_directory_only_when_the_restore_is_complete(catalogue: Catalogue, tmp_path: Path) -> None:
-    root, backups = tmp_path / "site" / "data", ApplicationDataBackups(catalogue)
+    root = tmp_path / "site" / "data"
+    backups = ApplicationDataBackups(catalogue)
     root.mkdir(parents=True)
     (root / "report").write_text("first")
-    backup, at_backup = take(catalogue, root), looks(root)
+    backup = take(catalogue, root)
+    at_backup = looks(root)
     for text in ("second", "third"):
         (root / "report").write_text(text)
         before = looks(root)

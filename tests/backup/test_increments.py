@@ -21,7 +21,8 @@ from tiering.model.backup import HAS_ALL_BLOCKS, BackupKind
 from tiering.stores.postgres.connection import fetch
 
 PAGES = 131_072
-LIMIT, BLOCK = True, False
+LIMIT = True
+BLOCK = False
 
 
 @pytest.fixture

@@ -35,7 +35,8 @@ from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, is_running, spawn, stop_process
 from tiering.model.backup import lsn_number
 
-SEGMENT_BYTES, PAGE_BYTES = 16 << 20, 8192
+SEGMENT_BYTES = 16 << 20
+PAGE_BYTES = 8192
 BALANCES = "SELECT count(*), sum(balance) FROM accounts"
 
 
@@ -82,7 +83,8 @@ def new_directory(path: Path) -> Path:
 def started(world: ArchivedPostgres, data: Path) -> Iterator[str]:
     """Start a restored directory as the guide does, with only another port, and yield its URL."""
     chown_to_nobody([data, *data.rglob("*")])
-    port, log = choose_port(set()), data.with_suffix(".log")
+    port = choose_port(set())
+    log = data.with_suffix(".log")
     words = [world.stack.postgres.bin / "postgres", "-D", data, "-p", str(port)]
     process = spawn(ServerCommand("copy", words, log, bare_environment(data), data, unprivileged=True))
     url = f"{world.url.get_secret_value()}?port={port}"

@@ -41,7 +41,8 @@ from tiering.recovery.reconcile import reconcile
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 
-OLD, OLDER = days_ago(2200), days_ago(2201)
+OLD = days_ago(2200)
+OLDER = days_ago(2201)
 
 
 def open_catalogue(directory: Path) -> Catalogue:
@@ -136,7 +137,8 @@ def test_lost_bucket_is_restored_to_match_its_catalog(
 @pytest.mark.slow
 def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Catalogue, world: InstalledTable) -> None:
     take(catalogue, world)
-    expected, objects = world.rows(), world.stores.objects
+    expected = world.rows()
+    objects = world.stores.objects
     deleted, spoiled = data_keys(world)
     objects._client.delete_object(Bucket=objects.bucket, Key=deleted)  # adds a delete marker
     objects.put_new_version(spoiled, b"something else")
@@ -299,7 +301,8 @@ class Deleting(S3Objects):
 
     def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
         with self.alone:
-            doomed, self.doomed = self.doomed, ()
+            doomed = self.doomed
+            self.doomed = ()
             self.delete(doomed)
         super().fetch(key, file, version_id)
 

@@ -104,7 +104,8 @@ def test_warning_names_only_a_location_on_the_disk_of_the_data(tmp_path):
 
 
 def test_copy_keeps_times_and_skips_leases_and_what_is_there(tmp_path):
-    source, target = BackupDirectory(tmp_path / "old"), BackupDirectory(tmp_path / "new")
+    source = BackupDirectory(tmp_path / "old")
+    target = BackupDirectory(tmp_path / "new")
     source.initialize()
     long_ago = datetime(2020, 1, 2, tzinfo=UTC)
     for key in ("log/a/1", "lease/a/1/held"):

@@ -81,7 +81,8 @@ def test_what_the_role_cannot_read_or_create_is_named_and_the_rest_is_restored(s
 @pytest.mark.slow
 def test_a_restore_with_other_rows_fails_and_never_owns_the_stores(server, shop):
     shop.ok("install")
-    catalogue, [name] = shop.catalogue(), shop.databases
+    catalogue = shop.catalogue()
+    [name] = shop.databases
     backup = catalogue.entry(shop.back_up("--no-prove")["backup_id"]).backup
     [dumped] = parse_dump_manifest(catalogue.vault.fetch(backup.objects[0]), 1, "")
     dumped.tables["public.orders"] = (30, "1")
@@ -120,7 +121,8 @@ def test_only_a_fault_of_the_dump_fails_a_backup_and_no_row_or_password_is_shown
 def test_a_dump_has_each_row_once_while_rows_move_by_truncation(server, shop):
     """TRUNCATE empties a table for older snapshots too, so a snapshot from before its lock would have no rows."""
     shop.sql("CREATE TABLE here AS SELECT generate_series(1, 100) n; CREATE TABLE there (n int)")
-    url, stop = shop.setting("hot_pg_url"), threading.Event()
+    url = shop.setting("hot_pg_url")
+    stop = threading.Event()
     move = """DO $$ BEGIN LOCK here, there NOWAIT; INSERT INTO there TABLE here; TRUNCATE here; PERFORM pg_sleep(0.2);
               INSERT INTO here TABLE there; TRUNCATE there; EXCEPTION WHEN lock_not_available THEN NULL; END $$"""
 
@@ -145,7 +147,9 @@ def test_a_policy_that_expects_pitr_is_told_and_retention_still_works(shop):
     shop.write_policy(WITH_LOG)
     assert "method: logical" in shop.backup_remarks()[0]["remedy"]
     with shop.entered():
-        settings, catalogue, now = load_settings(), shop.catalogue(), datetime.now(UTC)
+        settings = load_settings()
+        catalogue = shop.catalogue()
+        now = datetime.now(UTC)
         backup = api.take_backup(settings, catalogue, StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
         api.backups_with(catalogue, backup).prove(backup, now)
         assert "no PITR" in api.check_configured_archives(now, timedelta())[0].text
@@ -177,7 +181,8 @@ def test_physical_backups_stay_usable_after_a_change_of_method(fresh_settings, s
 @pytest.mark.slow
 def test_a_late_run_is_not_dated_before_the_writes_that_it_has(server, shop):
     shop.back_up("--no-prove")
-    orders, target = shop.sql("TABLE orders"), datetime.now(UTC)
+    orders = shop.sql("TABLE orders")
+    target = datetime.now(UTC)
     scheduled_at = target - timedelta(hours=3)
     shop.sql("DELETE FROM orders")
     with shop.entered():

@@ -99,7 +99,8 @@ def test_retention_keeps_every_target_that_the_lost_key_could_restore():
 
 
 def test_retention_keeps_the_chunks_of_a_snapshot_whose_key_is_lost(vault, tmp_path):
-    store, taken_at = StoreName.APPLICATION_DATA, datetime(2024, 3, 4, tzinfo=UTC)
+    store = StoreName.APPLICATION_DATA
+    taken_at = datetime(2024, 3, 4, tzinfo=UTC)
     strategy = BackupStrategy((StoreStrategy(store, (), {BackupKind.FULL: timedelta(days=90)}),))
     (data := tmp_path / "data").mkdir()
     snapshots = []

@@ -132,7 +132,8 @@ def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
     newest = max(catalogue.logs(StoreName.MONGODB, "main"), key=lambda one: one.ends)
     # Simulate a rollover: the archive ends with an entry that the server does not have.
     entry = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(OplogPosition.parse(newest.ends).following)})
-    begins, ends = OplogPosition.parse(newest.ends), OplogPosition.parse(newest.ends).following.following
+    begins = OplogPosition.parse(newest.ends)
+    ends = OplogPosition.parse(newest.ends).following.following
     catalogue.put_log(StoreName.MONGODB, "main", newest.incarnation, 0, str(begins), str(ends), entry)
     # Within the same second the server would assign that position to the next document.
     wait_until(lambda: now().timestamp() > ends.seconds + 1, what="the next second")
@@ -441,7 +442,9 @@ def test_late_or_duplicate_ranges_are_replayed_in_order() -> None:
     def entry(second: int, text: str) -> bytes:
         return bson.encode({"ts": Timestamp(second, 1), "op": "n", "o": {"t": text}})
 
-    one, two, late = entry(1, "a") + entry(3, "c"), entry(3, "c") + entry(4, "d"), entry(2, "b") + entry(2, "b2")
+    one = entry(1, "a") + entry(3, "c")
+    two = entry(3, "c") + entry(4, "d")
+    late = entry(2, "b") + entry(2, "b2")
     texts = [bson.decode(raw)["o"]["t"] for _, raw in merge_entries([one, two, late])]
     assert texts == ["a", "b", "b2", "c", "d"]
 

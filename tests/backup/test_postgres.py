@@ -92,9 +92,11 @@ def at(entry: Entry) -> str:
 
 @pytest.mark.slow
 def test_every_kind_of_target_is_exact_on_both_sides(history: History) -> None:
-    world, entries = history.world, history.entries
+    world = history.world
+    entries = history.entries
     choice = random.Random(SEED)
-    early, late = entries[choice.randrange(11, 28)], entries[choice.randrange(41, 58)]
+    early = entries[choice.randrange(11, 28)]
+    late = entries[choice.randrange(41, 58)]
     print(f"seed {SEED}: rows {early.row} and {late.row}")
     cases = [
         (parse_target(at(late), inclusive=False), late.row - 1),
@@ -131,7 +133,8 @@ def test_mount_point_is_restored_into_while_it_is_empty(history: History) -> Non
 
 
 def test_programs_of_another_major_version_do_not_fail_the_backup(history: History) -> None:
-    world, newer = history.world, replace(history.full, facts={**history.full.facts, "server_version": 990004})
+    world = history.world
+    newer = replace(history.full, facts={**history.full.facts, "server_version": 990004})
     with pytest.raises(errors.SettingsError, match=r"needs PostgreSQL 99, but the programs in .* are of \d\d"):
         world.backups.prove(newer, datetime.now(UTC))
     assert world.catalogue.entry(newer.backup_id).state is not BackupState.FAILED
@@ -199,7 +202,8 @@ def test_backup_marked_failed_by_mistake_can_be_proven_again(history: History) -
 
 
 def test_concurrent_backups_are_refused(history: History) -> None:
-    catalogue, now = history.world.catalogue, datetime.now(UTC)
+    catalogue = history.world.catalogue
+    now = datetime.now(UTC)
     with (
         catalogue.lease(StoreName.POSTGRESQL, SOURCE, "another", now),
         pytest.raises(errors.LeaseHeld),
@@ -363,7 +367,8 @@ def test_damaged_pages_are_reported_and_no_backup_is_published(history: History)
 
 
 def test_stalled_server_does_not_block_closing_the_backup(history: History) -> None:
-    world, room = history.world, np.empty(2 * history.full.size_bytes, np.uint8)
+    world = history.world
+    room = np.empty(2 * history.full.size_bytes, np.uint8)
     with ThreadPoolExecutor(1) as pool, open_base_backup(world.url, "silent") as stream:
         [(pid,)] = world.execute("SELECT pid FROM pg_stat_activity WHERE query LIKE 'BASE_BACKUP%%silent%%'")
         os.kill(int(str(pid)), signal.SIGSTOP)

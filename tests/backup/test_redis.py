@@ -79,7 +79,8 @@ def test_the_logical_database_of_the_url_is_restored(catalogue, tmp_path, caplog
     empty = tmp_path / "empty.rdb"
     empty.write_bytes(b"REDIS0009\xff" + bytes(8))
     with scratch_redis([empty], []) as [source], scratch_redis([empty], []) as [target]:
-        ours, into = f"{source.get_secret_value()[:-1]}3", f"{target.get_secret_value()[:-1]}{destination}"
+        ours = f"{source.get_secret_value()[:-1]}3"
+        into = f"{target.get_secret_value()[:-1]}{destination}"
         Redis.from_url(source.get_secret_value()).set("of another application", 1)
         Redis.from_url(ours).set("session", 2)
         backup = backup_redis.take_backup(catalogue, SecretStr(ours), "single", datetime.now(UTC))

@@ -68,7 +68,9 @@ def test_backup_during_writes_and_rewrites_ends_between_two_commands(single: Sec
 @contextmanager
 def writing(url: SecretStr):  # type: ignore[no-untyped-def]
     """Write keys `n:0`, `n:1`, … one after another; yields a count of those acknowledged."""
-    client, done, stop = Redis.from_url(url.get_secret_value()), [0], threading.Event()
+    client = Redis.from_url(url.get_secret_value())
+    done = [0]
+    stop = threading.Event()
     dice = random.Random(SEED)
 
     def write() -> None:

@@ -104,7 +104,8 @@ def url(client: Redis) -> SecretStr:
 @pytest.mark.slow
 @pytest.mark.parametrize("takes_dumps", [True, False])
 def test_every_value_arrives(start: Start, takes_dumps: bool) -> None:
-    source, target = start(find_redis_server()), start(find_redis_server())
+    source = start(find_redis_server())
+    target = start(find_redis_server())
     fill(source)
     source.hset("ends", mapping={"a": 1, "b": 2})
     source.execute_command("HPEXPIREAT", "ends", LATER, "FIELDS", 1, "a")
@@ -130,7 +131,8 @@ def test_a_server_of_another_version(start: Start) -> None:
     program = shutil.which("redis-server")
     if program is None:
         pytest.skip("there is no redis-server on PATH, and the embedded one accepts its own dumps")
-    source, target = start(find_redis_server()), start(Path(program))
+    source = start(find_redis_server())
+    target = start(Path(program))
     fill(source)
     keys.copy_keys(url(source), url(target))
     assert contents(target) == contents(source)

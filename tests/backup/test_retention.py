@@ -203,7 +203,8 @@ def test_run_killed_at_any_call_resumes_to_the_same_result(tmp_path: Path) -> No
     wire.arm(None)
     wired: ObjectStore = Wired(DirectoryObjects(tmp_path / "whole"), "objects", wire)  # type: ignore[assignment]
     sweep_backups.expire_backups(opened(wired), strategy_of(filled), history.now, "me", apply=True)
-    wanted, calls = left(whole), len(wire.calls)
+    wanted = left(whole)
+    calls = len(wire.calls)
     assert calls > 25
     context = multiprocessing.get_context("fork")
     for at in range(1, calls + 1):
@@ -251,7 +252,8 @@ def _rows(database: Postgres) -> list[tuple[object, ...]]:
 def add_proven(catalogue: Catalogue, at: datetime, cluster: str = "7", **facts: str) -> str:
     """Publish a proven full backup that a machine took when its clock showed `at`."""
     position = 0x100 * (len(catalogue.list_backups()) + 1)
-    backup_id, span = new_backup_id(BackupKind.FULL, at), (f"0/{position:X}", f"0/{position + 8:X}")
+    backup_id = new_backup_id(BackupKind.FULL, at)
+    span = (f"0/{position:X}", f"0/{position + 8:X}")
     backup = Backup(backup_id, PG, "main", BackupKind.FULL, None, cluster, at, at, *span, (), {"timeline": 1, **facts})
     catalogue.publish(backup)
     catalogue.mark_state(backup, BackupState.PROVEN, at, {})

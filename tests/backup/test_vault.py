@@ -84,7 +84,8 @@ def test_a_long_stream_is_kept_in_parts_and_read_as_one(tmp_path: Path) -> None:
 
 
 def test_each_frame_uses_the_better_compression_method(tmp_path: Path) -> None:
-    dice, vault = random.Random(SEED), open_vault(tmp_path)
+    dice = random.Random(SEED)
+    vault = open_vault(tmp_path)
     index = np.arange(FRAME_BYTES // 16, dtype=">u8").repeat(2).tobytes()
     words = [dice.randbytes(4).hex() for _ in range(999)]
     text = " ".join(dice.choices(words, k=FRAME_BYTES // 9)).encode().ljust(FRAME_BYTES)
@@ -136,7 +137,8 @@ def test_frames_cannot_be_omitted_or_reordered(tmp_path: Path) -> None:
     vault = open_vault(tmp_path)
     vault.put("x", random.Random(SEED).randbytes(3 * FRAME_BYTES))
     path = tmp_path / "x"
-    whole, frame = path.read_bytes(), FRAME_BYTES + 9 + 16
+    whole = path.read_bytes()
+    frame = FRAME_BYTES + 9 + 16
     frames = [whole[32 + number * frame :][:frame] for number in range(3)]
     path.chmod(0o600)
     for order in ([1, 0, 2], [0, 2], [0, 1], [2], [0, 1, 1, 2]):
@@ -146,7 +148,8 @@ def test_frames_cannot_be_omitted_or_reordered(tmp_path: Path) -> None:
 
 
 def test_older_object_with_the_same_name_is_rejected(tmp_path: Path) -> None:
-    first, second = open_vault(tmp_path / "a"), open_vault(tmp_path / "b")
+    first = open_vault(tmp_path / "a")
+    second = open_vault(tmp_path / "b")
     stored = first.put("x", b"now")
     second.put("x", b"old")
     shutil.copy(tmp_path / "b" / "x", tmp_path / "old")

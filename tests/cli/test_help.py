@@ -29,7 +29,8 @@ def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
 def parse(example: str) -> str:
     """Parse a shell command line without running it; return the full name of its command."""
     words = shlex.split(example.partition(" > ")[0])
-    path, words = "tiering", words[words.index("tiering") + 1 :]
+    path = "tiering"
+    words = words[words.index("tiering") + 1 :]
     while words and f"{path} {words[0]}" in EVERY:
         path = f"{path} {words.pop(0)}"
     context: Any = EVERY[path].make_context(path, words)

@@ -58,7 +58,8 @@ def alerts(site):
 @slow
 @follows("undo", "Find the move", "Undo one move", "An unusual expiry")
 def test_the_runbook(site):
-    day, shell = datetime(2024, 1, 5, tzinfo=UTC), Shell(site.directory)
+    day = datetime(2024, 1, 5, tzinfo=UTC)
+    shell = Shell(site.directory)
     for at in (day, NOW):
         site.add_bars(at, 10)
     site.move("market_bars", "hot-to-warm")

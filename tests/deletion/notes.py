@@ -7,7 +7,11 @@ from datetime import UTC, datetime, timedelta
 from tests.support.setups.installation import Installation
 
 TABLE, DOCUMENTS = DATASETS = ("visits", "comments")
-HOT, WARM, COMPRESSED, COLD, OLDER = 0, 12, 22, 40, 41
+HOT = 0
+WARM = 12
+COMPRESSED = 22
+COLD = 40
+OLDER = 41
 """Ages in days."""
 
 POLICY = """

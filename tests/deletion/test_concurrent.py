@@ -108,7 +108,8 @@ def test_a_delete_that_is_killed_again_and_again_finishes_and_never_shows_an_old
     site.fill(dataset, (HOT, WARM, COLD))
     site.write(dataset, [WARM, COLD], ["anna"], "corrected")
     gone = site.forget(dataset, lambda person, age, note: person == "anna")
-    left, words = set(gone.items()), ("delete", dataset, "--where", "person = 'anna'")
+    left = set(gone.items())
+    words = ("delete", dataset, "--where", "person = 'anna'")
     with MongoClient(site.setting("hot_mongo_url")) as client:
         world = SimpleNamespace(site=site, directory=site.directory, mongo=lambda _: client.get_default_database())
         for change in count(1):

@@ -148,7 +148,8 @@ def test_a_unit_that_an_erasure_has_emptied_takes_any_insert(site):
 
 
 def test_the_trash_of_a_dataset_with_the_longest_name_keeps_its_whole_name(site):
-    name, at = "n" * 40, time_of(WARM)
+    name = "n" * 40
+    at = time_of(WARM)
     definition = f"  {name}: {{class: user_data, time_column: ts, key: [id, ts], unit: 1h}}\n"
     site.policy_file.write_text(site.policy_file.read_text() + definition)
     site.sql(f"CREATE TABLE hot.{name} (id int, ts timestamptz, PRIMARY KEY (id, ts)) PARTITION BY RANGE (ts)")

@@ -49,7 +49,8 @@ class DemoSimulation:
     """A simulation of the demo's units: where the real planner puts each one, wave after wave."""
 
     def __init__(self, now: datetime) -> None:
-        self.now, self.expected = now, compute_expectations(policies(), now)
+        self.now = now
+        self.expected = compute_expectations(policies(), now)
         self.datasets = [
             d
             for d in policies().datasets

@@ -22,7 +22,8 @@ def schedules(result, name):
 
 
 def test_checked_in_file_is_what_the_shipped_policy_gives(derived):
-    shipped, text = derive_shipped(), (PROJECT / "prefect.yaml").read_text()
+    shipped = derive_shipped()
+    text = (PROJECT / "prefect.yaml").read_text()
     assert render(shipped.document, shipped.checksums) == text, "run `make docs`"
     result = derived(SHIPPED)
     assert (result.document["deployments"], result.notes) == (load(text)["deployments"], [])
@@ -103,17 +104,16 @@ def test_each_key_of_the_policy_brings_its_deployments(derived, old, new, more, 
 
 @pytest.mark.parametrize(("store", "key"), [("redis", "redis_cluster"), ("postgresql", "postgresql_replicas")])
 def test_autoscaling_is_scheduled_by_the_policy_file(derived, store, key):
-    before, after = (
-        crons(derived(SHIPPED).document),
-        crons(derived(f"{SHIPPED}\nauto_scaling: {{{key}: {{}}}}").document),
-    )
+    before = crons(derived(SHIPPED).document)
+    after = crons(derived(f"{SHIPPED}\nauto_scaling: {{{key}: {{}}}}").document)
     assert before[f"autoscale/{store}"] == []
     assert after == before | {f"autoscale/{store}": ["* * * * *"]}
 
 
 def test_store_taken_out_of_the_strategy_has_no_backups_and_no_failing_drill(derived):
     policy = re.sub(r"\n  redis:\n(    .*\n)+", "\n", SHIPPED)
-    before, result = crons(derived(SHIPPED).document), derived(policy, released("647879d", "prefect.yaml"))
+    before = crons(derived(SHIPPED).document)
+    result = derived(policy, released("647879d", "prefect.yaml"))
     expected = {name: times for name, times in before.items() if not name.startswith("backup/redis")}
     assert crons(result.document) == expected | {"dr-drill/tier-1": []}
     assert result.notes == ["not scheduled, because backup_strategy has no redis: dr-drill/tier-1"]
@@ -160,7 +160,8 @@ def test_classes_keep_the_daily_order_are_staggered_and_move_no_other(derived):
         return f"{classes}datasets:\n" + "".join(dataset.format(*item) for item in enumerate(names))
 
     names = ["telemetry", "Click_Stream", "orders", "logs", "invoices", "traces"]
-    every, one = crons(derived(policy(names)).document), crons(derived(policy(["orders"])).document)
+    every = crons(derived(policy(names)).document)
+    one = crons(derived(policy(["orders"])).document)
     assert one.items() <= every.items()
     assert len({times[0] for name, times in every.items() if name.startswith("expire/")}) >= len(names) - 1
     flows = ("hot-to-warm", "compress", "warm-to-cold", "expire")
@@ -179,7 +180,8 @@ schedules:
   adopt/follow: every 10min
   warm-cache/pre-market: {cron: "0 7 * * 1-5", timezone: America/New_York, parameters: {market: US}}
 """
-    before, result = by_name(derived(policy).document), derived(policy + section)
+    before = by_name(derived(policy).document)
+    result = derived(policy + section)
     changed = {name: one["schedules"] for name, one in by_name(result.document).items() if one != before[name]}
     assert changed == {
         "hot-to-warm/news-data": [

@@ -33,7 +33,8 @@ def test_unedited_copy_changes_nothing(derived, commit, policy):
 
 @each_original
 def test_edits_count_and_are_listed(derived, commit):
-    expected, document = by_name(derived(SHIPPED).document), separate(original(commit))
+    expected = by_name(derived(SHIPPED).document)
+    document = separate(original(commit))
     entries = by_name(document)
     own = {"name": "nightly", "entrypoint": "mine.py:sweep", "work_pool": {"name": "gpu"}, "tags": ["tiering"]}
     for target in (entries, expected):
@@ -63,7 +64,8 @@ def test_edits_count_and_are_listed(derived, commit):
 @pytest.mark.slow
 @each_original
 def test_no_random_edit_is_lost(derived, commit):
-    dice, unedited = random.Random(choose_seed()), by_name(derived(SHIPPED).document)
+    dice = random.Random(choose_seed())
+    unedited = by_name(derived(SHIPPED).document)
     values = {
         "description": "mine",
         "parameters": {"at": "2030-01-01T00:00:00Z"},
@@ -72,7 +74,8 @@ def test_no_random_edit_is_lost(derived, commit):
         "paused": True,
     }
     for _ in range(3):
-        document, expected = separate(original(commit)), dict(unedited)
+        document = separate(original(commit))
+        expected = dict(unedited)
         entries = by_name(document)
         for name in dice.sample(sorted(entries.keys() - {"log-gaps/all"}), dice.randint(1, 40)):
             if edit := {key: values[key] for key in dice.sample(sorted(values), dice.randint(0, 3))}:
@@ -99,7 +102,8 @@ def test_policy_sets_what_the_file_leaves_alone_also_with_templates(derived):
 
 
 def test_deployment_for_what_the_policy_lacks_is_reported_and_not_deployed(derived):
-    names, document = by_name(derived(PROTECTED).document).keys(), separate(released("647879d", "prefect.yaml"))
+    names = by_name(derived(PROTECTED).document).keys()
+    document = separate(released("647879d", "prefect.yaml"))
     entries = by_name(document)
     entries["backup/redis-full"]["schedules"] = []
     document["deployments"] += [

@@ -10,7 +10,9 @@ from tiering.policy.parameters import complete_parameters
 
 NAMES = ("data_class", "dataset", "at", "dry_run")
 PARAMETERS = {"data_class": "news_data", "dataset": None, "at": None, "dry_run": False}
-OLD, NEW, EDITED = "1 1 * * *", "2 2 * * *", "3 3 * * *"
+OLD = "1 1 * * *"
+NEW = "2 2 * * *"
+EDITED = "3 3 * * *"
 
 
 def defined(cron=OLD, slug="daily", **parameters):

@@ -172,7 +172,8 @@ def test_automations_expect_every_state_of_a_live_run() -> None:
         assert not unknown_keys(entry, AutomationCore)
         automation = AutomationCore.model_validate(entry)
         assert automation.enabled
-        trigger, (action,) = automation.trigger, automation.actions
+        trigger = automation.trigger
+        (action,) = automation.actions
         assert not unknown_keys(entry["trigger"], type(trigger))
         assert not unknown_keys(entry["actions"][0], type(action))
         found[automation.name] = {event.removeprefix("prefect.flow-run.") for event in trigger.expect}

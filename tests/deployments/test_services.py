@@ -44,7 +44,9 @@ class Failing:
 
 
 def test_failed_service_is_restarted_and_logs_the_cause(tmp_path):
-    begun, stop, log = [], threading.Event(), tmp_path / "it.log"
+    begun = []
+    stop = threading.Event()
+    log = tmp_path / "it.log"
     service = SupervisedService("it", lambda name, log: Failing(begun), log)
     thread = threading.Thread(target=service.run, args=(stop, (0.01, 1.0)), daemon=True)
     thread.start()
@@ -108,7 +110,8 @@ def test_each_service_can_be_created(name, monkeypatch, tmp_path):
 @pytest.mark.parametrize(("policy", "count"), [(SHIPPED, 1), (PROTECTED, 0)], ids=["asked for", "not asked for"])
 def test_archiver_without_a_url_says_so_if_the_policy_asks_for_it(derived, policy, count):
     derived(policy, without=["hot_mongo_url"])
-    said, stop = [], threading.Event()
+    said = []
+    stop = threading.Event()
     stop.set()
     make_service("mongodb-log", said.append).run(stop)
     assert ["no URL is set" in line for line in said] == [True] * count

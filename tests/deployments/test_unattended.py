@@ -73,7 +73,8 @@ def test_after_a_power_cut_in_a_move_up_is_all_it_takes(site):
 
 @pytest.mark.slow
 def test_a_backup_runs_while_blocked_moves_fill_the_worker(site):
-    places, deployment = os.cpu_count() or 1, site.api.find("/deployments/name", TO_COLD)
+    places = os.cpu_count() or 1
+    deployment = site.api.find("/deployments/name", TO_COLD)
     path = f"/deployments/{deployment['id']}"
     site.api.request("PATCH", path, {"concurrency_limit": places + 1})
     with site.stack.postgres.connect("trading") as connection, connection.cursor() as cursor:

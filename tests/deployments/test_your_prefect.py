@@ -97,7 +97,8 @@ def server(stack):
 @pytest.fixture
 def shared(server):
     """The server. Afterwards the other project must be exactly as it was; everything else is removed."""
-    before, known = server.snapshot(), server.everything()
+    before = server.snapshot()
+    known = server.everything()
     yield server
     after = server.snapshot()
     for kind in ("deployments", "automations", "v2/concurrency_limits", "work_pools"):
@@ -136,7 +137,8 @@ def run_to_end(shared, name, **parameters):
 
 
 def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, project):
-    api, before = shared.api, shared.everything()
+    api = shared.api
+    before = shared.everything()
     planned = shared.call(project, "deploy", "--dry-run")
     assert shared.everything() == before
     done = shared.call(project, "deploy")
@@ -145,7 +147,8 @@ def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, pro
     assert actions(done, "deployment") == {"tell/a": "created", "sweep/all": "created"}
     assert any("prefect worker start --pool tiering" in note for note in done["notes"])
 
-    ours, sweep = shared.deployment("tell/a"), shared.deployment("sweep/all")
+    ours = shared.deployment("tell/a")
+    sweep = shared.deployment("sweep/all")
     path = f"/deployments/{ours['id']}"
     for schedule in ours["schedules"]:
         api.request("PATCH", f"{path}/schedules/{schedule['id']}", {"active": False})
@@ -191,7 +194,8 @@ def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, pro
 @pytest.mark.parametrize("how", ["by the API", "by prefect deploy", "over release 0.3.0"])
 def test_edits_in_prefect_stay_until_they_are_reset(shared, project, how, monkeypatch):
     monkeypatch.setenv("RELEASE", "7")
-    api, names = shared.api, ("edited", "deleted", "dry", "gone", "plain")
+    api = shared.api
+    names = ("edited", "deleted", "dry", "gone", "plain")
 
     def deploy(cron, *reset):
         more = {"version": "{{ $RELEASE }}"} if how == "by prefect deploy" else {}
@@ -303,7 +307,8 @@ def test_what_a_release_created_is_adopted_and_automations_match_only_our_runs(s
 
     # Both are in one pool and have the tag `tiering`. The server's own events meet the server's own matching.
     foreign = add_deployment(api, "sweep/floors", tags=["tiering"], work_pool_name="local")
-    ours, theirs = add_run(api, sweep, "RUNNING"), add_run(api, foreign, "RUNNING")
+    ours = add_run(api, sweep, "RUNNING")
+    theirs = add_run(api, foreign, "RUNNING")
 
     def events(run):
         found = api.request("POST", "/events/filter", {"filter": {"resource": {"id": [f"prefect.flow-run.{run}"]}}})
@@ -317,7 +322,8 @@ def test_what_a_release_created_is_adopted_and_automations_match_only_our_runs(s
 
 
 def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shared, project, fresh_settings):
-    api, url = shared.api, fresh_settings.hot_pg_url.get_secret_value()
+    api = shared.api
+    url = fresh_settings.hot_pg_url.get_secret_value()
     template = ProcessWorker.get_default_base_job_template()
     api.request("POST", "/work_pools/", {"name": "prod", "type": "process", "base_job_template": template})
     lines = environment(fresh_settings) | {"TIERING_HOT_PG_URL": "{{ prefect.blocks.secret.hot }}"}

@@ -74,7 +74,8 @@ def running_programs(env_file: Path) -> Iterator[StoreClients]:
     settings = load_settings(env_file)
     programs = StoreClients(StackState(env_file.with_name(".stack")))
     assert settings.hot_mongo_url
-    hot, documents = Postgres(settings.hot_pg_url, "hot"), MongoDatabase(settings.hot_mongo_url, "hot")
+    hot = Postgres(settings.hot_pg_url, "hot")
+    documents = MongoDatabase(settings.hot_mongo_url, "hot")
     keys = settings.s3_access_key, settings.s3_secret_key
     files = S3Objects(settings.s3_url, settings.files_bucket, *keys, settings.s3_region)
 

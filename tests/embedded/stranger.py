@@ -102,7 +102,8 @@ def _answers(port: int) -> Iterator[str]:
         method, path = request.split()
         request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method=method)
         if method in ("POST", "PUT"):
-            request.data, request.headers = b"{}", {"Content-type": "application/json"}
+            request.data = b"{}"
+            request.headers = {"Content-type": "application/json"}
         with contextlib.suppress(OSError, urllib.error.HTTPError, ValueError, EOFError), _open(request) as answer:
             page = answer.read(200)
             # Harmless: the login page of Prefect's UI, and mongod's fixed response to HTTP.

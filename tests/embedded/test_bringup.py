@@ -219,7 +219,8 @@ def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_p
     seed = choose_seed()
     command = [sys.executable, "-m", "tiering.cli"]
     Installation(project).ok("install")
-    stack, old_file = Stack(project / ".stack"), tmp_path / "old.env"
+    stack = Stack(project / ".stack")
+    old_file = tmp_path / "old.env"
     former = PrefectApiClient.of(stack)
     old_file.write_bytes((project / ".env").read_bytes())
     old_secrets = secrets_of(stack.state)

@@ -164,7 +164,8 @@ def test_without_the_old_wheel_the_error_names_the_command(stack, tmp_path):
 
 def test_a_killed_migration_loses_nothing(original, stack):
     """Each kill comes shortly after a step begins; every other one also kills the servers, like a power failure."""
-    chance, directory = random.Random(choose_seed()), stack.directory
+    chance = random.Random(choose_seed())
+    directory = stack.directory
     steps = [
         lambda: (directory / TARGET_NAME / "data").exists(),
         lambda: is_running(stack.state.process(SOURCE_NAME)),

@@ -109,17 +109,16 @@ def test_scratch_servers_never_download(offline, tmp_path, monkeypatch):
     ],
 )
 def test_data_that_the_locked_server_cannot_open_is_refused_by_name(stack, strays, tmp_path, service, product, version):
-    old, writer = (
-        Stack(tmp_path / "old", {service}),
-        ServerProgram(product, version, "/gone/server", ProgramOrigin.PATH),
-    )
+    old = Stack(tmp_path / "old", {service})
+    writer = ServerProgram(product, version, "/gone/server", ProgramOrigin.PATH)
     old.state.record_program(service, writer)
     with pytest.raises(StackError, match=f"written by {writer}.*Put {writer} back at /gone/server"):
         old.up()
 
 
 def test_a_newer_lock_replaces_an_older_one_of_the_same_major_version(stack, tmp_path):
-    old, now = Stack(tmp_path / "old", {"postgres"}), stack.state.program("postgres")
+    old = Stack(tmp_path / "old", {"postgres"})
+    now = stack.state.program("postgres")
     old.state.record_program("postgres", replace(now, version=(18, 0), path="/gone/postgres"))
     assert old.changed_programs() == {"postgres": now}
 

@@ -124,7 +124,8 @@ def test_server_exit_fails_at_once_with_its_log(tmp_path: Path) -> None:
 
 
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
-    log, script = tmp_path / "log", "import signal; signal.signal(15, signal.SIG_IGN); print(1, flush=True); "
+    log = tmp_path / "log"
+    script = "import signal; signal.signal(15, signal.SIG_IGN); print(1, flush=True); "
     command = ServerCommand("deaf", [sys.executable, "-c", script + SLEEP], log, inherited_environment(), tmp_path)
     process = spawn(command)
     wait_ready("deaf", process, log, lambda: "1" in log.read_text())

@@ -48,7 +48,8 @@ def query(server: EmbeddedPostgres, statement: str) -> list[Any]:
 def writing(stack: Stack) -> Iterator[list[int]]:
     """Insert rows continuously during the block; yield the list of acknowledged ones."""
     acknowledged = query(stack.postgres, NUMBERS)
-    until, problems = threading.Event(), list[Exception]()
+    until = threading.Event()
+    problems = list[Exception]()
 
     def write() -> None:
         try:

@@ -37,7 +37,8 @@ def running():
 
 def start_change(stack, env, service, step):
     """Start the command, and return as soon as a step is done. It polls fast: steps are milliseconds apart."""
-    before, text = stack.state.secret(service), env.read_text()
+    before = stack.state.secret(service)
+    text = env.read_text()
     words = [sys.executable, "-m", "tiering.cli", "secrets", "change", service]
     command = subprocess.Popen(words, cwd=env.parent, stderr=subprocess.DEVNULL, start_new_session=True)
     wait_until(lambda: psutil.Process(command.pid).children() or command.poll() is not None, "the worker")

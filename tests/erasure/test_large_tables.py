@@ -16,7 +16,10 @@ shop: {hot_to_warm: 2mo, compression: 4mo, warm_to_cold: 12mo, retention: 10y}
 datasets:
   visits: {class: shop, table: Shop.visits, time_column: at, key: [id], unit: 1mo, subject: person}
 """
-HOT, WARM, COMPRESSED, COLD = "2026-06-15Z", "2026-02-15Z", "2025-10-15Z", "2025-01-15Z"
+HOT = "2026-06-15Z"
+WARM = "2026-02-15Z"
+COMPRESSED = "2025-10-15Z"
+COLD = "2025-01-15Z"
 FIRST_ID = 7_000_000
 INDEX = "CREATE INDEX ON visits (person)"
 OUR_SESSIONS = "pg_stat_activity WHERE datname = current_database() AND application_name = 'tiering'"

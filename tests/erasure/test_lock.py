@@ -41,8 +41,10 @@ def cold(people: PersonalDatasets) -> UnitRecord:
 
 @pytest.mark.slow
 def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: PersonalDatasets) -> None:
-    record, objects = cold(people), people.stores.objects
-    key, client = people.stores.key(record.location), objects._client
+    record = cold(people)
+    objects = people.stores.objects
+    key = people.stores.key(record.location)
+    client = objects._client
     retention = people.audit_log.policy.retention
     assert retention is not None
     until = due_time(record.unit.end, retention)
@@ -90,7 +92,8 @@ def test_a_bucket_without_locks_is_refused_for_locked_datasets(fresh_settings: S
 
 
 def test_an_erasure_under_lock_is_refused_with_the_date(people: PersonalDatasets) -> None:
-    rows, before = people.persons_rows(), people.others()
+    rows = people.persons_rows()
+    before = people.others()
     with pytest.raises(ErasureRefused, match="2030-02-07") as caught:
         erase_person(people.stores, WHO, "request 1", "test", NOW)
     assert [(o.dataset, o.until) for o in caught.value.obstacles] == [("audit_log", datetime(2030, 2, 7, tzinfo=UTC))]

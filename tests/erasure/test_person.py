@@ -189,7 +189,8 @@ def test_second_run_erases_concurrently_written_rows(people: PersonalDatasets) -
     for days in (0, 40, 800):
         people.insert(days_ago(days), users=20)
     people.run()
-    stop, written = threading.Event(), []
+    stop = threading.Event()
+    written = []
 
     def write() -> None:
         number = 0

@@ -119,7 +119,8 @@ def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
         stores = people.stores
         people.insert(personal_data.NOW, users=2)
         for days, expected in ((800, 2), (300, 4), (40, 6)):
-            day, who = personal_data.days_ago(days), f"returning-{days}"
+            day = personal_data.days_ago(days)
+            who = f"returning-{days}"
             api.erase_person(stores, DataSubject(who), "request", "test", day + timedelta(minutes=30))
             with stores.hot.transaction("insert", "rows") as connection:
                 for minutes in (10, 30, 31, 50):
@@ -147,7 +148,8 @@ def test_old_objects_and_versions_are_found_and_the_others_are_not_read(site):
     erase(site)
     erase(site, user="user-0003")
     [kept] = site.lake_keys()
-    s3, bucket = site.s3(), site.setting("lake_bucket")
+    s3 = site.s3()
+    bucket = site.setting("lake_bucket")
     present = set(site.lake_keys(""))
     for key, body in before:
         if key not in present:
@@ -225,7 +227,8 @@ def test_read_copies_do_not_keep_the_person(site):
 def test_a_restored_redis_is_erased_from_and_a_new_session_stays(fresh_settings, redis_url, tmp_path):
     site = install_activity(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
     with RedisCluster.from_url(redis_url.get_secret_value()) as redis:
-        mine, others = user_key("session", PERSON), user_key("session", OTHER)
+        mine = user_key("session", PERSON)
+        others = user_key("session", OTHER)
         redis.set(mine, "old")
         redis.set(others, "old")
         erase(site)

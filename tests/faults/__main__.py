@@ -55,7 +55,8 @@ def main() -> int:
             campaign = Campaign(stack, directory, seed, grounds, arguments.transition, not arguments.sample)
             if arguments.sample:
                 campaign.outages_max = arguments.outages
-            campaign.say, campaign.tell = say, say if arguments.verbose else None
+            campaign.say = say
+            campaign.tell = say if arguments.verbose else None
             campaign.run(arguments.kills, round_kills=arguments.round_kills)
     report(campaign, arguments.out, time.monotonic() - began)
     return 1 if campaign.problems else 0
@@ -63,7 +64,9 @@ def main() -> int:
 
 def report(campaign: Campaign, out: Path, seconds: float) -> None:
     """Print the table and write the file."""
-    total, rows, coverage = campaign.total(), [], campaign.coverage
+    total = campaign.total()
+    rows = []
+    coverage = campaign.coverage
     say(f"{'transition':<14}{'kinds':>11}" + "".join(f"{name:>9}" for name in NUMBERS))
     for work in sorted({work for _, work in campaign.tallies}):
         tally = campaign.total(work=work)
@@ -77,7 +80,8 @@ def report(campaign: Campaign, out: Path, seconds: float) -> None:
         known = [kind for kind in coverage.occurrences if kind.mode == mode]
         struck = sum(1 for kind in known if coverage.struck[kind])
         rows.append(row(f"lifecycle.kill.{mode}", campaign.seed, campaign.total(mode=mode), len(known), struck))
-    known_count, struck_count = len(coverage.occurrences), len(coverage.occurrences) - len(coverage.missing)
+    known_count = len(coverage.occurrences)
+    struck_count = len(coverage.occurrences) - len(coverage.missing)
     rows.append(row("lifecycle.kill", campaign.seed, total, known_count, struck_count))
     out.parent.mkdir(exist_ok=True)
     out.write_text(json.dumps(rows, indent=1) + "\n")

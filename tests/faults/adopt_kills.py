@@ -41,7 +41,10 @@ from tiering.tradingagents.adoption.api import follow_once, switch, undo_switcho
 from tiering.tradingagents.adoption.stores import ledger as migration
 from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE, PlatformServer
 
-COPY, FOLLOW, SWITCH, RESTORE = "copy", "follow", "switch", "restore"
+COPY = "copy"
+FOLLOW = "follow"
+SWITCH = "switch"
+RESTORE = "restore"
 RESTORE_KILLS = 3
 WEIGHTS = {FOLLOW: 5, SWITCH: 3, COPY: 2}
 SECONDS_MAX = 8.0
@@ -71,8 +74,11 @@ class Campaign:
     """A platform that keeps writing, and migration processes that are killed."""
 
     def __init__(self, adoption: Adoption, seed: int) -> None:
-        self.adoption, self.random = adoption, random.Random(seed)
-        self.kills, self.written, self.seconds = Counter[str](), 0, SECONDS_MAX
+        self.adoption = adoption
+        self.random = random.Random(seed)
+        self.kills = Counter[str]()
+        self.written = 0
+        self.seconds = SECONDS_MAX
         self.context = multiprocessing.get_context("forkserver")
         self.context.set_forkserver_preload([__name__])
 
@@ -103,7 +109,8 @@ class Campaign:
     def write(self) -> None:
         """Write like the platform: a new bar, a changed bar, an article by two routes, and a replaced share."""
         self.written += 1
-        expected, at = self.adoption.expected, BEGIN + timedelta(minutes=self.written)
+        expected = self.adoption.expected
+        at = BEGIN + timedelta(minutes=self.written)
         day = f"{BEGIN + timedelta(days=self.written):%Y-%m-%d}"
         self.adoption.database.add_bar("600519", day, "baostock", at)
         expected.bars["600519", "1d", day, "baostock"] = ("10.50000000", "2000", "21000.00")
@@ -125,7 +132,8 @@ class Campaign:
 
     def finish(self) -> Verdict:
         """Switch over, and check every row."""
-        verdict, stores = Verdict(), self.adoption.stores
+        verdict = Verdict()
+        stores = self.adoption.stores
         switch(stores, self.adoption.platform, BEGIN, quiet)
         bars = query(stores, "SELECT symbol, timeframe, ts, source, close, volume, amount FROM index_bars").to_pylist()
         names = ("close", "volume", "amount")

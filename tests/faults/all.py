@@ -180,7 +180,9 @@ def main() -> int:
     commands = {name: partial(campaign.command, share) for name, campaign in chosen.items()}
     limit = CPU_SECONDS_MAX if share is None else FULL_CPU_SECONDS_MAX
     run = Run(commands, arguments.out, size, arguments.seed, arguments.fresh, limit)
-    results, found, failed = [], [], []
+    results = []
+    found = []
+    failed = []
     for result in run.results():
         rows = [row | {"campaign": result.name, "size": size} for row in chosen[result.name].rows(result, run.seed)]
         merge(arguments.out, rows)

@@ -108,7 +108,8 @@ class Campaign:
             is_known = any(known.mode == kind.mode for known in self.coverage.occurrences)
             if self.kills >= kills and is_known and not self._open(kind.mode):
                 continue  # all of this ground's kinds are hit; continue with the others
-            began, before = time.monotonic(), self.kills
+            began = time.monotonic()
+            before = self.kills
             if self.covers or len(self.grounds) == 1:
                 size = round_kills if self.covers else min(round_kills, kills - self.kills)
             else:
@@ -173,9 +174,13 @@ class Round:
     """The kills on one ground."""
 
     def __init__(self, campaign: Campaign, ground: FaultTarget, kind: GroundKind) -> None:
-        self.campaign, self.ground, self.mode = campaign, ground, kind.mode
-        self.all_outages, self.works = kind.outages, kind.works
-        self.dice, self.coverage = campaign.dice, campaign.coverage
+        self.campaign = campaign
+        self.ground = ground
+        self.mode = kind.mode
+        self.all_outages = kind.outages
+        self.works = kind.works
+        self.dice = campaign.dice
+        self.coverage = campaign.coverage
 
     def prime(self) -> None:
         """Run one mover per kind of work without a kill, to learn its calls and produce input for the next.
@@ -196,7 +201,8 @@ class Round:
 
     def play(self, shares: Mapping[str, int]) -> None:
         """Kill movers until each kind of work has had its share, starting with the first, which feeds the others."""
-        wanted, misses = Counter(shares), 0
+        wanted = Counter(shares)
+        misses = 0
         first = next(iter(shares))
         while +wanted and misses < 40 and not self.campaign.problems:
             works = sorted((+wanted).elements())
@@ -210,7 +216,8 @@ class Round:
 
     def _kill_one(self, work: str) -> int:
         """Kill one or two movers, inspect the stores, and return the number of kills."""
-        dice, share = self.dice, self.dice.random()
+        dice = self.dice
+        share = self.dice.random()
         kind = self.coverage.choose(self.mode, work, dice)
         is_open = kind is not None and not self.coverage.struck[kind]
         if kind and share < (0.88 if is_open else 0.6):
@@ -220,7 +227,8 @@ class Round:
         job = self.ground.provoke(work, "", dice, self.send)
         how = dice.random()
         if how < 0.45:
-            at, after = dice.randrange(1, 120), dice.random() < 0.5
+            at = dice.randrange(1, 120)
+            after = dice.random() < 0.5
             return self._strike(work, [replace(job, at=at, after=after, statements=True, owner="fine")])
         if how < 0.75:
             pair = [dice.randrange(1, 60) for _ in range(2)]

@@ -37,7 +37,11 @@ from tiering.embedded.processes import ProcessIdentity, find_descendants, is_run
 from tiering.policy.parser import parse_policies
 from tiering.stores.opening import Stores, open_stores
 
-WORKER, RESIDENT, COMMAND, KEEPER, RUN = "worker", "resident process", "command", "keeper", "run"
+WORKER = "worker"
+RESIDENT = "resident process"
+COMMAND = "command"
+KEEPER = "keeper"
+RUN = "run"
 WEIGHTS = {RUN: 9, KEEPER: 4, COMMAND: 4, WORKER: 2, RESIDENT: 1}
 DEPLOYMENTS = [
     f"{flow}/{name}"
@@ -94,7 +98,8 @@ class Killing(ABC):
     """The number of concurrent runs."""
 
     def __init__(self, seed: int) -> None:
-        self.random, self.outcome = random.Random(seed), Outcome()
+        self.random = random.Random(seed)
+        self.outcome = Outcome()
         self.open: dict[str, str] = {}
 
     @property
@@ -177,7 +182,8 @@ class Campaign(Killing):
 
     def __init__(self, project: Path, seed: int) -> None:
         super().__init__(seed)
-        self.project, self.stack = project, Stack(project / ".stack")
+        self.project = project
+        self.stack = Stack(project / ".stack")
         self.worker: set[int] = set()
 
     def bring_up(self) -> None:

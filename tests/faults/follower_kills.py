@@ -40,7 +40,9 @@ def main() -> int:
             stack.restart("postgres")
             warm_up(stack, directory, seed)
             campaign = Campaign(stack, directory, seed, [GROUND], covers=False, outages_every=sys.maxsize)
-            campaign.say, campaign.tell, campaign.outages_max = say, say if arguments.verbose else None, 0
+            campaign.say = say
+            campaign.tell = say if arguments.verbose else None
+            campaign.outages_max = 0
             campaign.run(arguments.kills, round_kills=arguments.round_kills)
     total = campaign.total()
     row = {key: getattr(total, key) for key in ("kills", "lost", "doubled", "changed")}

@@ -28,7 +28,8 @@ from tiering.stores.objects.inventory import DifferenceKind
 from tiering.stores.objects.s3 import S3Objects
 
 SECONDS_MAX = 3.0
-WRITTEN_A_KILL, DELETED_A_KILL = 40, 8
+WRITTEN_A_KILL = 40
+DELETED_A_KILL = 8
 WINDOW = timedelta(seconds=1)
 
 
@@ -49,7 +50,8 @@ def change(source: S3Objects, choice: random.Random, round_number: int) -> None:
 
 def carry_out(kills: int, seed: int) -> dict[str, int]:
     """Kill the mirror so often, let a last one end its work, and compare."""
-    choice, context = random.Random(seed), multiprocessing.get_context("forkserver")
+    choice = random.Random(seed)
+    context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
     with (
         tempfile.TemporaryDirectory(prefix="tiering-mirror-kills-") as directory,

@@ -268,7 +268,8 @@ def wait(child: Child, kill_after: float | None = None) -> Outcome:
                 os.waitpid(child.pid, 0)
                 where = child.log.read_text(errors="replace")[-LOG_TAIL:]
                 return Outcome("bug", message=f"no end, and {cause}\n{where}", seconds=time.monotonic() - child.began)
-            kill_at, kill_after = None, None
+            kill_at = None
+            kill_after = None
             continue
         if select.select([child.pipe], [], [], pause)[0]:
             data = os.read(child.pipe, 1 << 16)

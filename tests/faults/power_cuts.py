@@ -63,9 +63,12 @@ backup_strategy:
 )  # fmt: skip
 TABLE = """CREATE TABLE hot.readings (sensor int, ts timestamptz, value float8, PRIMARY KEY (sensor, ts))
 PARTITION BY RANGE (ts)"""
-TO_WARM, TO_COLD, DRILL = "hot-to-warm/telemetry", "warm-to-cold/telemetry", "dr-drill/tier-1"
+TO_WARM = "hot-to-warm/telemetry"
+TO_COLD = "warm-to-cold/telemetry"
+DRILL = "dr-drill/tier-1"
 BACKUP = "backup/postgresql-full"
-SENSORS, DAYS = 50, 3
+SENSORS = 50
+DAYS = 3
 CHOOSE_PORTS = f"""import pathlib, sys, tiering.embedded.state as state
 for name in {(bringup.SERVER, bringup.MONITOR)}: state.StackState(pathlib.Path(sys.argv[1])).port(name)"""
 """Any ports but those of `make up`. A process claims the ports that it chooses until it exits."""
@@ -77,7 +80,8 @@ class CrashableInstallation(Installation):
     def __init__(self, directory: Path, *, has_all_servers: bool = False) -> None:
         super().__init__(directory)
         self.has_all_servers = has_all_servers
-        self.stack, self.scratch = Stack(directory / ".stack"), directory / "scratch"
+        self.stack = Stack(directory / ".stack")
+        self.scratch = directory / "scratch"
         self.days: list[datetime] = []
         self._today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
         inherited = inherited_environment()
@@ -249,7 +253,8 @@ def measure(site: CrashableInstallation, name: str) -> float:
 
 def carry_out(cuts: int, seed: int, *, is_sample: bool) -> Counter[str]:
     """Run a campaign in a stack of its own; return the number of cuts by deployment."""
-    dice, done = random.Random(seed), Counter[str]()
+    dice = random.Random(seed)
+    done = Counter[str]()
     backups = [BACKUP] if is_sample else [BACKUP, "backup/mongodb-full", "backup/redis-full"]
     kinds = [[TO_WARM, TO_COLD], backups, [DRILL]]
     with installed(has_all_servers=not is_sample) as site:
@@ -257,7 +262,8 @@ def carry_out(cuts: int, seed: int, *, is_sample: bool) -> Counter[str]:
         seconds = {name: measure(site, name) for names in kinds for name in names}
         while done.total() < cuts:
             turn, kind = divmod(done.total(), len(kinds))
-            name, share = kinds[kind][turn % len(kinds[kind])], dice.random()
+            name = kinds[kind][turn % len(kinds[kind])]
+            share = dice.random()
             print(f"… cut {done.total() + 1} of {cuts}: {name} at {share:.0%} of {seconds[name]:.1f} s", flush=True)
             if cut_during(site, name, share * seconds[name]):
                 done[name] += 1

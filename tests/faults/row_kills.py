@@ -60,7 +60,8 @@ FORKS = multiprocessing.get_context("fork")
 
 def write(url, seed, may_write, is_over, count):
     """Change old rows, and hold their locks for a moment. Any error ends the process."""
-    dice, ids = random.Random(seed), {table: list(range(2, last + 1)) for table, last in HIGHEST_ID.items()}
+    dice = random.Random(seed)
+    ids = {table: list(range(2, last + 1)) for table, last in HIGHEST_ID.items()}
     with closing(psycopg2.connect(url)) as connection:
         for new in itertools.count(10_000):
             if is_over.wait(0.02):
@@ -96,12 +97,17 @@ class Campaign:
     """Takes one world's datasets round and round, until `counts` has the wanted number of kills."""
 
     def __init__(self, world, dice, counts, wanted):
-        self.world, self.shop, self.dice, self.counts, self.wanted = world, world.site, dice, counts, wanted
+        self.world = world
+        self.shop = world.site
+        self.dice = dice
+        self.counts = counts
+        self.wanted = wanted
         self.may_write = FORKS.Lock()
 
     @contextmanager
     def writer(self):
-        is_over, count = FORKS.Event(), FORKS.Value("i")
+        is_over = FORKS.Event()
+        count = FORKS.Value("i")
         arguments = self.shop.setting("hot_pg_url"), self.dice.random(), self.may_write, is_over, count
         process = FORKS.Process(target=write, args=arguments, daemon=True)
         process.start()
@@ -161,10 +167,8 @@ class Campaign:
     def compare(self, tables):
         select = " UNION ALL ".join(f"SELECT '{t}/' || id, concat_ws('|', {COMPARED[t]}) FROM {t}" for t in tables)
         with self.may_write:
-            ran, expected = (
-                self.world.tiering("query", select, "--json"),
-                dict(self.shop.twin(f"SET TimeZone = UTC; {select}")),
-            )
+            ran = self.world.tiering("query", select, "--json")
+            expected = dict(self.shop.twin(f"SET TimeZone = UTC; {select}"))
         assert ran.code == 0, ran.err
         rows = ran.json["rows"]
         found = Counter(key for key, _ in rows)
@@ -180,7 +184,8 @@ class Campaign:
 
 def carry_out(kills, seed):
     """Make half of the kills with one database and half with two, and return the counts."""
-    counts, dice = Counter(), random.Random(seed)
+    counts = Counter()
+    dice = random.Random(seed)
     with shared_stack() as stack:
         for is_one_database, wanted in ((True, kills // 2), (False, kills)):
             with (
@@ -188,10 +193,8 @@ def carry_out(kills, seed):
                 closing(OrdersEnvironment(Path(name), stack, is_one_database)) as world,
             ):
                 world.open()
-                campaign, names = (
-                    Campaign(world, dice, counts, wanted),
-                    itertools.cycle(dice.sample(["events", "orders"], 2)),
-                )
+                campaign = Campaign(world, dice, counts, wanted)
+                names = itertools.cycle(dice.sample(["events", "orders"], 2))
                 with campaign.writer():
                     while counts["kills"] < wanted:
                         campaign.round_trip(next(names))

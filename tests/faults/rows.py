@@ -13,7 +13,8 @@ OUT = Path(__file__).parents[2] / "build" / "faults.json"
 
 def merge(out: Path, rows: Sequence[dict[str, object]]) -> None:
     """Put rows into the file, in place of those of the same name or the same campaign."""
-    names, campaigns = {row["name"] for row in rows}, {row.get("campaign") for row in rows} - {None}
+    names = {row["name"] for row in rows}
+    campaigns = {row.get("campaign") for row in rows} - {None}
     kept = [row for row in read(out) if row["name"] not in names and row.get("campaign") not in campaigns]
     write_atomically(out, json.dumps([*kept, *rows], indent=1) + "\n")
 

@@ -22,13 +22,15 @@ KILLS = 34
 """Eight on each of the two grounds of bars, and at least one per kind of work on the others."""
 
 ADOPT_KILLS = 5
-MODE, WORK = "one database", "merge"
+MODE = "one database"
+WORK = "merge"
 
 
 @pytest.mark.slow
 def test_killed_movers_lose_duplicate_and_change_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Runs in a separate process, because movers are forked from it and this one may have threads and connections."""
-    seed, out = choose_seed(), tmp_path / "faults.json"
+    seed = choose_seed()
+    out = tmp_path / "faults.json"
     arguments = f"--sample --kills {KILLS} --round-kills {ROUND_KILLS} --seed {seed} --out {out}".split()
     done = run_program([sys.executable, "-m", "tests.faults", *arguments], Path(__file__).parents[2])
     assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"
@@ -45,7 +47,8 @@ def test_killed_movers_lose_duplicate_and_change_nothing(tmp_path: Path, capsys:
 
 
 def test_a_mover_dies_in_each_transition_of_bars(tmp_path: Path) -> None:
-    seed, out = choose_seed(), tmp_path / "faults.json"
+    seed = choose_seed()
+    out = tmp_path / "faults.json"
     arguments = [*f"--sample --kills 6 --outages 0 --seed {seed}".split(), "--ground", MODE, "--out", str(out)]
     done = run_program([sys.executable, "-m", "tests.faults", *arguments], Path(__file__).parents[2])
     assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"
@@ -56,7 +59,8 @@ def test_a_mover_dies_in_each_transition_of_bars(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_killed_platform_follower_leaves_every_row_exactly_once(tmp_path: Path) -> None:
-    seed, out = choose_seed(), tmp_path / "faults.json"
+    seed = choose_seed()
+    out = tmp_path / "faults.json"
     arguments = f"--kills {ADOPT_KILLS} --seed {seed} --out {out}".split()
     done = run_program([sys.executable, "-m", "tests.faults.adopt_kills", *arguments], Path(__file__).parents[2])
     assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"

@@ -24,7 +24,8 @@ from tests.support.fakes import Tripwire
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 
-_SSL_REQUEST, _GSS_REQUEST = 80877103, 80877104
+_SSL_REQUEST = 80877103
+_GSS_REQUEST = 80877104
 _HEAD = struct.Struct("!cI")
 _LENGTH = struct.Struct("!I")
 _VERB = re.compile(rb"\s*(\w+)")
@@ -51,7 +52,9 @@ class PostgresRelay:
     """Listens for one server; ends with the process."""
 
     def __init__(self, host: str, port: int, name: str, wire: Tripwire) -> None:
-        self._target, self._name, self._wire = (host, port), name, wire
+        self._target = (host, port)
+        self._name = name
+        self._wire = wire
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -74,7 +77,10 @@ class _Session:
     """One connection: messages in both directions, and which call is under way."""
 
     def __init__(self, client: socket.socket, server: socket.socket, name: str, wire: Tripwire) -> None:
-        self._client, self._server, self._name, self._wire = client, server, name, wire
+        self._client = client
+        self._server = server
+        self._name = name
+        self._wire = wire
         self._waiting: list[tuple[bytes, Callable[[], None]]] = []
         self._sent = self._received = 0
         self._changes_catalog = False
@@ -128,7 +134,8 @@ class _Session:
             self._changes_catalog |= verb != "SELECT"
             return f"catalog {verb}", b"Z"
         if verb in ("COMMIT", "ROLLBACK"):
-            changes, self._changes_catalog = self._changes_catalog and verb == "COMMIT", False
+            changes = self._changes_catalog and verb == "COMMIT"
+            self._changes_catalog = False
             return ("catalog COMMIT", b"Z") if changes else ("", b"")
         return "", b""
 
@@ -203,7 +210,8 @@ def wire_s3(settings: Settings, wire: Tripwire) -> None:
         mine.leave = wire.enter(f"s3.{request_name(request.method, request.url)}")
 
     def received(**_: Any) -> None:
-        leave, mine.leave = getattr(mine, "leave", None), None
+        leave = getattr(mine, "leave", None)
+        mine.leave = None
         if leave:
             leave()
 

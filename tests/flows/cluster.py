@@ -22,12 +22,14 @@ def dask_cluster(
     directory: Path, variables: dict[str, str], workers: int
 ) -> Iterator[tuple[distributed.Client, list[int]]]:
     """Once all workers are connected, yield a client and the process ids. Each worker has one thread."""
-    address, pids = f"tcp://127.0.0.1:{choose_port(set())}", []
+    address = f"tcp://127.0.0.1:{choose_port(set())}"
+    pids = []
     scheduler = ["scheduler", "--host", address, "--no-dashboard", "--no-show"]
     worker = ["worker", address, "--nthreads", "1", "--no-dashboard", "--no-nanny", "--local-directory", str(directory)]
     with ExitStack() as ending:
         for name, arguments in (("scheduler", scheduler), *((f"worker-{n + 1}", worker) for n in range(workers))):
-            command, log = [sys.executable, "-m", "dask", *arguments], directory / f"{name}.log"
+            command = [sys.executable, "-m", "dask", *arguments]
+            log = directory / f"{name}.log"
             process = spawn(ServerCommand(name, command, log, inherited_environment() | variables, PROJECT))
             ending.callback(stop_process, process, signal.SIGKILL, 10.0)  # it has no state to save
             pids.append(process.pid)

@@ -57,7 +57,8 @@ class PrefectProject:
     """Creates deployments and their runs on the server, and deletes them at the end."""
 
     def __init__(self, server: PrefectServer, until_end: ExitStack) -> None:
-        self.server, self._until_end = server, until_end
+        self.server = server
+        self._until_end = until_end
 
     def deploy(self, name: str, is_ours: bool = True, **fields: object) -> Entry:
         mark = {TAG: {"deployment": name.partition("/")[2]}} if is_ours else {}
@@ -72,7 +73,8 @@ class PrefectProject:
         return str(run_id)
 
     def add_late_run(self, deployment: Entry, delay: timedelta) -> str:
-        run_id, due = self.add_run(deployment, "PENDING"), {"scheduled_time": (datetime.now(UTC) - delay).isoformat()}
+        run_id = self.add_run(deployment, "PENDING")
+        due = {"scheduled_time": (datetime.now(UTC) - delay).isoformat()}
         self.set_state(run_id, {"type": "SCHEDULED", "name": "Late", "state_details": due})
         return run_id
 
@@ -119,7 +121,9 @@ class WatchedMonitor:
     """A monitor, and the messages that its webhook has received."""
 
     def __init__(self, posts: list[dict[str, str]], until_end: ExitStack) -> None:
-        self._posts, self._running, self._now = posts, until_end.enter_context(ExitStack()), time.time()
+        self._posts = posts
+        self._running = until_end.enter_context(ExitStack())
+        self._now = time.time()
         self.restart()
 
     def restart(self) -> None:
@@ -265,7 +269,8 @@ def test_prefect_outage_is_an_alert_and_resolves_no_other(
 
 
 def test_failure_is_found_behind_many_newer_ones_of_another_deployment(project: PrefectProject) -> None:
-    rare, frequent = project.deploy("compact/watched"), project.deploy("autoscale/watched")
+    rare = project.deploy("compact/watched")
+    frequent = project.deploy("autoscale/watched")
     for deployment in (rare, *[frequent] * PAGE_RUNS):
         project.add_run(deployment, "FAILED")
     project.add_run(frequent, "COMPLETED")

@@ -27,7 +27,8 @@ from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
-FILES, FULL = StoreName.APPLICATION_DATA, BackupKind.FULL
+FILES = StoreName.APPLICATION_DATA
+FULL = BackupKind.FULL
 
 
 @pytest.fixture

@@ -72,7 +72,9 @@ def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, proce
     """The object store takes an upload and never answers, for much longer than the run's grace period."""
     for days in (0, 800):
         world.insert_day(days_ago(days))
-    rows, client, over = world.rows(), processes.client, threading.Event()
+    rows = world.rows()
+    client = processes.client
+    over = threading.Event()
     world.run(Transition.HOT_TO_WARM)
     deployment = client.read_deployment_by_name("warm-to-cold/market-data")
 

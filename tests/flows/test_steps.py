@@ -169,7 +169,8 @@ def test_stores_are_reused_by_one_caller_at_a_time_until_an_error_or_a_change(
             return stores
 
     with context.reuse_stores():
-        first, elsewhere = borrow(), copy_context()
+        first = borrow()
+        elsewhere = copy_context()
         with context.open_current_stores() as lent:
             assert lent is first
             assert elsewhere.run(borrow) is not first

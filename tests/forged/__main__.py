@@ -21,7 +21,8 @@ from tests.forged.forgery import SEED, Kind
 from tiering.errors import TieringError
 
 COUNT = 40
-MEMORY_MAX, SECONDS_MAX = 500 << 20, 1.0
+MEMORY_MAX = 500 << 20
+SECONDS_MAX = 1.0
 _GUARD_BYTES = 8 << 30
 
 
@@ -49,7 +50,8 @@ def attempt(kind: Kind, number: int, chance: random.Random) -> dict[str, object]
     forge = kind.forge[number % len(kind.forge)]
     data = forge(chance)
     forget_peak()
-    began, outcome = time.process_time(), "read"
+    began = time.process_time()
+    outcome = "read"
     try:
         kind.read(data)
     except TieringError:
@@ -60,7 +62,8 @@ def attempt(kind: Kind, number: int, chance: random.Random) -> dict[str, object]
 
 def read_kind(name: str, make: Callable[[], Kind], count: int) -> None:
     """Read the real one, then the forgeries; print a line of JSON for each."""
-    kind, chance = make(), random.Random(f"{SEED} {name}")
+    kind = make()
+    chance = random.Random(f"{SEED} {name}")
     kind.read(kind.real)
     gc.collect()
     gc.freeze()  # what is imported, by this kind too, need not be looked through again for each forgery

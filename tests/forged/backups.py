@@ -44,7 +44,8 @@ def sealed(name: str, frames: list[tuple[int, int, bytes]]) -> bytes:
     """Encrypt frames of (codec, stated size, compressed bytes) as the vault does, without validating them."""
     key_id, master = KEYS.newest_key()
     header = vaults.HEADER.pack(vaults.MAGIC, key_id, bytes(16))
-    cipher, body = AESGCM(vaults._object_key(master, bytes(16))), header
+    cipher = AESGCM(vaults._object_key(master, bytes(16)))
+    body = header
     for number, (way, size, packed) in enumerate(frames):
         last = vaults.LAST_FRAME_BIT if number == len(frames) - 1 else 0
         head = vaults.FRAME.pack(len(packed) + vaults.TAG_BYTES | last, way, size)
@@ -142,7 +143,8 @@ def tar_member(name: str, data: bytes, size: bytes = b"", kind: bytes = b"0") ->
     header = bytearray(512)
     header[: len(name)] = name.encode()
     header[124:136] = size or b"%011o\0" % len(data)
-    header[156:157], header[257:262] = kind, b"ustar"
+    header[156:157] = kind
+    header[257:262] = b"ustar"
     return bytes(header) + data + bytes(-len(data) % 512)
 
 
@@ -240,10 +242,8 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
     """List what is stored in the vault, or on its way there; some readers need a directory."""
     backup = backup_to_json(a_backup((StoredObject("a", 5, 50, ""), StoredObject("b", 7, 50, ""))))
     place = f"{RECORDS_PREFIX}lake/main/20261218T000000Z-full-0a1b2c/{UPLOADED}"
-    names, line = (
-        b'[["chunk", 5, 50]]',
-        b'\n["lake", "key", "1", "e", 5, "2026-12-18", true, false, "", "", [[0, 0, 5]]]',
-    )
+    names = b'[["chunk", 5, 50]]'
+    line = b'\n["lake", "key", "1", "e", 5, "2026-12-18", true, false, "", "", [[0, 0, 5]]]'
     lines = names + line
     signer = EvidenceSigner.from_secret(bytes(32))
     receipt = json.dumps(signer.sign({"ok": True})).encode()

@@ -65,7 +65,8 @@ class _Draw:
     """Each method draws a few operations. It remembers enough to aim them at units and holds that probably exist."""
 
     def __init__(self, dice, world):
-        self.dice, self.world = dice, world
+        self.dice = dice
+        self.world = world
         self.today = 0
         self.points = []  # `ahead` at each restore point
         self.first_point = 1
@@ -232,7 +233,8 @@ class _Draw:
         return [*moves, op.Staged(commands, *unit)]
 
     def change_cluster(self):
-        self.first_point, self.has_staging = len(self.points) + 1, True
+        self.first_point = len(self.points) + 1
+        self.has_staging = True
         return [op.NewCluster(), *self.back_up()]
 
     def _cold_unit(self, dataset):

@@ -76,7 +76,8 @@ def _start_relay(port, wire):
 
     def accept():
         while True:
-            client, server = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+            client = listener.accept()[0]
+            server = socket.create_connection(("127.0.0.1", port))
             threading.Thread(target=_forward, args=(client, server, wire), daemon=True).start()
             threading.Thread(target=_forward, args=(server, client, None), daemon=True).start()
 

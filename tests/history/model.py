@@ -167,7 +167,8 @@ class Model:
     def journal(self, keys):
         """Return the values of a write that is acknowledged, and stays invisible until its replay."""
         self.journaled = {key: self.next_value() for key in keys}
-        self.overtaken, self.may_hold_back = set(), False
+        self.overtaken = set()
+        self.may_hold_back = False
         return self.journaled
 
     def replay(self, listed):
@@ -297,7 +298,8 @@ class Model:
         return any(copy.store != MIRROR and copy.value > self.ended[key] for copy in left)
 
     def _after_restore(self, key, stores, point, left):
-        before, then = self.allowed[key], point.allowed.get(key, {ABSENT})
+        before = self.allowed[key]
+        then = point.allowed.get(key, {ABSENT})
         mirrored = {copy.value for copy in left if copy.store == MIRROR}
         left = [copy for copy in left if copy.store != MIRROR]
         surviving = {copy.value for copy in left}

@@ -48,7 +48,8 @@ class RegionalEnvironment(HistoryEnvironment):
         super().__init__(directory)
         directory.chmod(0o711)  # root runs PostgreSQL as another user
         self.stacks = {EAST: Stack(directory / "stack", SERVICES)}
-        self.primary, self.replica = EAST, WEST
+        self.primary = EAST
+        self.replica = WEST
         self._needs_full_backup = {"postgresql", "mongodb"}
 
     def open(self):
@@ -89,7 +90,8 @@ class RegionalEnvironment(HistoryEnvironment):
         at, timeline = self.points[point]
         if not {HOT_PG, HOT_MONGO} & set(stores) and point == max(self.points):
             at = "latest"  # the lake alone is recoverable only up to its last inventory, which is just before the point
-        stack, words = self.stacks[self.primary], ["recover", "--to", at]
+        stack = self.stacks[self.primary]
+        words = ["recover", "--to", at]
         data = stack.directory / "postgres"
         if HOT_PG in stores:
             for region in (self.replica, self.primary):
@@ -167,7 +169,8 @@ class RegionalEnvironment(HistoryEnvironment):
     def _archiving(self):
         """Archive the WAL and the oplog during the block, and up to a commit after it."""
         with self.site.entered():
-            wal, oplog = WalArchiveService(_ignore, full=False), OplogArchiveService(_ignore, full=False)
+            wal = WalArchiveService(_ignore, full=False)
+            oplog = OplogArchiveService(_ignore, full=False)
         stop = threading.Event()
         threads = [threading.Thread(target=service.run, args=(stop,)) for service in (wal, oplog)]
         for thread in threads:

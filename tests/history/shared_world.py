@@ -29,11 +29,14 @@ class SeparateInstallation(InterruptibleInstallation):
 class SharedServerEnvironment(HistoryEnvironment):
     def __init__(self, directory, stack, is_one_database):
         super().__init__(directory)
-        self.stack, self.is_one_database = stack, is_one_database
+        self.stack = stack
+        self.is_one_database = is_one_database
         self.name = f"history-{secrets.token_hex(4)}"
         self.databases = {"hot": self.name} | ({} if is_one_database else {"warm": f"{self.name}-warm"})
-        self.cluster, self._new_stacks = stack.postgres, []
-        self._collections, self._contents = {}, {}
+        self.cluster = stack.postgres
+        self._new_stacks = []
+        self._collections = {}
+        self._contents = {}
 
     def open(self):
         for database in self.databases.values():
@@ -125,7 +128,8 @@ class SharedServerEnvironment(HistoryEnvironment):
         self._new_stacks.append(new)
         new.up()
         make_cheap(new)
-        old, self.cluster = self.cluster, new.postgres
+        old = self.cluster
+        self.cluster = new.postgres
         for database in self.databases.values():
             self._administer("CREATE DATABASE {}", database)
             dump = subprocess.run([old.bin / "pg_dump", old.url(database)], capture_output=True, check=True).stdout

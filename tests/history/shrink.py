@@ -19,7 +19,8 @@ def shrink(operations, failing_part):
         shorter = _remove_runs(operations, size, failing_part)
         if size == 1 and shorter == operations:
             return operations
-        operations, size = shorter, max(1, size // 2)
+        operations = shorter
+        size = max(1, size // 2)
 
 
 def _remove_runs(operations, size, failing_part):

@@ -55,7 +55,8 @@ def run_history(history, stack, prefect, report=lambda line: None):
 def open_world(kind, stack, prefect):
     with tempfile.TemporaryDirectory(prefix="tiering-history-") as name:
         kind, _, views = kind.partition("+")
-        directory, (kind, _, table) = Path(name), kind.partition("/")
+        directory = Path(name)
+        (kind, _, table) = kind.partition("/")
         world = (
             RegionalEnvironment(directory)
             if kind == "regions"
@@ -72,7 +73,10 @@ class Simulator(ClientOperations):
     """Has a method for each operation, with its name in lower case. The method returns False if it was skipped."""
 
     def __init__(self, world, report):
-        self.world, self.model, self.counts, self._report = world, Model(), Counter(), report
+        self.world = world
+        self.model = Model()
+        self.counts = Counter()
+        self._report = report
         self._kill_at = None
         self._was_killed = False
         self._had_incident = False
@@ -428,7 +432,9 @@ class Simulator(ClientOperations):
         It has to exit with one of `codes`, and to raise nothing but `error`. While the model is not healthy, it may
         fail with any error message, unless it `must_work`.
         """
-        words, change, self._kill_at = (*words, "--json"), self._kill_at, None
+        words = (*words, "--json")
+        change = self._kill_at
+        self._kill_at = None
         ran = run_killed(self.world, words, change) if change else self.world.tiering(*words)
         if change and ran and " refused: the lake " in ran.err:
             # Behind a relay, a lake that went back to before a take-over cannot be told from the old owner's.

@@ -88,7 +88,8 @@ def test_the_view_after_an_erasure_a_restore_and_a_failover(world, ending, check
     [("two-databases", op.TABLE), ("one-database/ordinary", op.TABLE), ("one-database", op.DOCUMENTS)],
 )
 def test_a_killed_writer_of_a_unit_that_has_moved(world, dataset, check):
-    unit, last_mode = (dataset, -7), "archival" if world == "two-databases" else "real_time"
+    unit = (dataset, -7)
+    last_mode = "archival" if world == "two-databases" else "real_time"
     steps = [op.Write(*unit, (0, 1, 2, 3)), op.Move(dataset, "hot-to-warm"), op.KillWriter(*unit, (0, 1, 2, 3, 4))]
     steps += [op.Write(*unit, (0,)), op.Delete(*unit, (1,)), op.Erase(2), op.Replay()]
     steps += [op.KillWriter(*unit, (1,)), op.ClientWrite(*unit, (1, 3), ("analytical", last_mode))]

@@ -12,7 +12,8 @@ from tests.history.operations import DOCUMENTS, HOT_MONGO, LAKE, TABLE, WARM_PG
 from tests.history.shrink import shrink
 
 DAY = -5
-ROW, DOCUMENT = Key(TABLE, DAY, "a"), Key(DOCUMENTS, DAY, "a")
+ROW = Key(TABLE, DAY, "a")
+DOCUMENT = Key(DOCUMENTS, DAY, "a")
 
 
 def observe(model, key, *values):

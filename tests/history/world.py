@@ -30,7 +30,9 @@ LEAD_DAYS = 30_000
 The real clock counts too: an erasure covers the rows dated before it, and the sweep deletes only what is older than it.
 """
 
-EAST, WEST, WITNESS = "us-east-1", "us-west-2", "eu-west-1"
+EAST = "us-east-1"
+WEST = "us-west-2"
+WITNESS = "eu-west-1"
 POLICY = f"""
 user_data:
   hot_to_warm: {LEAD_DAYS + DUE_AFTER_DAYS["hot-to-warm"]}d
@@ -223,7 +225,8 @@ class HistoryEnvironment(ABC):
         file = self.directory / "policies.yaml"
         original = file.read_text()
         policy = yaml.safe_load(original)
-        name, definition = dataset, policy["datasets"].pop(dataset)
+        name = dataset
+        definition = policy["datasets"].pop(dataset)
         if edit == "name":
             name = f"renamed_{dataset}"
             definition |= {"table": self.table} if dataset == TABLE else {"collection": dataset}
@@ -323,7 +326,8 @@ class Bucket:
     """A versioned bucket, read and changed with the driver."""
 
     def __init__(self, client, name):
-        self.client, self.name = client, name
+        self.client = client
+        self.name = name
 
     def versions(self, prefix="", kinds=("Versions",)):
         pages = self.client.get_paginator("list_object_versions").paginate(Bucket=self.name, Prefix=prefix)

@@ -57,7 +57,8 @@ CLUSTER_BUS = 10_000
 
 def find_tool(path: str) -> Path:
     """Find a program on PATH, or install it into build/; skip the test if that is not possible."""
-    name, installer = Path(path).name, INSTALLERS[path].split()
+    name = Path(path).name
+    installer = INSTALLERS[path].split()
     program = Path(shutil.which(name) or TOOLS / name / path)
     if not program.exists():
         if not shutil.which(installer[0]):
@@ -81,7 +82,8 @@ class Compose:
     """
 
     def __init__(self, directory: Path, files: Sequence[Path] = (), env: Mapping[str, str] | None = None) -> None:
-        self.directory, self.env_file = directory, directory / "compose.env"
+        self.directory = directory
+        self.env_file = directory / "compose.env"
         self._ports: dict[object, int] = {}
         self._running: dict[str, ProcessIdentity] = {}
         self._docker_compose, mongosh = map(find_tool, INSTALLERS)
@@ -193,7 +195,9 @@ class Compose:
         return not self._is_job(name)
 
     def _command(self, name: str, words: Sequence[str]) -> ServerCommand:
-        service, image, paths = self.services[name], self._image(name), self._mount(name)
+        service = self.services[name]
+        image = self._image(name)
+        paths = self._mount(name)
         given = {key: value for key, value in service.get("environment", {}).items() if value is not None}
         given = self._variables_of_image(name) | given
         environment = bare_environment(paths["/tmp"]) | {"TMPDIR": str(paths["/tmp"])}

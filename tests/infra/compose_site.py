@@ -42,7 +42,8 @@ class ComposeInstallation(Installation):
         return self.audit_locks()
 
     def audit_locks(self):
-        s3, lake = self.s3(), {"Bucket": "tiering-lake"}
+        s3 = self.s3()
+        lake = {"Bucket": "tiering-lake"}
         pages = s3.get_paginator("list_objects_v2").paginate(**lake)
         keys = [one["Key"] for one in pages.search("Contents") if re.search(r"/audit_log/.*\.parquet$", one["Key"])]
         return {s3.head_object(**lake, Key=key).get("ObjectLockMode") for key in keys}

@@ -44,7 +44,9 @@ OF_DEBIAN = "python3,python3-venv,python-is-python3,ca-certificates,netbase,tzda
 NAME = "tiering-first-run"
 """The Compose project and the image tag, chosen so that existing containers are not affected."""
 KILLS = 100
-RUN, WORKER, CONTAINER = "run", "worker", "container"
+RUN = "run"
+WORKER = "worker"
+CONTAINER = "container"
 OF_WORKER = 5
 """The permanent processes: the supervisor, the fork server, and the worker's three."""
 
@@ -170,7 +172,8 @@ class ContainerKilling(Killing):
 
     def __init__(self, running: RunningContainers, variables: dict[str, str], seed: int) -> None:
         super().__init__(seed)
-        self.api, self.variables = running.api, variables
+        self.api = running.api
+        self.variables = variables
 
     def first_process(self) -> int:
         """Return the host pid of the container's PID 1; 0 while it is not running."""

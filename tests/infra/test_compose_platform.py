@@ -87,7 +87,8 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
     site.ok("install")
     wait_until(lambda: is_port_open(compose.port(27017)), "the platform's MongoDB")
     with MongoClient(site.setting("platform_url")) as direct:
-        database, now = PlatformDatabase(direct, "tradingagents"), datetime.now(UTC)
+        database = PlatformDatabase(direct, "tradingagents")
+        now = datetime.now(UTC)
         for years in range(8):
             database.add_bar("600519", f"{now - timedelta(days=400 * years):%Y-%m-%d}", "akshare", now)
         expected = bars(direct)

@@ -93,7 +93,9 @@ def test_volumes_and_settings_of_an_earlier_release_keep_working(tmp_path):
     text = old.stdout.replace("- ../", f"- {ROOT}/")
     (tmp_path / "compose.yaml").write_text(text)
     with new_compose([tmp_path / "compose.yaml"], {"POSTGRES_IMAGE": "", "MONGO_VERSION": ""}) as compose:
-        site, now, before = ComposeInstallation(compose), datetime.now(UTC), compose.services
+        site = ComposeInstallation(compose)
+        now = datetime.now(UTC)
+        before = compose.services
         site.start_stores()
         wait_listening(compose)
         wait_until(lambda: len(site.s3().list_buckets()["Buckets"]) == 2, "the buckets that SeaweedFS creates")

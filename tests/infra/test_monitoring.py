@@ -18,7 +18,8 @@ from tiering.settings import Settings
 
 PROMETHEUS = INFRA / "prometheus" / "prometheus.yaml"
 PROVISIONING = INFRA / "grafana" / "provisioning"
-RULES, DASHBOARD = INFRA / "prometheus" / "alerts.yaml", INFRA / "grafana" / "tiering.json"
+RULES = INFRA / "prometheus" / "alerts.yaml"
+DASHBOARD = INFRA / "grafana" / "tiering.json"
 FAULTS = {
     "a misspelt key": ("file_sd_configs", "file_sd_config"),
     "no length of time": ("15s", "15 looks"),

@@ -56,7 +56,8 @@ def mutate(content, chance):
 
 
 def fuzz(rounds, seed):
-    chance, counts = random.Random(seed), Counter()
+    chance = random.Random(seed)
+    counts = Counter()
     for _ in range(rounds):
         read, sample = chance.choice(SAMPLES)
         content = mutate(sample, chance)

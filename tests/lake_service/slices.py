@@ -21,7 +21,8 @@ TOKEN_LINE = "public.token_line()"
 FILE_LINES = """(SELECT coalesce(string_agg(concat_ws(' ', extract(epoch FROM begin_at)::bigint,
     extract(epoch FROM end_at)::bigint, location), E'\\n'), '') FROM tiering.unit WHERE tier = 'cold')"""
 FILES = f"(SELECT {TOKEN_LINE} || {FILE_LINES})"
-BEGIN, END = datetime(2025, 1, 1, tzinfo=UTC), datetime(2025, 3, 1, tzinfo=UTC)
+BEGIN = datetime(2025, 1, 1, tzinfo=UTC)
+END = datetime(2025, 3, 1, tzinfo=UTC)
 VALUES = {
     "text": ["", "it's \\ 业\n", "$1", "a", "a "],
     "uuid": ["00000000-0000-0000-0000-000000000001", "ffffffff-ffff-ffff-ffff-ffffffffffff"],

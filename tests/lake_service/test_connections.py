@@ -140,7 +140,8 @@ def test_readers_sessions_cursors_and_messages_are_limited(table):
 def test_damaged_messages_leave_it_serving(table):
     messages = {b"P": wire.strings("", DECLARE), b"B": bind(""), b"D": b"P\0", b"E": bytes(5), b"S": b""}
     messages[b"Q"] = wire.strings("FETCH 5 FROM c1")
-    request, chance = b"".join(map(wire.message, messages, messages.values())), random.Random(choose_seed())
+    request = b"".join(map(wire.message, messages, messages.values()))
+    chance = random.Random(choose_seed())
     login = wire.message(b"", STARTUP) + wire.message(b"p", b"SCRAM-SHA-256\0\0\0\0\x09n,,n=,r=a")
     with table.served(readers=1) as service:
         for _ in range(100):
@@ -152,7 +153,8 @@ def test_damaged_messages_leave_it_serving(table):
 
 def test_it_starts_once_the_policy_needs_it_and_postgresql_reconnects(table, tmp_path):
     (policy := tmp_path / "policies.yaml").write_text(POLICY.replace(", cold_rows: read", ""))
-    stop, log = threading.Event(), []
+    stop = threading.Event()
+    log = []
     with table.session() as cursor, ThreadPoolExecutor(1) as pool:
         with table.served() as service:
             cursor.execute(COUNT)

@@ -34,7 +34,8 @@ def test_every_value_arrives_unchanged_and_analyze_passes(table):
 
 @pytest.mark.slow
 def test_a_slice_has_only_the_rows_of_its_range(table):
-    begin, end = BEGIN + timedelta(days=20), BEGIN + timedelta(days=40)
+    begin = BEGIN + timedelta(days=20)
+    end = BEGIN + timedelta(days=40)
     with table.served():
         table.create_slice(begin, end)
         table.assert_same(f"at >= '{begin}' AND at < '{end}'")
@@ -68,7 +69,8 @@ def test_what_postgresql_would_not_check_again_is_refused(table):
 
 @pytest.mark.slow
 def test_only_files_of_the_ledger_are_opened(table, tmp_path):
-    key, bucket = min(key for key in table.lake_keys() if key.endswith(".parquet")), table.setting("lake_bucket")
+    key = min(key for key in table.lake_keys() if key.endswith(".parquet"))
+    bucket = table.setting("lake_bucket")
     (tmp_path / "copy.parquet").write_bytes(content := damage.read(table, key))
     table.s3().put_object(Bucket=bucket, Key="copy.parquet", Body=content)
     january = "1735689600 1738368000"
@@ -156,7 +158,8 @@ def test_rows_in_deep_archive_are_an_error_that_requests_their_restore(fresh_set
         site = SlicedTable.create(fresh_settings.model_copy(update=changes), tmp_path, rows=20)
         site.settings.policies.write_text(POLICY.replace("unit: 1mo", "unit: 1mo, storage: {DEEP_ARCHIVE: 1y}"))
         site.move("t", "archive")
-        s3, [key] = site.s3(), [key for key in site.lake_keys() if key.endswith(".parquet")]
+        s3 = site.s3()
+        [key] = [key for key in site.lake_keys() if key.endswith(".parquet")]
         for _ in range(50):
             assert s3.head_object(Bucket=site.settings.lake_bucket, Key=key)["StorageClass"] == "DEEP_ARCHIVE"
         with site.served():

@@ -8,8 +8,10 @@ from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tiering.model import Span, StorageClass, Tier, Transition
 from tiering.stores.ledger.records import UnitRecord
 
-IA, DEEP = StorageClass.STANDARD_IA, StorageClass.DEEP_ARCHIVE
-OLD, NEW = days_ago(2200), days_ago(1)
+IA = StorageClass.STANDARD_IA
+DEEP = StorageClass.DEEP_ARCHIVE
+OLD = days_ago(2200)
+NEW = days_ago(1)
 
 
 def with_ladder(world: InstalledTable, *steps: tuple[StorageClass, Span]) -> InstalledTable:

@@ -37,7 +37,8 @@ COLUMNS = {
     "sure": ("boolean", ("t",), ("f",)),
 }
 NUMBERS = ("id", "small", "whole", "big", "single", "double", "other", "price", "cost", "wide", "free")
-DATED, WORDS = ("ts", "local", "until", "day"), ("name", "Label")
+DATED = ("ts", "local", "until", "day")
+WORDS = ("name", "Label")
 ALIKE = (("double", "other"), ("price", "cost"), ("local", "until"), ("big", "double"), ("small", "whole"))
 BOUNDS = (-1, -0.01, 0, 0.1, 0.105, 0.5, 1, 2.5, 7, 100, 2**53, 2**63, 1e30)
 TIME_BOUNDS = (
@@ -52,7 +53,8 @@ def draw_rows(dice: random.Random) -> list[tuple[object, ...]]:
     count = dice.choice((0, 1, 2, 10, 20, 40, 40, 100))
     values = [[number if dice.random() > 0.02 else 0 for number in range(count)]]
     for _, usual, odd in COLUMNS.values():
-        planted, nulls = dice.choice((0, 0.05, 0.3)), dice.choice((0, 0, 0, 0.1, 0.1, 0.5, 1))
+        planted = dice.choice((0, 0.05, 0.3))
+        nulls = dice.choice((0, 0, 0, 0.1, 0.1, 0.5, 1))
         some = dice.sample(odd, dice.randint(1, len(odd)))
         drawn = (dice.choice(some if dice.random() < planted else usual) for _ in range(count))
         values.append([None if dice.random() < nulls else value for value in drawn])
@@ -77,7 +79,8 @@ def draw_suite(dice: random.Random) -> list[dict[str, object]]:
 
 
 def _arguments(dice: random.Random, name: str) -> dict[str, object]:
-    anything, text = {"column": dice.choice(["id", *COLUMNS])}, {"column": dice.choice(WORDS)}
+    anything = {"column": dice.choice(["id", *COLUMNS])}
+    text = {"column": dice.choice(WORDS)}
     number = {"column": dice.choice(NUMBERS)}
     match name:
         case "column_values_to_be_between" if dice.random() < 0.3:

@@ -40,7 +40,8 @@ def in_lake(world: InstalledTable) -> set[str]:
 
 
 def test_cold_object_moves_through_the_storage_classes(world: InstalledTable) -> None:
-    rows, location = world.rows(), unit(world).location
+    rows = world.rows()
+    location = unit(world).location
     (receipt,) = world.run(Transition.ARCHIVE)
     assert (receipt.state, receipt.row_count) == (State.COMMITTED, 60)
     assert (object_class(world), unit(world).storage_class, unit(world).location) == (IA, IA, location)

@@ -94,7 +94,9 @@ def test_first_and_next_generation(world: InstalledTable) -> None:
 @pytest.mark.slow
 def test_units_in_any_tier_end_up_in_the_lake(world: InstalledTable) -> None:
     """Hot units, warm units and units with late rows all end up in the lake, with each row once."""
-    hot, warm, late = days_ago(901), days_ago(902), days_ago(903)
+    hot = days_ago(901)
+    warm = days_ago(902)
+    late = days_ago(903)
     for day in (warm, late):
         world.insert_day(day, symbols=1, minutes=3)
     world.run(Transition.HOT_TO_WARM)
@@ -138,7 +140,9 @@ def test_kill_leaves_all_or_none_of_the_rows_visible(world: InstalledTable) -> N
     dice = random.Random(SEED)
     context = multiprocessing.get_context("fork")
     for kill in range(KILLS):
-        day, at, after = OLD - timedelta(days=kill + 1), dice.randint(1, len(wire.calls)), dice.random() < 0.5
+        day = OLD - timedelta(days=kill + 1)
+        at = dice.randint(1, len(wire.calls))
+        after = dice.random() < 0.5
         where = f"seed {SEED}, killed {'after' if after else 'before'} call {at}: {wire.names[at - 1]}"
         process = context.Process(target=_die, args=(world.settings, world, day, at, after))
         process.start()

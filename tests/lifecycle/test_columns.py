@@ -23,7 +23,9 @@ from tiering.query.stores import duck
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
 
-OLD, MIDDLE, NEW = 800, 780, 760
+OLD = 800
+MIDDLE = 780
+NEW = 760
 NAMES = "open, high, low, close, volume, amount, source, fee, trades"
 OLDER = "WHERE source <> 'now'"
 ALL = (Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD)

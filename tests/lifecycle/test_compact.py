@@ -72,7 +72,8 @@ def late_row(world: InstalledTable, age: int) -> None:
 def test_small_files_become_one_and_every_reader_sees_the_same_rows(
     world: InstalledTable, fresh_settings: Settings
 ) -> None:
-    before, units = rows(world), world.stores.ledger.units("market_bars")
+    before = rows(world)
+    units = world.stores.ledger.units("market_bars")
     assert published(world) == 4
     assert [one.files for one in compact_dataset(world.stores, world.dataset, "test", dry_run=True)] == [4]
     assert published(world) == 4, "a dry run changes nothing"
@@ -88,7 +89,8 @@ def test_small_files_become_one_and_every_reader_sees_the_same_rows(
 
 @pytest.mark.slow
 def test_a_query_reads_the_compacted_file_or_else_its_parts(world: InstalledTable) -> None:
-    before, objects = rows(world), world.stores.objects
+    before = rows(world)
+    objects = world.stores.objects
     [done] = join(world)
     one_day = f"SELECT count(*) AS n FROM market_bars WHERE ts < '{days_ago(802):%F}'"
     assert query(world.stores, one_day).to_pylist() == [{"n": 60}]

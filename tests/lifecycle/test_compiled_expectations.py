@@ -89,7 +89,8 @@ def differences(ours, theirs):
     if ours["success"] != theirs.success:
         yield f"success: {ours['success']}, not {theirs.success}"
     for name in (*COUNTS, *ROUNDED):
-        mine, wanted = ours["result"].get(name), theirs.result.get(name)
+        mine = ours["result"].get(name)
+        wanted = theirs.result.get(name)
         if name == "unexpected_count" and ours["result"].get("element_count") == 0:
             wanted = wanted or 0  # the sum over no rows
         if name in ROUNDED and mine is not None and wanted is not None:

@@ -73,7 +73,8 @@ def read(world: InstalledTable) -> None:
 
 
 def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: InstalledTable) -> None:
-    stores, now = glacier.stores, glacier.now
+    stores = glacier.stores
+    now = glacier.now
     with pytest.raises(errors.InDeepArchive, match="deep archive"):
         read(glacier)
     look(glacier, LOOKS)
@@ -98,7 +99,8 @@ def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: Insta
 
 
 def test_restore_is_requested_by_range_or_prefix(glacier: InstalledTable) -> None:
-    stores, now = glacier.stores, glacier.now
+    stores = glacier.stores
+    now = glacier.now
     look(glacier, LOOKS)
     after = OLD + timedelta(days=1)
     assert restores.find_objects(stores, dataset=glacier.dataset, begin=after) == []
@@ -145,7 +147,8 @@ def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: In
 
 def put_back(world: InstalledTable) -> None:
     """Let the restore of the old unit's object expire."""
-    objects, key = world.stores.objects, world.stores.key(unit(world).location)
+    objects = world.stores.objects
+    key = world.stores.key(unit(world).location)
     objects._client.copy_object(
         Bucket=objects.bucket,
         Key=key,

@@ -132,7 +132,8 @@ def test_expired_objects_are_kept_once_the_expiry_is_undone(files: InstalledFile
     files.write("a")
     if storage_class != "STANDARD":
         files.run(files.after(days=40))
-    before, at = lifecycle.survey_dataset(files.stores, files.dataset)[0][0], files.after(days=5 * 366)
+    before = lifecycle.survey_dataset(files.stores, files.dataset)[0][0]
+    at = files.after(days=5 * 366)
     files.run(at)
     assert return_unit(files.stores, files.dataset, before.unit.begin, at, "test", "a mistake")
     assert sweep(files.stores, at + timedelta(days=2), "test") == []

@@ -36,7 +36,8 @@ def test_moved_documents_match_the_ledger_and_missing_ones_are_found(
 
         world.warm.delete_one({})
         assert codes(world) == [(FindingCode.WRONG_ROWS, str(units[Tier.WARM].unit))]
-        objects, key = world.stores.objects, world.stores.key(units[Tier.COLD].location)
+        objects = world.stores.objects
+        key = world.stores.key(units[Tier.COLD].location)
         data = io.BytesIO()
         objects.fetch(key, data)
         spoilt = bytearray(data.getvalue())

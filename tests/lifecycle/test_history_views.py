@@ -229,7 +229,8 @@ def test_sqlalchemy_reflects_the_view_for_pandas(site):
 @pytest.mark.slow
 @pytest.mark.parametrize(("workload", "equal_min"), [(DASHBOARD, 26), (TPCH, 21)], ids=["dashboard", "tpch"])
 def test_unchanged_reports_equal_the_twin(workload, equal_min, fresh_settings, tmp_path, service):
-    queries, settings = workload.queries(), service.configure(without_mongo(fresh_settings))
+    queries = workload.queries()
+    settings = service.configure(without_mongo(fresh_settings))
     queries.pop("q20", None)  # its correlated subquery reads all cold items for each of a thousand rows
     qualified = [name for name, statement in queries.items() if "public" in statement]
     with ReportingInstallation.open(settings, tmp_path, workload, dataset_keys="cold_rows: read") as site:

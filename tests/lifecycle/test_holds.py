@@ -36,7 +36,8 @@ def set_backup_key(site, *keys):
 
 def test_the_order_of_records_does_not_depend_on_clocks():
     """The second placement is dated before the first, as after a failover to a server whose clock is behind."""
-    first, second = NOW, NOW - timedelta(hours=1)
+    first = NOW
+    second = NOW - timedelta(hours=1)
     changes = [
         HoldChange("bars", None, first, "first", "a"),
         HoldChange("bars", None, None, "closed", "a", (first,)),
@@ -63,7 +64,8 @@ def test_a_restore_neither_drops_a_hold_nor_revives_a_lifted_one(site):
 
 @pytest.mark.slow
 def test_the_backup_location_alone_brings_a_hold_back_and_hides_its_reason(site):
-    old, new = site.setting("backup_key"), base64.b64encode(os.urandom(32)).decode()
+    old = site.setting("backup_key")
+    new = base64.b64encode(os.urandom(32)).decode()
     with undone.in_postgres(site):
         site.ok("hold", "place", "originals", "--reason", "a confidential case")
         set_backup_key(site, new, old)

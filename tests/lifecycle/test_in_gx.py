@@ -116,7 +116,8 @@ def test_a_lost_connection_is_retried_instead_of_failing_the_unit(connection, ur
 
 @pytest.mark.slow
 def test_batches_give_the_result_of_one_data_frame():
-    count, begin = 2 * in_gx.BATCH_ROWS + 10, datetime(2024, 1, 1, tzinfo=UTC)
+    count = 2 * in_gx.BATCH_ROWS + 10
+    begin = datetime(2024, 1, 1, tzinfo=UTC)
     rows = pa.table(
         {
             "sensor": pa.array([f"s{n % 7}" for n in range(count)]).dictionary_encode(),

@@ -54,7 +54,8 @@ def test_two_databases_on_one_server_are_accepted(fresh_two_database_settings: S
 
 def test_partitions_of_another_length_are_left_alone(world: InstalledTable) -> None:
     """A unit that lies inside a user's partition gets no partition of its own; the other units do."""
-    first, last = days_ago(3), days_ago(-1)
+    first = days_ago(3)
+    last = days_ago(-1)
     with world.stores.hot.transaction("create", "by hand") as connection:
         execute(
             connection,
@@ -98,7 +99,8 @@ def test_table_referenced_by_a_foreign_key_is_rejected_before_any_row_moves(worl
 def test_partition_sizes_are_read_only_on_request(world: InstalledTable) -> None:
     world.insert_day(days_ago(0))
     install.prepare_units(world.stores, world.dataset, NOW)
-    parent, unit = partitions.hot_parent(world.dataset), Unit(world.dataset.name, days_ago(0), days_ago(-1))
+    parent = partitions.hot_parent(world.dataset)
+    unit = Unit(world.dataset.name, days_ago(0), days_ago(-1))
     with world.stores.hot.transaction("list", parent) as connection:
         assert {part.size_bytes for part in partitions.list_partitions(connection, world.dataset, parent)} == {0}
         sizes = {
@@ -330,9 +332,11 @@ def received(settings: Settings, name: str) -> Counter[str]:
         f"""SELECT data FROM pg_logical_slot_get_binary_changes('{name}', NULL, NULL,
               'proto_version', '1', 'publication_names', 'feed')""",
     )
-    hot, kinds = set(), Counter[str]()
+    hot = set()
+    kinds = Counter[str]()
     for (message,) in news:
-        kind, table = bytes(message[:1]), bytes(message[1:5])
+        kind = bytes(message[:1])
+        table = bytes(message[1:5])
         if kind == b"R" and bytes(message[5:9]) == b"hot\0":
             hot.add(table)
         elif table in hot:

@@ -11,7 +11,8 @@ from tests.support.setups.installation import NOW, days_ago
 slow = pytest.mark.slow
 DAILY = ("--dataset", "index_bars", "--set", "market=US", "--set", "timeframe=1d", "--set", "source=mine")
 KEY = "symbol, market, timeframe, ts, source"
-WARM, COLD = days_ago(30), days_ago(900)
+WARM = days_ago(30)
+COLD = days_ago(900)
 
 
 @pytest.fixture

@@ -120,7 +120,8 @@ def literal(dice, text):
 def value(dice, column):
     if dice.random() < 0.2:
         return "NULL::" + {"n": "integer", NOTE: "text", "tags": "text[]"}[column]
-    text, number = literal(dice, dice.choice(DECOYS)), dice.randint(10, 99)
+    text = literal(dice, dice.choice(DECOYS))
+    number = dice.randint(10, 99)
     return dice.choice({
         "n": [f"{number}", f"(greatest({number}, 2) * 2)", f"(1 IS DISTINCT FROM {number})::integer"],
         NOTE: [text, f"concat({text}, ', ')"],
@@ -386,14 +387,16 @@ def test_a_generated_key_column_is_computed_for_the_lookup(fresh_settings):
 
 @slow
 def test_partial_writes_during_merges_and_compression_never_fail_and_lose_nothing(events):
-    dice, stop = random.Random(choose_seed()), threading.Event()
+    dice = random.Random(choose_seed())
+    stop = threading.Event()
     expected = {number: [number, "old", ["a", "b"]] for number in range(1, 6)}
 
     def write():
         with events.session() as cursor:
             while not stop.is_set():
                 for _ in range(2):
-                    number, at = dice.randint(1, 5), dice.randint(0, 1)
+                    number = dice.randint(1, 5)
+                    at = dice.randint(0, 1)
                     new = (dice.randint(0, 10**6), f"note {dice.random()}")[at]
                     upsert = "INSERT INTO hot.events (id, ts, {0}) VALUES (%s, %s, %s) ON CONFLICT (id, ts) DO UPDATE"
                     cursor.execute(
@@ -420,7 +423,8 @@ def test_partial_writes_during_merges_and_compression_never_fail_and_lose_nothin
 def test_the_triggers_work_in_a_database_restored_from_a_dump(events, fresh_two_database_settings):
     events.sql("ALTER TABLE hot.events DROP n CASCADE")
     events.install()
-    copy, programs = fresh_two_database_settings.warm_pg_url.get_secret_value(), find_postgres_bin()
+    copy = fresh_two_database_settings.warm_pg_url.get_secret_value()
+    programs = find_postgres_bin()
     dump = subprocess.run([programs / "pg_dump", events.url], capture_output=True, check=True).stdout
     subprocess.run([programs / "psql", "-qv", "ON_ERROR_STOP=1", copy], input=dump, capture_output=True, check=True)
     insert = f"INSERT INTO hot.events (id, ts, {NOTE}) VALUES (1, %s, 'new') RETURNING tags"

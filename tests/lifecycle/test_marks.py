@@ -217,8 +217,10 @@ def test_new_ledger_reuses_no_id_and_accepts_marks_that_come_back(site):
 
 def test_reconciliation_accepts_unknown_marks_only_in_the_stores_that_took_part():
     """The ledger was restored to mark 3, and reconciled at mark 6 with settings that lacked MongoDB."""
-    abandoned, settlement = Mark(5, "abandoned", {"news": days_ago(100)}), Mark(6, "settlement")
-    state, known = MarkState(settled=6, confirmed={LAKE: 6, HOT_MONGO: 3}), {settlement.token}
+    abandoned = Mark(5, "abandoned", {"news": days_ago(100)})
+    settlement = Mark(6, "settlement")
+    state = MarkState(settled=6, confirmed={LAKE: 6, HOT_MONGO: 3})
+    known = {settlement.token}
 
     assert compare_marks(LAKE, [abandoned, settlement], known, state) is None
     divergence = compare_marks(HOT_MONGO, [abandoned], known, state)

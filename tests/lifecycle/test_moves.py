@@ -43,7 +43,8 @@ def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
 
 @on(ONE, TWO)
 def test_unit_keeps_every_value_through_all_tiers(world: InstalledTable) -> None:
-    old, young = days_ago(800), days_ago(0)
+    old = days_ago(800)
+    young = days_ago(0)
     world.insert_day(old)
     world.insert_day(young)
     rows = world.rows()

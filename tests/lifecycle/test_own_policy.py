@@ -224,7 +224,8 @@ def place():
 
 @pytest.mark.slow
 def test_the_stack_and_its_rebuild_have_two_servers_and_the_files_of_the_policy(place):
-    old, new = Installation(place / "old"), Installation(place / "new")
+    old = Installation(place / "old")
+    new = Installation(place / "new")
     policy = WITH_SCHEMA.replace("sql/", "../sql/") + "backup_strategy:\n"
     policy += "  postgresql: {full: daily 02:00 UTC, retention: 7d}\n"
     policy += "".join(f"  {store}: {{full: every 6h, retention: 7d}}\n" for store in ("lake", "configuration"))

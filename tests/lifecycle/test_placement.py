@@ -29,7 +29,8 @@ from tiering.stores.postgres.connection import fetch
 from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 BARS = "market_bars"
-READ, UNREAD = days_ago(8), days_ago(7)
+READ = days_ago(8)
+UNREAD = days_ago(7)
 """One unit that is minutes past the policy's 7 days, and one that is a day short of them."""
 
 

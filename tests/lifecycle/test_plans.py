@@ -99,7 +99,8 @@ def assert_no_wal(world: InstalledTable, act: Callable[[], object]) -> None:
 @contextmanager
 def read_only_settings(stack: Stack, settings: Settings) -> Iterator[Settings]:
     """Settings for a user who can only read, in read-only sessions."""
-    name, word = f"onlooker_{secrets.token_hex(4)}", secrets.token_hex(8)
+    name = f"onlooker_{secrets.token_hex(4)}"
+    word = secrets.token_hex(8)
     parts = urlsplit(settings.warm_pg_url.get_secret_value())
     with psycopg2.connect(parts.geturl()) as connection, connection.cursor() as cursor:
         role = sql.Identifier(name)
@@ -124,7 +125,8 @@ def read_only_settings(stack: Stack, settings: Settings) -> Iterator[Settings]:
 def test_planning_works_in_a_read_only_session_and_writes_no_wal(
     world: InstalledTable, stack: Stack, tmp_path: Path
 ) -> None:
-    before, things = moved(world), objects(world)
+    before = moved(world)
+    things = objects(world)
     with read_only_settings(stack, world.settings) as settings, open_stores(settings, world.stores.policies) as stores:
         with pytest.raises(errors.StoreUnavailable), stores.warm.transaction("write", "something") as connection:
             execute(connection, "CREATE TEMPORARY TABLE scratch (x int)")
@@ -159,7 +161,8 @@ def test_saved_plan_is_private_complete_and_readable(world: InstalledTable, tmp_
 
 
 def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: InstalledTable) -> None:
-    document, rows = sealed(world), world.rows()
+    document = sealed(world)
+    rows = world.rows()
     steps = {(row["begin"], row["transition"]) for row in document["moves"]}
     told: list[tuple[str, int, int]] = []
     applied = saved_plans.apply_plan(world.stores, document, NOW, OWNER, lambda *news: told.append(news))
@@ -169,7 +172,8 @@ def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: Installe
     assert [news[1:] for news in told] == [(number + 1, len(steps)) for number in range(len(steps))]
     assert world.rows() == rows
 
-    before, things = moved(world), objects(world)
+    before = moved(world)
+    things = objects(world)
     for later in (NOW, NOW + timedelta(days=3)):
         again = saved_plans.apply_plan(world.stores, document, later, OWNER)
         assert (again.done_before, again.receipts, again.problems) == (len(steps), (), {})
@@ -202,7 +206,8 @@ def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: Ins
 
 @pytest.mark.slow
 def test_concurrent_applies_do_each_move_once(world: InstalledTable) -> None:
-    document, rows = sealed(world), world.rows()
+    document = sealed(world)
+    rows = world.rows()
     ended: list[object] = []
 
     def act() -> None:
@@ -307,7 +312,8 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: InstalledTable
 
 @pytest.mark.slow
 def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: InstalledTable) -> None:
-    document, before = sealed(world), moved(world)
+    document = sealed(world)
+    before = moved(world)
     with pytest.raises(errors.PermanentError, match="more than 24 h old"):
         saved_plans.apply_plan(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
     with pytest.raises(errors.PermanentError, match="which is after"):
@@ -357,7 +363,8 @@ def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_pla
     assert applied.problems == {}
 
     # The remedy from docs/runbooks/stuck-unit.md: a partition for whatever range is free.
-    rows, noon = world.rows(), begin + timedelta(hours=12)
+    rows = world.rows()
+    noon = begin + timedelta(hours=12)
     with world.stores.hot.transaction("make room", "by hand") as connection:
         for statement in (
             "LOCK TABLE hot.market_bars, hot.market_bars_late IN ACCESS EXCLUSIVE MODE",

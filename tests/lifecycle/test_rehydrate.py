@@ -27,7 +27,9 @@ from tiering.stores.postgres.connection import execute, fetch_one
 from tiering.stores.warm.rehydrate import list_copies
 
 WEEK = Span(days=7)
-FIRST, SECOND, THIRD = 803, 802, 801
+FIRST = 803
+SECOND = 802
+THIRD = 801
 COLD = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 
 
@@ -76,7 +78,8 @@ def everything(world: InstalledTable) -> list[dict[str, object]]:
 @on(ONE, TWO)
 @pytest.mark.slow
 def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable) -> None:
-    before, pointer = everything(world), world.stores.lake.metadata_location("market_bars")
+    before = everything(world)
+    pointer = world.stores.lake.metadata_location("market_bars")
     done = bring(world, SECOND, THIRD - 1)
     assert [(b.state, b.row_count, b.until) for b in done] == [("copied", 60, NOW + timedelta(days=7))] * 2
     assert copies(world) == [SECOND, THIRD]

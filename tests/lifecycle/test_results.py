@@ -124,7 +124,8 @@ def test_a_quarantined_result_is_explained_forced_and_loses_its_samples_to_a_del
 @pytest.mark.parametrize("dataset", ["market_bars", "news"])
 def test_every_checked_transition_stores_a_result_until_the_unit_expires(fresh_settings, tmp_path, dataset):
     site = SmallInstallation.on(fresh_settings, tmp_path, dataset)
-    add, old = site.add_bars if dataset == "market_bars" else site.add_articles, days_ago(800)
+    add = site.add_bars if dataset == "market_bars" else site.add_articles
+    old = days_ago(800)
     add(NOW, 3)
     add(old, 3)
     site.move(dataset, "hot-to-warm")

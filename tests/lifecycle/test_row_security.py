@@ -44,7 +44,8 @@ def roles(fresh_settings):
 
 
 def test_a_role_limited_to_one_symbol_sees_only_it(fresh_settings, tmp_path, roles):
-    site, reader = SmallInstallation.on(fresh_settings, tmp_path, "index_bars"), roles["reader"]
+    site = SmallInstallation.on(fresh_settings, tmp_path, "index_bars")
+    reader = roles["reader"]
     for age in (0, 30):
         site.add_bars(days_ago(age), 500, "index_bars")
     site.add_bars(days_ago(400), 1000, "index_bars")
@@ -152,7 +153,8 @@ def test_a_separate_warm_database_refuses_limited_roles(fresh_two_database_setti
 @pytest.mark.slow
 @pytest.mark.parametrize("partitioning", ["", "PARTITION BY RANGE (at)"], ids=["ordinary", "partitioned"])
 def test_a_hidden_late_row_still_replaces_its_older_version(partitioning, fresh_settings, tmp_path, roles):
-    site, reader = SmallInstallation.configured(fresh_settings, tmp_path), roles["reader"]
+    site = SmallInstallation.configured(fresh_settings, tmp_path)
+    reader = roles["reader"]
     (tmp_path / "deployments" / "policies.yaml").write_text(
         "app: {hot_to_warm: 1mo, compression: 2mo, warm_to_cold: 9y, retention: 10y}\n"
         "datasets: {events: {class: app, table: public.events, time_column: at, key: [id, at], unit: 1mo}}"

@@ -200,7 +200,8 @@ def test_concurrent_runs_share_the_moves_and_do_each_once(world: InstalledTable)
     for day in range(30, 34):
         world.insert_day(days_ago(day))
     world.insert_day(days_ago(0))
-    rows, problems = world.rows(), []
+    rows = world.rows()
+    problems = []
 
     def prepared() -> bool:
         with suppress(errors.TransientError):
@@ -305,7 +306,8 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
 ) -> None:
     """Each change is made before each step of an export. Once it is reverted, the step succeeds."""
     admin = fresh_settings.hot_pg_url.get_secret_value()
-    database, port = admin.rpartition("/")[2], stack.port("postgres")
+    database = admin.rpartition("/")[2]
+    port = stack.port("postgres")
 
     def say(statement: str) -> None:
         with closing(psycopg2.connect(admin)) as connection:

@@ -45,7 +45,8 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Inst
                 p.begin for p in partitions.list_partitions(connection, world.dataset, "hot.market_bars") if p.begin
             ]
 
-    before, over = begins(), add_span(NOW, world.stores.policies.grace)
+    before = begins()
+    over = add_span(NOW, world.stores.policies.grace)
     assert not sweep(world.stores, NOW, "test")
     assert not sweep(world.stores, over - timedelta(seconds=1), "test")
     assert begins() == before
@@ -73,7 +74,8 @@ def test_table_that_cannot_be_dropped_does_not_stop_the_sweep(world: InstalledTa
 
 @pytest.mark.slow
 def test_trash_without_a_move_waits_for_its_date_and_for_holds(world: InstalledTable) -> None:
-    stores, far = world.stores, NOW.replace(year=2200)
+    stores = world.stores
+    far = NOW.replace(year=2200)
     unit = Unit("market_bars", days_ago(9), days_ago(8))
     stores.objects.put_new("lake/market_bars/unknown", io.BytesIO(b"x"), 1, hashlib.sha256(b"x").hexdigest())
     copies = {"hot": "tier_trash.one", "warm": "tier_trash.two", "lake": stores.location("lake/market_bars/unknown")}

@@ -60,7 +60,8 @@ def test_documents_stay_in_mongodb_while_the_lake_lacks_their_successor(fresh_se
 @pytest.mark.slow
 def test_an_unknown_object_stays_while_a_unit_of_its_dataset_is_missing(site):
     site.sweep_at_once()
-    (key,), bucket = site.lake_keys("lake/market_bars/"), site.setting("lake_bucket")
+    (key,) = site.lake_keys("lake/market_bars/")
+    bucket = site.setting("lake_bucket")
     renamed = key.replace("-g1-", "-g2-")
     site.s3().copy_object(Bucket=bucket, Key=renamed, CopySource={"Bucket": bucket, "Key": key})
     site.s3().delete_object(Bucket=bucket, Key=key)

@@ -121,7 +121,8 @@ def test_failed_commit_leaves_the_chunk_sealed_in_place(world: InstalledTable) -
     world.run(Transition.COMPRESS)
     later = add_span(world.now, world.dataset.policy.warm_to_cold)
     world.insert_day(later.replace(hour=0))
-    rows, before = world.rows(), chunks(world)
+    rows = world.rows()
+    before = chunks(world)
 
     plan = lifecycle.plan_dataset(world.stores, world.dataset, later, [Transition.WARM_TO_COLD])
     (move_id,) = lifecycle.begin_moves(world.stores, plan)

@@ -130,7 +130,8 @@ def differences(connection: Connection, relation: str) -> list[tuple[object, ...
 def test_torture_values_come_back_from_every_tier_unchanged(mode: str, request: pytest.FixtureRequest) -> None:
     fixture = "fresh_settings" if mode == "one database" else "fresh_two_database_settings"
     with tortured(request.getfixturevalue(fixture)) as world:
-        stores, later = world.stores, NOW + timedelta(days=3 * 365)
+        stores = world.stores
+        later = NOW + timedelta(days=3 * 365)
         for transition, at in (
             (Transition.HOT_TO_WARM, NOW),
             (Transition.COMPRESS, NOW),

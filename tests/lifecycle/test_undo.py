@@ -22,7 +22,8 @@ from tiering.query.api import query
 from tiering.stores.ledger.takeover import block_moves
 from tiering.stores.postgres.connection import execute, fetch
 
-DAY, LATER = days_ago(800), NOW.replace(year=2200)
+DAY = days_ago(800)
+LATER = NOW.replace(year=2200)
 slow = pytest.mark.slow
 
 
@@ -78,7 +79,8 @@ def expiring(world):
 @slow
 @on(ONE, TWO)
 def test_every_move_is_undone_in_turn_and_can_be_made_again(world):
-    rows, moves = seen(world), (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
+    rows = seen(world)
+    moves = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 
     def move():
         world.run(moves[0])
@@ -182,7 +184,8 @@ def test_a_unit_whose_object_is_missing_returns_to_what_is_left(world, lost):
         correct(world, "S1", 50)
         correct(world, "S9", 50)
         world.run(Transition.MERGE)
-    stores, rows = world.stores, seen(world)
+    stores = world.stores
+    rows = seen(world)
     stores.objects.delete([stores.key(stores.ledger.unit("market_bars", DAY).location)])
     for item in stores.ledger.trash("market_bars") if lost.startswith("both") else ():
         if item.store == "lake":

@@ -31,7 +31,10 @@ ROWS = ("moves", "documents", "backups", "increments", "access")
 FORK = multiprocessing.get_context("fork")
 """Importing everything takes as long as many a cell: it is done once."""
 
-RIGHT, REFUSED, WRONG, AWAY = "right", "refused", "wrong", "not here"
+RIGHT = "right"
+REFUSED = "refused"
+WRONG = "wrong"
+AWAY = "not here"
 LABELS = {"increments": "incremental backups", RIGHT: "passes", WRONG: "fails"}
 """How rows and verdicts of build/matrix.json are shown in the table, where that differs."""
 

@@ -167,7 +167,8 @@ def snapshots(place: ServersUnderTest) -> None:
     assert url is not None
     with closing(Redis.from_url(url.get_secret_value())) as redis:
         fill(redis, KEYS)
-        expected, catalogue = contents(redis), Catalogue(open_vault(place.settings))
+        expected = contents(redis)
+        catalogue = Catalogue(open_vault(place.settings))
         _take(place, catalogue, StoreName.REDIS)
         redis.flushall()
         request = RestoreRequest(LATEST, url.get_secret_value(), datetime.now(UTC))
@@ -177,7 +178,8 @@ def snapshots(place: ServersUnderTest) -> None:
 
 def dumps(place: ServersUnderTest) -> None:
     """MongoDB: every kind of change, replayed from the oplog; and a verified dump of the result."""
-    url, catalogue = place.settings.hot_mongo_url, Catalogue(open_vault(place.settings))
+    url = place.settings.hot_mongo_url
+    catalogue = Catalogue(open_vault(place.settings))
     with MongoServer(url) as source, scratch_mongo(MEMORY) as into, MongoServer(into) as target:
         kit.take_backup(place.settings, catalogue, StoreName.MONGODB, BackupKind.FULL, "main", datetime.now(UTC))
         with Archiver(catalogue, url) as archiver:

@@ -19,7 +19,9 @@ from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute
 
-UNITS, HOT_UNITS, DAY = 3650, 7, timedelta(days=1)
+UNITS = 3650
+HOT_UNITS = 7
+DAY = timedelta(days=1)
 TABLES = ("trades", "quotes", "orders", "payments", "page_views", "sessions", "audit_events", "api_calls")
 TABLES += ("sensor_readings", "shipments", "invoices", "searches")
 COLLECTIONS = ("articles", "posts", "reviews", "messages")

@@ -35,7 +35,8 @@ def lags(collect):
 
 
 def test_lag_of_a_lost_replica_grows_until_its_alert_fires():
-    replicas, states = ReplicaTracker("redis"), {}
+    replicas = ReplicaTracker("redis")
+    states = {}
     replicas.observe({"a": 1.0, "b": 0.0}, 0.0)
     for now in range(15, 135, 15):
         assert not firing_keys(states)

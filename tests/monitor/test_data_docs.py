@@ -44,7 +44,10 @@ class Page(HTMLParser):
 
     def __init__(self, source):
         super().__init__()
-        self.tags, self.attributes, self.urls, self.text = [], set(), [], ""
+        self.tags = []
+        self.attributes = set()
+        self.urls = []
+        self.text = ""
         self.feed(source)
 
     def handle_starttag(self, tag, attrs):

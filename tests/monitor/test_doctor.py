@@ -31,7 +31,8 @@ def test_embedded_servers_are_healthy_and_left_unchanged(fresh_settings: Setting
             with world.stores.hot.transaction("list", "relations") as connection:
                 return fetch(connection, "SELECT oid, relname, relfilenode FROM pg_class ORDER BY 1")
 
-        before, found = everything(), remarks(settings)
+        before = everything()
+        found = remarks(settings)
         assert everything() == before
     limited = [place for place, one in found.items() if one.verdict is not DoctorVerdict.OK]
     assert limited == [(f"s3/{settings.backup_bucket}", "disk")], "only that backups share the disk of the data"

@@ -11,7 +11,9 @@ from tiering.recovery.notify import Notice
 
 
 def test_only_the_failing_channel_is_retried_in_order_and_across_a_restart(tmp_path):
-    is_up, requests, file = threading.Event(), [], tmp_path / "outbox"
+    is_up = threading.Event()
+    requests = []
+    file = tmp_path / "outbox"
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):

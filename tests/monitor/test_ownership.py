@@ -18,7 +18,8 @@ from tiering.monitor.ownership import find_reasons_to_keep
     ],
 )
 def test_a_stopped_stack_is_kept_if_its_lake_may_have_rows_of_an_external_server(tmp_path, external, is_kept):
-    stack_dir, site = tmp_path / ".stack", Installation(tmp_path)
+    stack_dir = tmp_path / ".stack"
+    site = Installation(tmp_path)
     for service in ("postgres", "s3"):
         (stack_dir / service).mkdir(parents=True)
     postgres, s3 = (StackState(stack_dir).port(PORT_NAMES.get(service, service)) for service in ("postgres", "s3"))

@@ -39,7 +39,8 @@ from tiering.recovery.evidence import signers_of, store_record
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
 
-NOW, NAMES = datetime(2024, 6, 1, tzinfo=UTC), ("trades", "posts", "invoices")
+NOW = datetime(2024, 6, 1, tzinfo=UTC)
+NAMES = ("trades", "posts", "invoices")
 RUN = "0a1b2c3d-0000-4000-8000-000000000000"
 SECTIONS = {
     "backup_strategy": {"postgresql": {"full": "daily 02:00 UTC", "retention": "7d"}},
@@ -122,7 +123,8 @@ def test_map_has_the_numbers_of_explain(settings, command, visit):
         row = page.partition(f'href="datasets/{name}"')[2].partition("</tr>")[0]
         for tier in ("hot", "warm", "cold"):
             own = [unit for unit in units if unit["tier"] == tier]
-            rows, size = sum(unit["rows"] for unit in own), sum(unit["size_bytes"] for unit in own)
+            rows = sum(unit["rows"] for unit in own)
+            size = sum(unit["size_bytes"] for unit in own)
             cell = row.partition(f'data-label="{tier}"')[2].partition("<td")[0]
             assert size > 0
             assert re.findall(r'value="(\d+)"', cell) == [str(size), str(rows)]
@@ -175,7 +177,8 @@ def test_hostile_text_stays_text(own_settings, visit):
 
 @pytest.mark.slow
 def test_recovery_follows_backups_and_drills(own_settings):
-    catalogue, now = open_catalogue(own_settings), datetime.now(UTC)
+    catalogue = open_catalogue(own_settings)
+    now = datetime.now(UTC)
     with site_of(own_settings) as (site, _):
         assert "No backup yet postgresql" in read(site)
         assert "run tiering backup postgresql" in read(site)
@@ -223,7 +226,8 @@ def test_new_installation_says_what_to_do(fresh_settings):
 
 
 def test_hung_collection_blocks_no_request_and_runs_once():
-    released, calls = threading.Event(), []
+    released = threading.Event()
+    calls = []
     cached = CachedCollection(lambda now: calls.append(now) or released.wait())
     assert all(cached.refresh().wait(0).is_refreshing for _ in range(3))
     released.set()
@@ -259,7 +263,8 @@ def test_every_metric_has_one_chart_and_every_alert_is_shown():
     alerts = {(alert.name, ""): AlertState(0, 315, 1, True) for alert in ALERTS}
     poller.state = replace(poller.state, now=315, values=values, alerts=alerts)
     paths = [f"/stores/{group}?range={chosen}" for group, chosen in zip(GROUPS, [*RANGES, "x"] * 2, strict=False)]
-    pages, overview = "".join(site.get(path)[1].decode() for path in paths), read(site)
+    pages = "".join(site.get(path)[1].decode() for path in paths)
+    overview = read(site)
     assert sorted(map(html.unescape, re.findall(r'<svg [^>]*aria-label="([^"]*)', pages))) == sorted(
         m.text for m in METRICS
     )

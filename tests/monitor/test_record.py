@@ -18,7 +18,9 @@ NOW = 2_000_000.0
 @pytest.fixture
 def file(tmp_path):
     """A saved state: 25 hours of polls with gaps, and one alert that was notified."""
-    dice, history, states = random.Random(3), PollHistory(polls_max=8000), {}
+    dice = random.Random(3)
+    history = PollHistory(polls_max=8000)
+    states = {}
     for number in range(6000):
         at = NOW - (5999 - number) * 15.0
         values = {Series("storage_utilization", FULL[1]): 0.9} | ({Series("late_runs"): 2.0} if number % 7 else {})
@@ -45,7 +47,8 @@ def test_alert_state_is_dropped_after_a_long_pause(file):
 
 
 def test_unreadable_file_is_ignored(file):
-    path, whole = file[0], file[0].read_bytes()
+    path = file[0]
+    whole = file[0].read_bytes()
     dice = random.Random(5)
     for _ in range(60):
         torn = bytearray(whole[: dice.randrange(len(whole))])

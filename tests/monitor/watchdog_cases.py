@@ -137,7 +137,8 @@ def test_a_lock_on_the_iceberg_catalog_stops_the_run(fresh_settings):
 
 @pytest.mark.parametrize("words", [b"swallowed", b"BASE_BACKUP"])
 def test_a_connection_that_swallows_a_request_stops_the_run_while_its_lease_is_renewed(fresh_settings, words):
-    records, over = PlainRecords(open_backup_location(fresh_settings)), threading.Event()
+    records = PlainRecords(open_backup_location(fresh_settings))
+    over = threading.Event()
     with proxied(fresh_settings.hot_pg_url) as (proxy, url), closing(Postgres(url, "hot")) as database:
         proxy.before[words] = over.wait
         leased = lease.hold_lease(records, "a source", "first", NOW, timedelta(seconds=12))
@@ -208,7 +209,8 @@ def test_time_between_steps_does_not_count():
 
 
 def test_a_step_that_cannot_be_interrupted_is_reported_although_older_threads_use_the_store(database):
-    given_up, reports = threading.Event(), []
+    given_up = threading.Event()
+    reports = []
 
     def query():
         while not given_up.wait(0.1):

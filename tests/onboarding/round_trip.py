@@ -40,7 +40,8 @@ def round_trip(site, scale, seed):
     create_shop(site, scale)
     create_shop(site, scale, "twin", "twin")
     site.sql("VACUUM ANALYZE")
-    objects, names = set(site.sql(OBJECTS)), [_table(name) for name in WRITES]
+    objects = set(site.sql(OBJECTS))
+    names = [_table(name) for name in WRITES]
     with _writing(site, seed, days=int(360 * min(1, 2.5 * scale))) as waits:
 
         def run(*words):
@@ -72,7 +73,8 @@ def _table(name):
 @contextmanager
 def _writing(site, seed, days):
     """Run the writer in a process of its own, where it does not wait for this one's interpreter."""
-    waits, command = {}, site.directory / "command"
+    waits = {}
+    command = site.directory / "command"
     command.touch()
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         writer = pool.submit(_write, site.setting("hot_pg_url"), command, seed, days)
@@ -85,9 +87,11 @@ def _writing(site, seed, days):
 
 def _write(url, command, seed, days):
     """Insert, update and delete rows of any age. A write that finds its row is repeated on the twin."""
-    draw, waits = random.Random(seed), {}
+    draw = random.Random(seed)
+    waits = {}
     with closing(psycopg2.connect(url, options="-c TimeZone=UTC")) as connection:
-        cursor, last = connection.cursor(), {}
+        cursor = connection.cursor()
+        last = {}
         for name in WRITES:
             cursor.execute(f"SELECT max(id) FROM twin.{name}")
             [last[name]] = cursor.fetchone()
@@ -97,7 +101,8 @@ def _write(url, command, seed, days):
             except FileNotFoundError:
                 break
             name = draw.choice(list(WRITES))
-            (values, change), is_recent = WRITES[name], draw.random() < 0.5
+            (values, change) = WRITES[name]
+            is_recent = draw.random() < 0.5
             given = {
                 "id": number,
                 "at": NOW - timedelta(days=draw.uniform(0, 1 if is_recent else days)),

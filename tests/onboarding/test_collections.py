@@ -80,7 +80,8 @@ def test_a_change_stream_needs_an_acknowledgement(site):
 @pytest.fixture
 def router_url(tmp_path):
     """Start a sharded cluster whose config server is its only shard."""
-    mongod, port = find_mongod(), choose_port(set())
+    mongod = find_mongod()
+    port = choose_port(set())
     if not (mongos := mongod.with_name("mongos")).exists():
         pytest.skip("needs mongos")
     router_port = choose_port({port})
@@ -135,11 +136,13 @@ def test_a_user_who_may_not_bypass_the_validator_returns_what_is_valid(site, fre
 
 @slow
 def test_only_a_ttl_index_that_would_delete_stops_an_untier(site):
-    past, future = NOW.replace(year=2001), NOW.replace(year=3001)
+    past = NOW.replace(year=2001)
+    future = NOW.replace(year=3001)
     ends = {0: [future, past], 10: past, 11: past}
     site.fill(lambda n, at: {"at": at, "kind": "Trial", "due": future, "plan": {"end": ends.get(n, "never")}})
     site.tier()
-    leads, ttl = site.database.leads, {"expireAfterSeconds": 0}
+    leads = site.database.leads
+    ttl = {"expireAfterSeconds": 0}
     leads.create_index("unused", **ttl)
     leads.create_index("due", **ttl)
     leads.create_index("plan.end", partialFilterExpression={"kind": "trial"}, **ttl)

@@ -16,7 +16,8 @@ slow = pytest.mark.slow
 
 
 def open_with_enum(settings, directory, tier, is_partitioned=False):
-    columns, values = "s st, past st[]", "(enum_range(NULL::st))[n % 3], '{new}'"
+    columns = "s st, past st[]"
+    values = "(enum_range(NULL::st))[n % 3], '{new}'"
     site = OneTableApplication.create(
         without_mongo(settings), directory, columns, values, before=ENUM, is_partitioned=is_partitioned
     )

@@ -98,7 +98,8 @@ def test_a_natural_key_is_preferred_and_every_unique_index_is_named(site):
 
 @pytest.mark.slow
 def test_children_are_the_tables_whose_rows_are_as_old_as_their_parents(site):
-    dated, cascade = "id int PRIMARY KEY, created_at date", "ON DELETE CASCADE"
+    dated = "id int PRIMARY KEY, created_at date"
+    cascade = "ON DELETE CASCADE"
     create(
         site,
         users=(dated, "n, old"),

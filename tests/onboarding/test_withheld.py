@@ -47,7 +47,8 @@ def test_a_key_that_may_have_been_updated_removes_nothing(fresh_settings, tmp_pa
 @slow
 @pytest.mark.parametrize("is_partitioned", [False, True])
 def test_only_bad_rows_are_withheld_until_they_are_corrected_or_dropped(fresh_settings, tmp_path, is_partitioned):
-    columns, values = "a int REFERENCES users, v int", "n % 2, CASE n WHEN 2 THEN NULL WHEN 6 THEN 4 ELSE n END"
+    columns = "a int REFERENCES users, v int"
+    values = "n % 2, CASE n WHEN 2 THEN NULL WHEN 6 THEN 4 ELSE n END"
     site = open_cold(fresh_settings, tmp_path, columns, values, is_partitioned)
     site.both("DELETE FROM t WHERE a = 1; DELETE FROM users WHERE id = 1; UPDATE t SET v = id")
     site.both("ALTER TABLE t ALTER v SET NOT NULL, ADD UNIQUE (v, at)")

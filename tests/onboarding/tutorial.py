@@ -12,7 +12,8 @@ TUTORIAL = "../getting-started/existing-table"
 
 def follow_tutorial(shell, settings):
     """Run it in a shell whose directory is empty, on the hot database of `settings`."""
-    directory, texts = Path(shell.variables["PWD"]), sections(TUTORIAL)
+    directory = Path(shell.variables["PWD"])
+    texts = sections(TUTORIAL)
     first, *steps = (heading for heading in texts if commands(TUTORIAL, heading))
     url = {"postgresql://owner:password@localhost:5432/shop": settings.hot_pg_url.get_secret_value()}
     try:

@@ -18,7 +18,9 @@ from tiering.policy.parser import parse_policies
 
 TEXT = (Path(__file__).resolve().parents[2] / "deployments" / "policies.yaml").read_text(encoding="utf-8")
 STRATEGY = backups.parse_strategy(TEXT, "policies.yaml")
-FULL, INCREMENTAL, AOF = BackupKind.FULL, BackupKind.INCREMENTAL, BackupKind.AOF
+FULL = BackupKind.FULL
+INCREMENTAL = BackupKind.INCREMENTAL
+AOF = BackupKind.AOF
 HOURLY = [f"{hour:02}:00" for hour in range(24)]
 FOUR_HOURLY = HOURLY[::4]
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)

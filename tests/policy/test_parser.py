@@ -67,7 +67,8 @@ def test_shipped_file_matches_the_specified_policies() -> None:
 
 def test_overrides_change_one_dataset_only() -> None:
     policies = parse_policies(shipped(), str(FILE))
-    indicators, statements = policies.dataset("technical_indicators"), policies.dataset("financial_statements")
+    indicators = policies.dataset("technical_indicators")
+    statements = policies.dataset("financial_statements")
     assert indicators is not None
     assert statements is not None
     assert indicators.policy.warm_to_cold == Span(months=12)

@@ -91,7 +91,8 @@ def test_policy_with_a_bad_schedule_is_refused(value, message):
 def draw_cron(dice):
     def part(low, high):
         first = dice.randint(low, high - 1)
-        last, step = dice.randint(first + 1, high), dice.randint(1, high)
+        last = dice.randint(first + 1, high)
+        step = dice.randint(1, high)
         return dice.choice([str(first), str(last), f"{first}-{last}", f"{first}-{last}/{step}", f"*/{step}"])
 
     return " ".join(dice.choice(["*", ",".join(part(*ends) for _ in range(dice.randint(1, 3)))]) for ends in RANGES)
@@ -101,7 +102,8 @@ def draw_cron(dice):
 def test_standard_expressions_are_accepted_and_prefect_runs_whatever_is_accepted():
     from prefect.server.schemas.schedules import CronSchedule
 
-    dice, accepted = random.Random(choose_seed()), set()
+    dice = random.Random(choose_seed())
+    accepted = set()
     for _ in range(300):
         cron = draw_cron(dice)
         assert parse(json.dumps(cron)) == [(cron, "UTC")]

@@ -93,7 +93,8 @@ def test_older_spellings_and_suite_parameters() -> None:
 
 
 def test_rules_share_a_name_only_on_request_and_with_one_severity() -> None:
-    plain, named = {"type": BETWEEN, "kwargs": {"column": "a"}}, {"type": BETWEEN, "meta": {"rule": "sane"}}
+    plain = {"type": BETWEEN, "kwargs": {"column": "a"}}
+    named = {"type": BETWEEN, "meta": {"rule": "sane"}}
     suite = parsed(plain, plain, named, named, named | {"severity": "info"}, named | {"meta": {"rule": "row_count"}})
     rules = [f"{BETWEEN}(a)", f"{BETWEEN}(a) #2", "sane", "sane", "sane #5", "row_count #6"]
     assert [one.rule for one in suite.expectations] == rules

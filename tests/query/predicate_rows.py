@@ -15,7 +15,8 @@ from tests.query.predicates import EPOCH, MICROSECOND, Literal, float_literal, t
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Unit
 from tiering.policy.spans import unit_bounds
 
-NAN, INFINITY = float("nan"), float("inf")
+NAN = float("nan")
+INFINITY = float("inf")
 TEXTS = (
     "", " ", "a", "A", "S1", "S2", "S10", "é", "e\u0301", "💹", "\uffff", "ﬃ", "NULL", "null", "NaN", "\\N", "it's",
     "%", "_", "a\tb\n", "600519.SH", "600519.SH ", "~", "x" * 200, "x" * 200 + "y",

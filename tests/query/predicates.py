@@ -265,8 +265,10 @@ def _compared(one: Any, operator: str, other: Any) -> Truth:
     if one is None or other is None:
         return None
     if isinstance(one, float) != isinstance(other, float):
-        one, other = float(one), float(other)
-    a, b = ordered(one), ordered(other)
+        one = float(one)
+        other = float(other)
+    a = ordered(one)
+    b = ordered(other)
     return {"=": a == b, "<>": a != b, "<": a < b, "<=": a <= b, ">": a > b, ">=": a >= b}[operator]
 
 

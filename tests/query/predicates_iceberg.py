@@ -88,7 +88,8 @@ def _compare(column: Column, operator: str, literal: Literal) -> ice.BooleanExpr
 
 
 def _compare_float(name: str, operator: str, value: float) -> ice.BooleanExpression:
-    is_nan, is_number = ice.IsNaN(name), ice.And(ice.NotNull(name), ice.NotNaN(name))
+    is_nan = ice.IsNaN(name)
+    is_number = ice.And(ice.NotNull(name), ice.NotNaN(name))
     if math.isnan(value):
         return {"=": is_nan, ">=": is_nan, "<>": is_number, "<": is_number, "<=": ice.NotNull(name)}.get(
             operator, ice.AlwaysFalse()

@@ -16,11 +16,13 @@ from tiering.stores.bson.columns import document_columns
 
 
 def test_the_lake_is_streamed_past_newer_versions(tmp_path):
-    rng, file = random.Random(choose_seed()), f"{tmp_path}/unit.parquet"
+    rng = random.Random(choose_seed())
+    file = f"{tmp_path}/unit.parquet"
     dataset = load_policies(SHIPPED).dataset("news")
     key, _, time = document_columns(dataset)[:3]
     scan = DocumentScan(dataset, (key, time), (), wants_exact=False)
-    ids, days = list("abcdefghij"), [NOW + timedelta(days=day) for day in range(9)]
+    ids = list("abcdefghij")
+    days = [NOW + timedelta(days=day) for day in range(9)]
     rows = [{"_id": name, time.name: at} for name in ids for at in (*days, None)]
     ranges = [(rng.sample(ids, 3), *sorted(rng.sample(days, 2))) for _ in range(5)]
     with duckdb_connection(None) as engine:

@@ -91,7 +91,8 @@ def draw_all(source: Source, dice: random.Random) -> list[Predicate]:
 
 def by_query(source: Source, predicates: Sequence[Predicate], expected: Expected) -> None:
     """Check `query`: all predicates as columns of one result, and some as a WHERE clause."""
-    name, label = source.dataset.name, f'CAST("{source.label}" AS text)'
+    name = source.dataset.name
+    label = f'CAST("{source.label}" AS text)'
     untyped = [column.name for column in source.columns if column.kind is Kind.EXACT_TEXT]
     expressions = ", ".join(f"{lake_sql(one, untyped)} AS p{number}" for number, one in enumerate(predicates))
     compare(

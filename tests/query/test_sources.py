@@ -79,7 +79,8 @@ def test_untiered_tables_are_read_and_tierings_own_are_not(world):
            CREATE VIEW crm.bars AS TABLE hot.market_bars;
            CREATE TABLE crm.part PARTITION OF hot.market_bars FOR VALUES FROM ('2040-01-01') TO ('2040-01-02')""",
     )
-    stores, warnings = world.stores, []
+    stores = world.stores
+    warnings = []
     assert first_row(stores, "SELECT count(*) FROM market_bars a JOIN crm.market_bars b USING (symbol)") == [20]
     assert first_row(stores, "SELECT count(*) FROM positions, hot.user_configurations") == [0]
     assert first_row(stores, "SELECT * FROM market_data") == [7]

@@ -64,7 +64,8 @@ def test_the_loss_of_a_damaged_object_can_be_accepted(site):
     sweep(site, 3)
     flip_bit(site, site.lake_keys()[0])
 
-    reported, accepted = reconcile(site), reconcile(site, "--accept-loss")
+    reported = reconcile(site)
+    accepted = reconcile(site, "--accept-loss")
 
     assert [(ran.code, ran.json["lost_rows"]) for ran in (reported, accepted)] == [(3, 200)] * 2
     site.ok("untier", "visits")
@@ -97,7 +98,8 @@ def test_reconcile_replaces_a_damaged_object_from_the_vault(shared):
 
 @pytest.mark.parametrize("column", ["amount", ""], ids=["value", "page header"])
 def test_a_query_names_a_damaged_object_and_its_hint_repairs_it(shared, column):
-    before, key = totals(shared), shared.lake_keys()[0]
+    before = totals(shared)
+    key = shared.lake_keys()[0]
     shared.ok("backup", "lake", "--no-prove")
     flip_bit(shared, key, column)
 
@@ -126,7 +128,8 @@ def test_a_large_query_explains_a_parse_error_and_refuses_recorded_damage(site):
     )
     site.ok("install", "--at", NOW)
     site.move("visits", "warm-to-cold")
-    before, key = totals(site), site.lake_keys()[-1]
+    before = totals(site)
+    key = site.lake_keys()[-1]
     intact = damage.read(site, key)
     assert len(intact) > 4 << 20
 
@@ -177,7 +180,8 @@ def test_the_scrub_reads_the_least_recently_verified_objects_within_its_budget(s
     [("the vault", True), ("an older version", True), ("an older version", False), (WEST, False)],
 )
 def test_the_scrub_repairs_from_any_intact_copy(shared, source, is_deleted):
-    key, bucket = shared.lake_keys()[0], shared.setting("lake_bucket")
+    key = shared.lake_keys()[0]
+    bucket = shared.setting("lake_bucket")
     intact = damage.read(shared, key)
     if source == "the vault":
         shared.ok("backup", "lake", "--no-prove")
@@ -191,7 +195,8 @@ def test_the_scrub_repairs_from_any_intact_copy(shared, source, is_deleted):
     else:
         flip_bit(shared, key, keeps_version=source == "an older version")
 
-    planned, done = shared.tiering("scrub", "--dry-run", "--json"), shared.tiering("scrub", "--json")
+    planned = shared.tiering("scrub", "--dry-run", "--json")
+    done = shared.tiering("scrub", "--json")
 
     assert [(ran.code, ran.json["damaged"][0]["repaired_from"]) for ran in (planned, done)] == [
         (3, source),
@@ -210,7 +215,8 @@ def test_a_backup_of_a_damaged_lake_blames_the_lake(shared):
 
 @pytest.mark.slow
 def test_the_scrub_does_not_read_archived_objects(shared):
-    key, bucket = shared.lake_keys()[0], shared.setting("lake_bucket")
+    key = shared.lake_keys()[0]
+    bucket = shared.setting("lake_bucket")
     flip_bit(shared, key)
     shared.s3().put_object(Bucket=bucket, Key=key, Body=damage.read(shared, key), StorageClass="GLACIER_IR")
     report = shared.ok("scrub", "--json").json

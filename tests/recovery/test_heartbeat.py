@@ -149,7 +149,9 @@ def test_unreachable_store_delays_no_other_and_catches_up(stack: Stack) -> None:
         """A ledger that can be made unreachable."""
 
         def __init__(self, ledger: BeatLedger) -> None:
-            self.ledger, self.name, self.every = ledger, ledger.name, ledger.every
+            self.ledger = ledger
+            self.name = ledger.name
+            self.every = ledger.every
 
         def append(self, beats: list[Beat]) -> None:
             if gone.is_set():

@@ -35,7 +35,8 @@ def test_a_lost_server_is_drilled_and_recovered_with_every_row(server, fresh_set
         shop = RentedShop.create(lost_server, fresh_settings, tmp_path)
         lost_server.admin(FDW, shop.databases[0])
         shop.write_policy(POLICY.replace("subject: buyer", "subject: buyer, cold_rows: read"))
-        orders, shops = shop.tier(), shop.sql("TABLE shops")
+        orders = shop.tier()
+        shops = shop.sql("TABLE shops")
         [(password,), _] = mappings = shop.sql(MAPPINGS)
         shop.ok("backup", "lake", "--no-prove")
         assert shop.back_up()["state"] == "PROVEN"
@@ -66,7 +67,8 @@ def test_a_lost_server_is_drilled_and_recovered_with_every_row(server, fresh_set
 @follows("managed-postgresql", "Recover from a logical backup")
 def test_a_recovery_keeps_the_old_database_a_rename_and_later_holds_and_erasures(server, shop):
     shop.sql("DELETE FROM orders WHERE buyer = 'user-3' AND placed_at = %s", (days_ago(90),))  # the unit that is held
-    orders, [name] = shop.tier(), shop.databases
+    orders = shop.tier()
+    [name] = shop.databases
     shop.sql("ALTER TABLE orders RENAME amount TO total; ALTER TABLE orders ADD amount bigint")
     shop.back_up("--no-prove")
     shop.ok("erase", "--user", "user-3", "--reason", "a request")
@@ -91,7 +93,8 @@ def test_two_databases_are_drilled_and_replace_a_living_original_only_by_take_ov
     add_cold_order(shop)
     shop.ok("backup", "lake", "--no-prove")
     shop.ok("drill", "--tier", "1", "--incident", "complete_outage")
-    hot, warm = server.create_database(), server.create_database()
+    hot = server.create_database()
+    warm = server.create_database()
     assert "has 2 databases" in shop.recover(server.url(hot)).out
     shop.use(server, hot, warm)
     recovered = shop.recover().json
@@ -111,7 +114,8 @@ def test_the_sweep_keeps_what_a_dump_names_beyond_every_window(server, shop):
     shop.move("orders", "hot-to-warm", "merge", at=now)
     [(location,)] = shop.sql("SELECT location FROM tiering.trash WHERE store = 'lake'")
     assert "a logical backup may need it" in shop.ok("sweep", "--at", now + timedelta(days=60), "--json").out
-    original, copy = shop.databases[0], server.create_database()
+    original = shop.databases[0]
+    copy = server.create_database()
     shop.ok("restore", "--store", "postgresql", "--into", server.url(copy))
     shop.use(server, copy)
     assert shop.orders() == orders
@@ -136,7 +140,8 @@ def test_a_drill_finds_the_last_backup_before_a_corruption(server, shop):
 
 @follows("managed-postgresql", "After the provider's restore")
 def test_a_snapshot_of_the_provider_replaces_the_original_with_the_rows_of_its_time(server, shop):
-    orders, [name] = shop.tier(), shop.databases
+    orders = shop.tier()
+    [name] = shop.databases
     server.admin(f"CREATE DATABASE {name}_restored TEMPLATE {name} OWNER owner")
     add_cold_order(shop)
     shop.use(server, f"{name}_restored")

@@ -36,13 +36,15 @@ def test_backups_go_on_under_a_new_key_and_the_old_ones_wait_for_theirs(caplog):
         site.s3().put_object(Bucket=site.setting("lake_bucket"), Key="kept/object", Body=b"x" * 1000)
         with site.streaming():
             site.ok("backup", "postgresql", "--no-prove")
-            at, _ = site.insert(1), site.insert(2)
+            at = site.insert(1)
+            _ = site.insert(2)
         assert site.recover(at).code == 0
         drop_spare_databases(site.stack, ("prefect", "trading_warm"))
         for store in ("lake", "mongodb", "configuration"):
             site.ok("backup", store, "--no-prove")
         before_loss, _ = archive_an_article(site, 10)
-        old_key, old_objects = site.setting("backup_key"), backup_keys(site)
+        old_key = site.setting("backup_key")
+        old_objects = backup_keys(site)
 
         set_key(site, NEW_KEY)
 

@@ -62,7 +62,8 @@ def test_a_ledger_behind_mongodb_hides_no_documents_and_the_sweep_destroys_none(
     site.sweep_at_once()
     assert site.lake_keys() == objects
 
-    planned, done = reconcile(site, "--dry-run"), reconcile(site)
+    planned = reconcile(site, "--dry-run")
+    done = reconcile(site)
     assert (done.code, done.json["lost_rows"]) == (0, 0)
     assert planned.json["repairs"] == done.json["repairs"]
     assert_whole(site, "news", 50)
@@ -106,7 +107,8 @@ def test_lost_rows_are_counted_and_fail_queries_until_the_loss_is_accepted(site)
     site.add_bars(days_ago(900), 7)
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
     site.sweep_at_once()
-    [key], bucket = site.lake_keys(), site.setting("lake_bucket")
+    [key] = site.lake_keys()
+    bucket = site.setting("lake_bucket")
     data = site.s3().get_object(Bucket=bucket, Key=key)["Body"].read()
     lose_objects(site, "lake/")
 
@@ -250,7 +252,8 @@ def test_the_lake_continues_in_a_bucket_of_another_name(site):
     site.add_bars(NOW, 10)
     site.add_bars(days_ago(900), 10)
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
-    old, new = site.setting("lake_bucket"), site.setting("files_bucket")
+    old = site.setting("lake_bucket")
+    new = site.setting("files_bucket")
     for key in site.lake_keys(""):
         site.s3().copy_object(Bucket=new, Key=key, CopySource={"Bucket": old, "Key": key})
     lose_objects(site, "lake/")

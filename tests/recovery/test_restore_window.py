@@ -116,7 +116,8 @@ def test_an_object_superseded_between_two_dumps_stays_as_long_as_the_older_one(i
 def test_a_swept_object_is_taken_from_the_vault(install):
     site = install(LAKE_BACKUPS)
     sweep(site, 3)
-    before, original = totals(site), site.lake_keys()[0]
+    before = totals(site)
+    original = site.lake_keys()[0]
     site.ok("backup", "lake", "--no-prove")
     with undone.in_postgres(site):
         delete(site)
@@ -139,7 +140,8 @@ def test_a_substitution_is_reported_with_the_rows_that_differ(install):
         delete(site)
         site.destroy_object(original)
 
-    planned, done = reconcile(site, "--dry-run"), reconcile(site)
+    planned = reconcile(site, "--dry-run")
+    done = reconcile(site)
 
     assert [(ran.code, ran.json["lost_rows"]) for ran in (planned, done)] == [(3, DELETED)] * 2
     assert "100 rows lost or changed" in done.err

@@ -32,7 +32,9 @@ def timeline_of(site):
 def test_a_second_recovery_reaches_a_time_on_the_abandoned_timeline(site):
     with site.streaming():
         back_up(site)
-        too_early, wanted, _ = site.insert(1), site.insert(2), site.insert(3)
+        too_early = site.insert(1)
+        wanted = site.insert(2)
+        _ = site.insert(3)
     [(unarchived,)] = site.sql("SELECT clock_timestamp()")
     assert site.recover(too_early).code == 0
     back_up(site)  # before the stream has seen this timeline
@@ -69,7 +71,8 @@ def test_a_backup_of_a_side_copy_never_becomes_latest(site):
     drop_spare_databases(site.stack, ("prefect", "trading_warm"))
     with site.streaming():
         [own] = back_up(site, "--json").json["backups"]
-        early, _ = site.insert(1), site.insert(2)
+        early = site.insert(1)
+        _ = site.insert(2)
     with site.side_copy(early) as copy:
         stray = copy.tiering("backup", "postgresql", "--no-prove")
         restored = site.directory / "latest" / "data"
@@ -91,7 +94,8 @@ def test_a_copy_made_by_other_tools_does_not_displace_the_primary(site):
     with site.streaming():
         back_up(site)
         site.insert(1)
-        promoted, twin = clone(site, "promoted"), clone(site, "twin")
+        promoted = clone(site, "promoted")
+        twin = clone(site, "twin")
         site.insert(2)
     (promoted / "recovery.signal").touch()
     (promoted / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
@@ -116,7 +120,8 @@ def test_a_recovered_server_keeps_no_recovery_settings_and_gets_a_standby(site):
         with site.streaming():
             if row == 1:
                 back_up(site)
-            at, _ = site.insert(row), site.insert(row + 1)
+            at = site.insert(row)
+            _ = site.insert(row + 1)
         assert site.recover(at).code == 0
 
     left = site.sql("SELECT name, setting FROM pg_file_settings WHERE sourcefile !~ '(stack|postgresql)[.]conf$'")

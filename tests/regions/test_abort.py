@@ -25,7 +25,8 @@ from tiering.regions.switchover import IncumbentRegion
 from tiering.stores.operators.port import NotPromoted
 from tiering.stores.ports import ObjectStat
 
-NOW, POLICY = datetime(2026, 12, 21, tzinfo=UTC), RegionPolicy("east", ("west",), "north")
+NOW = datetime(2026, 12, 21, tzinfo=UTC)
+POLICY = RegionPolicy("east", ("west",), "north")
 STORE = "postgresql/main"
 HISTORIES = 150
 
@@ -38,7 +39,9 @@ class Scheduler:
     """Runs processes one at a time. At each request, it may switch to another or kill the running one."""
 
     def __init__(self, choice):
-        self.choice, self.turns, self.current = choice, [], None
+        self.choice = choice
+        self.turns = []
+        self.current = None
         self.switches = choice.choice([0.01, 0.05, 0.3])
 
     def run(self, *programs):
@@ -72,7 +75,8 @@ class Scheduler:
 
 class Bucket:
     def __init__(self, point):
-        self.point, self.objects = point, {}
+        self.point = point
+        self.objects = {}
 
     def put(self, name, data):
         self.point()
@@ -101,7 +105,8 @@ class SimulatedRegions:
 
     def __init__(self, choice):
         self.scheduler = Scheduler(choice)
-        self.point, self.refuses = self.scheduler.point, lambda: choice.random() < 0.5
+        self.point = self.scheduler.point
+        self.refuses = lambda: choice.random() < 0.5
         self.lease = RegionLease(Bucket(self.point), {name: Bucket(self.point) for name in ("east", "west")})
         self.is_fenced = self.is_requested = self.is_promoted = False
         self.fencings = 0
@@ -140,7 +145,8 @@ class SimulatedRegions:
         return Failover(POLICY, "west", self.status, self.lease, lambda _: None, lambda *_: None)
 
     def switch(self):
-        one, incumbent = self.failover(), IncumbentRegion({STORE: self.block_writes}, {}, {})
+        one = self.failover()
+        incumbent = IncumbentRegion({STORE: self.block_writes}, {}, {})
         one.run(one.plan(), Candidate({STORE: self.promote}, []), "Ada", NOW, incumbent)
 
     def abort(self):

@@ -37,7 +37,8 @@ def test_two_failovers_in_a_row_leave_one_writer_and_count_what_is_lost(campaign
 @pytest.mark.slow
 def test_standby_that_requires_a_missing_synchronous_replica_cannot_take_over(campaign):
     pair = campaign.pair
-    failover, copy = open_failover(pair.settings, POLICY, pair.follower, print), pair.stacks[pair.follower]
+    failover = open_failover(pair.settings, POLICY, pair.follower, print)
+    copy = pair.stacks[pair.follower]
     execute(copy, "ALTER SYSTEM SET synchronous_standby_names = 'gone'", "SELECT pg_reload_conf()")
     (refusal,) = wait_until(lambda: failover.plan().refusals)
     assert "its commits would wait for gone" in refusal

@@ -27,8 +27,10 @@ from tiering.regions.stores.fence import PostgresFence
 from tiering.regions.stores.witness import PlainRecords
 
 NOW = datetime(2026, 12, 21, 2, tzinfo=UTC)
-EAST, WEST = "us-east-1", "us-west-2"
-OPEN, SHUT = "open", "shut"
+EAST = "us-east-1"
+WEST = "us-west-2"
+OPEN = "open"
+SHUT = "shut"
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,8 @@ def start_guard(directory: Path) -> multiprocessing.process.BaseProcess:
 
 @pytest.mark.slow
 def test_hung_guard_does_not_cause_split_brain(tmp_path: Path) -> None:
-    guard, lease = start_guard(tmp_path), lease_in(tmp_path)
+    guard = start_guard(tmp_path)
+    lease = lease_in(tmp_path)
     assert guard.pid
     try:
         wait_until(lambda: state(tmp_path) == OPEN)
@@ -195,7 +198,8 @@ def test_guard_paused_after_a_renewal_does_not_unfence(tmp_path: Path) -> None:
 
 
 def test_watchdog_is_armed_before_unfencing_and_disarmed_after_fencing(tmp_path: Path) -> None:
-    config, fences = config_of(tmp_path), []
+    config = config_of(tmp_path)
+    fences = []
     guard = LeaseGuard(config, lambda until: fences.append(state(tmp_path)))
     config.fence()
     guard.check()
@@ -217,7 +221,8 @@ def server() -> Iterator[Stack]:
 @pytest.mark.slow
 def test_fenced_server_rejects_writes_from_old_and_new_sessions(server: Stack) -> None:
     settings = server.settings()
-    url, fence = settings.hot_pg_url.get_secret_value(), PostgresFence("postgresql/main", settings.hot_pg_url)
+    url = settings.hot_pg_url.get_secret_value()
+    fence = PostgresFence("postgresql/main", settings.hot_pg_url)
 
     def writes() -> bool:
         with closing(psycopg2.connect(url)) as connection, connection, connection.cursor() as cursor:

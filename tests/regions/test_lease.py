@@ -23,7 +23,9 @@ from tiering.stores.epochs import CLOSED, HELD, RecordStore
 from tiering.stores.objects.s3 import S3Objects
 
 NOW = datetime(2026, 12, 21, 2, tzinfo=UTC)
-EAST, WEST, NORTH = "us-east-1", "us-west-2", "eu-north-1"
+EAST = "us-east-1"
+WEST = "us-west-2"
+NORTH = "eu-north-1"
 SHORT = timedelta(seconds=2)
 
 
@@ -117,7 +119,8 @@ def test_one_of_many_concurrent_takers_gets_the_epoch(
         first = contested.take(EAST, NOW)
         contested.revoke(first, EAST)
         contested.confirm_fenced(first)
-        start, won = threading.Barrier(len(regions)), []
+        start = threading.Barrier(len(regions))
+        won = []
 
         def contend(
             region: str, lease: RegionLease = contested, start: threading.Barrier = start, won: list[Tenure] = won

@@ -90,7 +90,8 @@ def test_backups_are_mirrored_between_the_backup_locations_of_the_regions(fresh_
         pairs = [mirror.pair for mirror in open_mirrors(settings, "us-east-1", "us-west-2")]
         return [(pair.source.location(""), pair.target.bucket) for pair in pairs if pair.name == "backups"]
 
-    ours, theirs = fresh_settings.backup_bucket, fresh_settings.files_bucket
+    ours = fresh_settings.backup_bucket
+    theirs = fresh_settings.files_bucket
     endpoint = {
         "backup_s3_url": fresh_settings.s3_url,
         "backup_s3_access_key": fresh_settings.s3_access_key.get_secret_value(),
@@ -103,7 +104,8 @@ def test_backups_are_mirrored_between_the_backup_locations_of_the_regions(fresh_
 
 
 def test_regions_may_share_backups_only_at_a_separate_endpoint(tmp_path) -> None:
-    east, west = RegionSettings(s3_url="https://east.example"), RegionSettings(s3_url="https://west.example")
+    east = RegionSettings(s3_url="https://east.example")
+    west = RegionSettings(s3_url="https://west.example")
     third = {"backup_s3_url": "https://third.example", "backup_s3_access_key": SecretStr("key")}
     assert unmirrored_reason("backups", east.model_copy(update=third), west.model_copy(update=third)) == ""
     assert "the primary's" in unmirrored_reason("backups", east, east)
@@ -155,7 +157,8 @@ def test_appended_objects_are_copied_without_a_full_listing(pair: BucketPair) ->
 def test_deletion_waits_for_the_undo_window_and_is_cancelled_by_a_restore(pair: BucketPair) -> None:
     for key in ("a", "b", "c"):
         put(pair.source, key)
-    patient, at_once = BucketMirror(pair, DAY, None), BucketMirror(pair, timedelta(0), None)
+    patient = BucketMirror(pair, DAY, None)
+    at_once = BucketMirror(pair, timedelta(0), None)
     patient.catch_up()
     pair.source.delete(["a", "b"])
     patient.catch_up()
@@ -220,7 +223,8 @@ def test_cut_link_only_delays_the_mirror(pair: BucketPair) -> None:
         for key in keys:
             put(pair.source, key, key.encode() * 1000)
         cut = BucketMirror(replace(pair, target=replace(pair.target, endpoint_url=proxy.url)), DAY, None)
-        stop, troubles = threading.Event(), []
+        stop = threading.Event()
+        troubles = []
         with proxy.fault(Fault("up", after_bytes=40_000, times=12)) as fault:
             worker = threading.Thread(target=cut.run, args=(stop, troubles.append))
             worker.start()
@@ -235,7 +239,8 @@ def test_cut_link_only_delays_the_mirror(pair: BucketPair) -> None:
 
 def test_a_region_that_is_not_the_primary_copies_nothing(pair: BucketPair) -> None:
     put(pair.source, "a")
-    checked, stop = threading.Event(), threading.Event()
+    checked = threading.Event()
+    stop = threading.Event()
 
     def may_run(*_: float) -> bool:
         checked.set()

@@ -28,9 +28,13 @@ from tiering.stores.objects.ownership import refusal_reason
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import open_stores
 
-HOUR, MONTH, DAY = 3600, 30 * 86_400, timedelta(days=1)
-PUT_USD, GET_USD = 0.005 / 1000, 0.0004 / 1000
-ANY_TIME, OURS = datetime(9999, 1, 1, tzinfo=UTC), "123456789012"
+HOUR = 3600
+MONTH = 30 * 86_400
+DAY = timedelta(days=1)
+PUT_USD = 0.005 / 1000
+GET_USD = 0.0004 / 1000
+ANY_TIME = datetime(9999, 1, 1, tzinfo=UTC)
+OURS = "123456789012"
 NO_BUCKETS = b"<ListAllMyBucketsResult><Buckets/></ListAllMyBucketsResult>"
 NOWHERE = "postgresql://nobody@127.0.0.1:1/trading"
 
@@ -61,7 +65,8 @@ class RegionFiles:
     """The files of three regions, of which east and west name their buckets. Buckets with default names exist too."""
 
     def __init__(self, moto, directory):
-        self.url, self.directory = moto.url, directory
+        self.url = moto.url
+        self.directory = directory
         uses = ("lake", "files", "backup")
         self.east, self.west = ({use: bucket(moto) for use in uses} for _ in range(2))
         self.default = {use: bucket(moto, f"tiering-{use}") for use in (*uses, "witness")}
@@ -161,7 +166,8 @@ def test_storage_classes_are_copied_and_followed(moto, versioned):
 
 
 def test_target_without_storage_classes_gets_the_object(moto):
-    source, target = bucket(moto), bucket(moto)
+    source = bucket(moto)
+    target = bucket(moto)
     put(source, "a", "GLACIER_IR")
     refusal = Answer(400, b"<Error><Code>InvalidStorageClass</Code></Error>")
     with http_proxy(moto.url, lambda request: refusal if "x-amz-storage-class" in request.headers else None) as url:
@@ -172,7 +178,8 @@ def test_target_without_storage_classes_gets_the_object(moto):
 
 
 def test_archived_object_is_reported_once_and_copied_after_its_restore(moto):
-    source, target = bucket(moto), bucket(moto)
+    source = bucket(moto)
+    target = bucket(moto)
     put(source, "a", "DEEP_ARCHIVE")
     mirror = BucketMirror(BucketPair("lake", "west", source, target), DAY, None)
     for _ in range(3):
@@ -193,7 +200,8 @@ def test_folders_of_the_lake_are_not_polled(moto):
             if self.count == 5:
                 self.set()
 
-    source, paths = bucket(moto), []
+    source = bucket(moto)
+    paths = []
     put(source, "lake/bars/1")
     with http_proxy(moto.url, lambda request: paths.append(request.path)) as url:
         BucketMirror(BucketPair("lake", "west", replace(source, endpoint_url=url), bucket(moto)), DAY, None).run(
@@ -204,7 +212,8 @@ def test_folders_of_the_lake_are_not_polled(moto):
 
 
 def test_long_interval_is_the_default_only_on_aws(site):
-    here, regions = site.east["lake"], read_regions(load_settings())
+    here = site.east["lake"]
+    regions = read_regions(load_settings())
     on_aws = replace(here, endpoint_url="https://s3.us-west-2.amazonaws.com")  # no client is created for it
     delays = [open_mirror(regions, BucketPair("lake", "west", here, there)).delay_max for there in (here, on_aws)]
     assert delays == [timedelta(seconds=4), timedelta(hours=1)]
@@ -220,7 +229,10 @@ class Meter:
     """Prices every request at AWS's list prices, and gives objects the times of a simulated clock."""
 
     def __init__(self, site):
-        self.site, self.now, self.usd, self.written = site, float(int(time.time())), {}, {}
+        self.site = site
+        self.now = float(int(time.time()))
+        self.usd = {}
+        self.written = {}
 
     def __call__(self, request):
         name, _, key = request.path[1:].partition("?")[0].partition("/")
@@ -240,7 +252,9 @@ class Meter:
 
     def run(self, mirrors, seconds, use="", writes=()):
         """Run the mirrors, and write keys at their offsets. Return the monthly cost by use, and the longest delay."""
-        began, due, todo = self.now, dict.fromkeys(mirrors, self.now), list(writes)
+        began = self.now
+        due = dict.fromkeys(mirrors, self.now)
+        todo = list(writes)
         self.usd.clear()
         while (at := due[mirror := min(due, key=due.get)]) < began + seconds:
             while todo and began + todo[0][0] <= at:

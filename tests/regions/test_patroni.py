@@ -117,8 +117,10 @@ def test_slot_of_the_archive_survives_a_restart_until_it_is_released(clusters, f
     def verdicts():
         return [remark.verdict for remark in check_replication(load_settings()) if remark.topic == "slot"]
 
-    east, stop = clusters[0], threading.Event()
-    api, server = f"http://tiering:{PASSWORD}@127.0.0.1:{east.api_port}", WalServer(east.database.url)
+    east = clusters[0]
+    stop = threading.Event()
+    api = f"http://tiering:{PASSWORD}@127.0.0.1:{east.api_port}"
+    server = WalServer(east.database.url)
     urls = dict.fromkeys(("hot_pg_url", "warm_pg_url"), east.database.url)
     for name, value in environment(fresh_settings.model_copy(update=urls)).items():
         monkeypatch.setenv(name, value)

@@ -28,7 +28,8 @@ from tiering.settings import load_settings
 
 pytestmark = pytest.mark.slow
 
-READ_ONLY, RELOAD = "default_transaction_read_only", "SELECT pg_reload_conf()"
+READ_ONLY = "default_transaction_read_only"
+RELOAD = "SELECT pg_reload_conf()"
 
 
 class Killed(BaseException):
@@ -158,7 +159,8 @@ def test_refused_promotion_is_aborted(pair):
 def test_promotion_with_an_unknown_result_is_aborted_only_once_its_server_is_off(pair):
     with pytest.raises(Killed):
         run(pair, {f"{Step.DRAINED}:": die})
-    one, phrase = failover(pair), f"{pair.leader} stays primary and {pair.follower} will not accept writes"
+    one = failover(pair)
+    phrase = f"{pair.leader} stays primary and {pair.follower} will not accept writes"
     with open_candidate(pair.settings, POLICY, pair.follower) as candidate, pytest.raises(Killed):
         one.run(one.plan(), replace(candidate, promote={"postgresql/main": die}), "Ada", datetime.now(UTC))
     assert abort(pair, phrase).code == 1
@@ -170,7 +172,8 @@ def test_promotion_with_an_unknown_result_is_aborted_only_once_its_server_is_off
 
 
 def test_person_fences_and_promotes_a_managed_database(pair):
-    old, new = pair.stacks[pair.leader], pair.stacks[pair.follower]
+    old = pair.stacks[pair.leader]
+    new = pair.stacks[pair.follower]
     writer = Writer(Rows(old))
     writer.await_writes(5)
 

@@ -23,7 +23,8 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
             world.insert_day(days_ago(days))
         for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
             world.run(transition)
-        before, later = world.rows(), add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1)
+        before = world.rows()
+        later = add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1)
         mirrored = replace(world.stores.objects, bucket=fresh_settings.files_bucket)
         away = replace(mirrored, endpoint_url="http://127.0.0.1:9", timeout_seconds=1)
         superseded = {item.location for item in world.stores.ledger.trash("market_bars")}

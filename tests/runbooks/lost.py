@@ -61,7 +61,8 @@ def new_directory():
 
 def wait_archived(site):
     """Wait until everything that has been written so far can be restored, and return that time."""
-    now, catalogue = datetime.now(UTC), open_catalogue(load_recovery_settings(site.directory / ".env"))
+    now = datetime.now(UTC)
+    catalogue = open_catalogue(load_recovery_settings(site.directory / ".env"))
     for store in (StoreName.POSTGRESQL, StoreName.MONGODB):
         wait_until(lambda store=store: backups_of(catalogue, store, "main").window().ends > now, f"archive of {store}")
     return now
@@ -69,7 +70,8 @@ def wait_archived(site):
 
 def live_and_lose(parent):
     """Run an installation under `parent` with its backups beside it, then kill and delete it."""
-    site, backups = Installation(parent / "old"), parent / "backups"
+    site = Installation(parent / "old")
+    backups = parent / "backups"
     site.directory.mkdir()
     (site.directory / "uploads").mkdir()
     (site.directory / "uploads" / "report.txt").write_text("kept")

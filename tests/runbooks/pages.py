@@ -103,7 +103,8 @@ def commands(page, heading):
 
 def split(block):
     """Split shell text into commands. Quotes, here-documents and a final backslash or operator continue a line."""
-    found, text = [], ""
+    found = []
+    text = ""
     for line in block.splitlines():
         text += line + "\n"
         if here := re.match(r"[^\n]*<<'?(\w+)'?\n", text):

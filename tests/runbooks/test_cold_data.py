@@ -23,7 +23,8 @@ def test_range_is_rehydrated_by_the_command_and_by_the_flow(served_site):
     def warm_days():
         return site.sql("SELECT to_char(ts AT TIME ZONE 'UTC', 'MM-DD'), count(*) FROM warm.market_bars GROUP BY 1")
 
-    site, shell = served_site, Shell(served_site.directory)
+    site = served_site
+    shell = Shell(served_site.directory)
     site.add_bars(NOW, 1)
     add_cold_day(site, 2022, 1, 3)
     add_cold_day(site, 2022, 4, 1)
@@ -63,7 +64,9 @@ def test_archived_files_are_restored_in_each_way(served_site):
         listed = site.ok("objects", "list", "--dataset", "chart_images", "--json").json["objects"]
         return {one["location"].split("/", 3)[3]: (one["storage_class"], one["restore_state"]) for one in listed}
 
-    site, shell, now = served_site, Shell(served_site.directory), datetime.now(UTC)
+    site = served_site
+    shell = Shell(served_site.directory)
+    now = datetime.now(UTC)
     begin = {"2024-01-01": f"{now - timedelta(days=1):%Y-%m-%d}"}
     month = begin | {"2024-02-01": f"{now + timedelta(days=2):%Y-%m-%d}"}
     site.add_bars(NOW, 1)

@@ -53,7 +53,9 @@ def backups_since(site, since):
 
 @follows("lost-machine", "Rebuild", "Verification")
 def test_the_runbook_leads_from_nothing_to_a_running_platform(machine, lost):
-    shell, site, began = Shell(machine / "new", prepared=False), Installation(machine / "new"), datetime.now(UTC)
+    shell = Shell(machine / "new", prepared=False)
+    site = Installation(machine / "new")
+    began = datetime.now(UTC)
     shell.follow("lost-machine", "Rebuild", only=slice(2), fill=kit_of(machine, lost))
     assert not list(site.directory.iterdir()), "the dry run has written something"
 
@@ -81,7 +83,8 @@ def test_the_runbook_leads_from_nothing_to_a_running_platform(machine, lost):
 
 
 def test_a_killed_rebuild_to_an_earlier_point_continues(machine, lost):
-    shell, site = shell_with_kit(machine, lost), Installation(machine / "new")
+    shell = shell_with_kit(machine, lost)
+    site = Installation(machine / "new")
     words = ["rebuild", "--to", lost.earlier.isoformat(), "--no-start"]
     stack = site.directory / ".stack"
     for sign in ("restoring/postgres/postmaster.pid", "mongo/has-user"):
@@ -104,7 +107,9 @@ def test_a_killed_rebuild_to_an_earlier_point_continues(machine, lost):
 
 
 def test_an_empty_stack_that_was_backed_up_after_the_loss_is_not_rebuilt(machine, lost):
-    shell, site, empty = shell_with_kit(machine, lost), Installation(machine / "new"), Installation(machine / "empty")
+    shell = shell_with_kit(machine, lost)
+    site = Installation(machine / "new")
+    empty = Installation(machine / "empty")
     empty.directory.mkdir()
     kit = f"TIERING_BACKUP_DIR={machine / 'backups'}\nTIERING_BACKUP_KEY={lost.key}\n"
     empty.set_policy()
@@ -142,7 +147,8 @@ def test_lost_rows_are_counted_and_the_rest_is_back(machine, lost):
 
 
 def test_external_servers_are_filled_if_they_are_empty(machine, lost):
-    shell, site = shell_with_kit(machine, lost), Installation(machine / "new")
+    shell = shell_with_kit(machine, lost)
+    site = Installation(machine / "new")
     with Stack(machine / "servers" / ".stack", {"mongo", "s3"}) as servers, MongoClient(servers.mongo.url("")) as mongo:
         given = {name: value for name, value in servers.variables().items() if "MONGO" in name or "_S3_" in name}
         shell.variables |= given
@@ -159,7 +165,8 @@ def test_external_servers_are_filled_if_they_are_empty(machine, lost):
 
 
 def test_bad_input_is_refused_before_anything_is_written(machine, lost):
-    shell, new = shell_with_kit(machine, lost), machine / "new"
+    shell = shell_with_kit(machine, lost)
+    new = machine / "new"
     assert "is recoverable from" in shell.run("tiering rebuild --to 2020-01-01T00:00Z --no-start", code=2).err
     external = "postgresql://me@127.0.0.1:1/mine"
     shell.run(f"export TIERING_HOT_PG_URL={external}")
@@ -173,7 +180,8 @@ def test_bad_input_is_refused_before_anything_is_written(machine, lost):
 
 @follows("lost-region", "Restore the configuration and PostgreSQL", "Restore the other stores", "Verification")
 def test_the_runbook_for_own_servers_leads_to_working_stores(machine, lost):
-    shell, site = Shell(machine / "new", prepared=False), Installation(machine / "new")
+    shell = Shell(machine / "new", prepared=False)
+    site = Installation(machine / "new")
     servers = Stack(machine / "servers" / ".stack", {"postgres", "mongo", "redis", "s3"})
     places = kit_of(machine, lost) | {"/srv/pg/data": servers.directory / "postgres"}
     shell.follow("lost-region", "Restore the configuration and PostgreSQL", fill=places)

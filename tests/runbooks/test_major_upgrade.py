@@ -42,7 +42,8 @@ def server():
         pytest.skip("PostgreSQL 15 is not installed here")
     with new_directory() as directory, ExitStack() as cleanup:
         chown_to_nobody([directory])
-        shell, port = Shell(directory, prepared=False), choose_port(set())
+        shell = Shell(directory, prepared=False)
+        port = choose_port(set())
         shell.run(f"{AS_OWNER}{programs}/initdb -D 15 --username postgres --encoding UTF8 --locale C.UTF-8 --no-sync")
         with (directory / "15" / "postgresql.auto.conf").open("a") as file:
             file.write(f"port = {port}\nunix_socket_directories = '{directory}'\ntrack_commit_timestamp = on\n")
@@ -62,7 +63,8 @@ def server():
     "Restore to before the upgrade",
 )
 def test_the_guide_keeps_the_cold_rows_and_the_backups_of_both_versions(server, fresh_settings, tmp_path):
-    site, shell = Installation.configured(fresh_settings, tmp_path), Shell(tmp_path, prepared=False)
+    site = Installation.configured(fresh_settings, tmp_path)
+    shell = Shell(tmp_path, prepared=False)
     kept = [line for line in (tmp_path / ".env").read_text().splitlines() if "_PG_URL" not in line]
     own = [f"TIERING_{tier}_PG_URL={server.url}" for tier in ("HOT", "WARM")] + ["TIERING_POLICIES=policies.yaml"]
     (tmp_path / ".env").write_text("\n".join(kept + own) + "\n")

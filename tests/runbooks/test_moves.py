@@ -27,7 +27,8 @@ def unit(site, name="market_bars/2024-01-05"):
 
 @follows("late-rows", "Diagnosis", "Resolution")
 def test_late_rows_are_merged_by_the_flow_and_by_the_command(served_site):
-    site, shell = served_site, Shell(served_site.directory)
+    site = served_site
+    shell = Shell(served_site.directory)
     site.add_bars(NOW, 1)
     site.add_bars(DAY, 10)
     site.move("market_bars", "hot-to-warm")
@@ -61,7 +62,8 @@ def interrupt_export(site):
 
 @follows("stuck-unit", "Diagnosis", "Resolution")
 def test_unit_leased_by_a_dead_client_moves_after_its_backend_is_terminated(served_site):
-    site, shell = served_site, Shell(served_site.directory)
+    site = served_site
+    shell = Shell(served_site.directory)
     site.add_bars(NOW, 1)
     site.add_bars(DAY, 10)
     site.move("market_bars", "hot-to-warm")
@@ -94,7 +96,8 @@ def test_unit_leased_by_a_dead_client_moves_after_its_backend_is_terminated(serv
 @pytest.mark.slow
 @follows("full-disk-or-bucket", "A nearly full disk")
 def test_a_table_on_a_nearly_full_disk_gets_smaller(fresh_settings, tmp_path):
-    shop, size = OrdersInstallation.open(fresh_settings, tmp_path), "SELECT pg_total_relation_size('events')"
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    size = "SELECT pg_total_relation_size('events')"
     shop.set_policy(("hot_to_warm: 3mo, compression: 3mo, ", ""), ("window: 1d", "window: 0h, disk_budget: 1MB"))
     [(first_size,)] = shop.own(size)
     Shell(shop.directory).follow("full-disk-or-bucket", "A nearly full disk")

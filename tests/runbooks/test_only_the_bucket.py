@@ -58,7 +58,8 @@ def lost(fresh_settings, stack, tmp_path):
 @follows("only-the-bucket", "1. Create the tables", "2. Take the bucket over", "3. Reconcile", "4. Bring the rows back")
 def test_rows_come_back_from_the_bucket_with_their_columns_and_sequences(lost):
     site, rows = lost
-    shell, count = Shell(site.directory), ("query", "SELECT count(*) FROM page_views")
+    shell = Shell(site.directory)
+    count = ("query", "SELECT count(*) FROM page_views")
     schema = f"CREATE TABLE page_views (tags text[], {COLUMNS}, total numeric, channel text DEFAULT 'web')"
     (site.directory / "schema.sql").write_text(schema)
     shell.follow(PAGE, "1. Create the tables")

@@ -116,7 +116,8 @@ def test_shorter_hot_age_is_previewed_applied_and_recorded(platform, tmp_path):
 
 @follows("lost-key", "Diagnosis", "The key is lost and the primary is intact", "Remove the unreadable backups")
 def test_backups_and_drills_go_on_after_a_lost_key(platform):
-    shell, lost = Shell(platform.directory), "The key is lost and the primary is intact"
+    shell = Shell(platform.directory)
+    lost = "The key is lost and the primary is intact"
     [generated] = shell.follow("lost-key", lost, only="urandom")
     set_key(platform, generated.out.strip())
     shell = Shell(platform.directory)

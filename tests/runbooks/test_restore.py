@@ -34,7 +34,8 @@ def site():
 
 @follows("server-down", "Diagnosis", "Resolution")
 def test_a_server_that_is_down_is_found_and_started(site):
-    shell, stack = Shell(site.directory), Stack(site.directory / ".stack")
+    shell = Shell(site.directory)
+    stack = Stack(site.directory / ".stack")
     stack.kill("redis-6")
 
     status, *_ = shell.follow("server-down", "Diagnosis", codes={"stack status": 1})
@@ -48,7 +49,8 @@ def test_a_server_that_is_down_is_found_and_started(site):
 
 @follows("restore", "Diagnosis", "Restore to a separate server", "Recover production", "Verify and resume")
 def test_wrong_data_is_found_and_production_is_recovered(site):
-    shell, now = Shell(site.directory), datetime.now(UTC)
+    shell = Shell(site.directory)
+    now = datetime.now(UTC)
     site.add_bars(now, 1)
     site.add_bars(now - timedelta(days=1000), 2)
     site.add_articles(now, 1)

@@ -28,8 +28,10 @@ from tiering.embedded.progress import WaitProgress
 PROJECT = Path(__file__).parents[2]
 CODE = ("tiering", "tasks", "flows", "deployments", "tests", "benchmarks", "prefect.yaml", "constraints.txt")
 SUFFIXES = (".py", ".sql", ".yaml", ".json", ".txt")
-SMALL, FULL = "small", "full"
-CPU_SECONDS_MAX, FULL_CPU_SECONDS_MAX = 3600.0, 12 * 3600.0
+SMALL = "small"
+FULL = "full"
+CPU_SECONDS_MAX = 3600.0
+FULL_CPU_SECONDS_MAX = 12 * 3600.0
 """A group that uses more is in an endless loop. The longest needs about 1,200, and machines differ threefold."""
 
 IDLE_SECONDS_MAX = 300.0
@@ -77,7 +79,8 @@ class Run:
     def results(self) -> Iterator[Result]:
         """Yield the result of every group: the saved ones of an interrupted run, then the others as they end."""
         options = hashlib.sha256(repr((list(self.commands), self.size, self.seed)).encode()).hexdigest()
-        file, code = self.out.with_suffix(f".{options[:8]}.resume"), hash_code(self.code)
+        file = self.out.with_suffix(f".{options[:8]}.resume")
+        code = hash_code(self.code)
         state = self._load(file, code)
         self.seed, done = state["seed"], [Result(**saved) for saved in state["results"]]
         say(f"{len(self.commands)} groups, size {self.size}, seed {self.seed}")
@@ -105,10 +108,12 @@ class Run:
 
     def _run(self, name: str, seed: int) -> Result:
         """Run one group with a temporary directory of its own; leave neither that nor any process behind."""
-        began, used = time.monotonic(), _cpu_seconds()
+        began = time.monotonic()
+        used = _cpu_seconds()
         with tempfile.TemporaryDirectory(prefix="tiering-", ignore_cleanup_errors=True) as directory:
             Path(directory).chmod(0o711)  # under root, PostgreSQL runs as nobody
-            rows, log = Path(directory, "rows.json"), Path(directory, "log")
+            rows = Path(directory, "rows.json")
+            log = Path(directory, "log")
             with log.open("ab") as output, log.open(errors="replace") as tail:
                 # In its own session, so that Ctrl-C reaches only us and is not recorded as the group's failure.
                 child = subprocess.Popen(
@@ -180,7 +185,8 @@ def hash_code(project: Path) -> str:
 
 def describe_cost(results: Sequence[Result]) -> str:
     """Add up the wall-clock time and the CPU seconds of groups, their servers included."""
-    seconds, cpu_seconds = sum(one.seconds for one in results), sum(one.cpu_seconds for one in results)
+    seconds = sum(one.seconds for one in results)
+    cpu_seconds = sum(one.cpu_seconds for one in results)
     return f"{seconds:,.0f} s, {cpu_seconds:,.0f} CPU seconds"
 
 

@@ -67,7 +67,9 @@ async def count_up(access: Access, users: list[str], until: asyncio.Event) -> di
 async def busy(access: Access) -> AsyncIterator[dict[str, int]]:
     """Run users during the block. Yield their last written values, which are complete after the block."""
     await until_values_are_taken(access)
-    users, until, acknowledged = [f"u-{number}" for number in range(USERS)], asyncio.Event(), dict[str, int]()
+    users = [f"u-{number}" for number in range(USERS)]
+    until = asyncio.Event()
+    acknowledged = dict[str, int]()
     players = [asyncio.create_task(count_up(access, users[begin::3], until)) for begin in range(3)]
     await asyncio.sleep(0)
     yield acknowledged
@@ -118,7 +120,8 @@ def test_external_redis_is_unsupported(stack: Stack) -> None:
 def test_master_is_drained(settings: Settings, url: SecretStr) -> None:
     """Clients see no error and lose nothing. An interrupted migration is finished first."""
     masters = read_topology(url).masters
-    giver, takers = masters[-1], masters[:2]
+    giver = masters[-1]
+    takers = masters[:2]
     abandon_migration(url, 16_000, giver, takers[0])
     leave_migrating(url, 3, masters[0], masters[1])
     assert [slot for slot, *_ in unfinished_migrations(url, read_topology(url))] == [16_000]

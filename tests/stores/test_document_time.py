@@ -26,7 +26,8 @@ from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.indexes import dataset_indexes
 
-TICK, HOUR = timedelta(microseconds=1), timedelta(hours=1)
+TICK = timedelta(microseconds=1)
+HOUR = timedelta(hours=1)
 CODEC = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS, unicode_decode_error_handler="replace")
 SCALES = {"epoch_seconds": 10**6, "epoch_millis": 1000, "epoch_micros": 1}
 CENTRES = [
@@ -84,7 +85,8 @@ def draw_text(rng, dataset):
     offset = rng.choice([None, None, 0, 480, -300, 345, 840, -720, 959, -959])
     local = draw_time(rng).astimezone(timezone(timedelta(minutes=-270 if offset is None else offset)))
     text = local.isoformat(rng.choice("T "), rng.choice(["minutes", "seconds", "milliseconds", "microseconds"]))
-    wall, zone = text[:-6], text[-6:]
+    wall = text[:-6]
+    zone = text[-6:]
     wall += rng.choice(["", "999"]) if len(wall) == 26 else ""
     if offset is None:
         text = rng.choice([wall, wall, wall[:10]])
@@ -128,8 +130,10 @@ def draw_documents(rng, dataset):
 
 @pytest.mark.parametrize(("name", "zone"), FORMATS)
 def test_the_server_and_python_agree_on_every_value(store, news, name, zone):
-    rng, dataset = random.Random(choose_seed()), make_dataset(name, zone)
-    field, (batch, times) = time_field(dataset), draw_documents(rng, dataset)
+    rng = random.Random(choose_seed())
+    dataset = make_dataset(name, zone)
+    field = time_field(dataset)
+    (batch, times) = draw_documents(rng, dataset)
     store.insert_missing("news", batch)
     assert [instant_of(dataset, one.get("t")) for one in news.find().sort("_id")] == times
     assert to_lake_batch(batch, dataset)[0].column("t").to_pylist() == times
@@ -166,7 +170,8 @@ def test_local_times_at_a_clock_change_take_the_offset_from_before_it(news):
 
 @pytest.mark.parametrize("name", ["date", "epoch_millis", "iso"])
 def test_ranges_and_undated_documents_are_found_through_indexes(store, news, name):
-    dataset, times = make_dataset(name), [CENTRES[1] + 24 * day * HOUR for day in range(500)]
+    dataset = make_dataset(name)
+    times = [CENTRES[1] + 24 * day * HOUR for day in range(500)]
     write = {"date": lambda at: at, "epoch_millis": lambda at: int(at.timestamp() * 1000), "iso": datetime.isoformat}
     news.insert_many({"t": write[name](at)} for at in times)
 

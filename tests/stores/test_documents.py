@@ -156,7 +156,8 @@ def test_scan_skips_from_date_to_date(store: MongoDatabase) -> None:
         "news", RawBatch.from_documents([bson.encode({"_id": i, "t": day}) for i, day in enumerate(days)])
     )
     assert store.newest_time("news", T) == days[-1]
-    found, at = [], store.first_at_or_after("news", T, None)
+    found = []
+    at = store.first_at_or_after("news", T, None)
     while at is not None:
         found.append(at)
         at = store.first_at_or_after("news", T, at + timedelta(microseconds=1))
@@ -164,7 +165,8 @@ def test_scan_skips_from_date_to_date(store: MongoDatabase) -> None:
 
 
 def test_hourly_counts_work_at_both_ends_of_the_date_range(store: MongoDatabase) -> None:
-    hour, tick = timedelta(hours=1), timedelta(milliseconds=1)
+    hour = timedelta(hours=1)
+    tick = timedelta(milliseconds=1)
     hours = [EARLIEST, datetime(1969, 12, 31, 23, tzinfo=UTC), DAY, DAY + hour, datetime(9999, 12, 31, 23, tzinfo=UTC)]
     times = [*(begin + later for begin in hours for later in (0 * tick, hour - tick)), [DAY], "2024-01-01", None]
     documents = [bson.encode({"_id": number, "in": {"t": at}}) for number, at in enumerate(times)]
@@ -234,7 +236,9 @@ class Updater(threading.Thread):
 
     def __init__(self, url: str, count: int, seed: int) -> None:
         super().__init__()
-        self.url, self.count, self.random = url, count, random.Random(seed)
+        self.url = url
+        self.count = count
+        self.random = random.Random(seed)
         self.updated: dict[int, int] = {}
         self.stopped = threading.Event()
         self.began = threading.Event()
@@ -260,7 +264,8 @@ class Updater(threading.Thread):
 def test_no_update_is_lost_to_a_concurrent_removal(
     store: MongoDatabase, client: MongoClient[dict[str, object]], url: SecretStr, time_field: TimeField | None
 ) -> None:
-    count, seed = 4000, choose_seed()
+    count = 4000
+    seed = choose_seed()
     batch = make(count)
     store.insert_missing("news", batch)
     updaters = [Updater(url.get_secret_value(), count, seed + i) for i in range(2)]
@@ -315,10 +320,12 @@ def test_collections_are_created_renamed_and_dropped(store: MongoDatabase) -> No
 
 
 def test_databases_of_tests_are_isolated(fresh_two_database_settings: Settings) -> None:
-    hot, warm = fresh_two_database_settings.hot_mongo_url, fresh_two_database_settings.warm_mongo_url
+    hot = fresh_two_database_settings.hot_mongo_url
+    warm = fresh_two_database_settings.warm_mongo_url
     assert hot is not None
     assert warm is not None
-    first, second = MongoDatabase(hot, "hot"), MongoDatabase(warm, "warm")
+    first = MongoDatabase(hot, "hot")
+    second = MongoDatabase(warm, "warm")
     first.insert_missing("news", make(1))
     assert (first.exists("news"), second.exists("news")) == (True, False)
 

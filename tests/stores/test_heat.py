@@ -30,7 +30,8 @@ from tiering.stores.redis import heat as module
 from tiering.stores.redis.heat import HeatCounters, HeatTouch
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 UNIT = datetime(2026, 6, 25, tzinfo=UTC)
 LN2 = math.log(2)
 EPOCH = module.EPOCH_HALF_LIVES * DAY

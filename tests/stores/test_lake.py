@@ -84,7 +84,8 @@ def test_commit_is_visible_when_the_transaction_commits(bench: LakeWithTable) ->
 
 @pytest.mark.slow
 def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: LakeWithTable) -> None:
-    first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
+    first = bench.bars()
+    second = bench.bars(BEGIN + timedelta(days=1))
     bench.publish(first)
     before = bench.lake.metadata_location("bars")
     connection = bench.connect()
@@ -102,9 +103,11 @@ def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: LakeWit
 
 @pytest.mark.slow
 def test_one_of_two_concurrent_commits_must_stage_again(bench: LakeWithTable) -> None:
-    first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
+    first = bench.bars()
+    second = bench.bars(BEGIN + timedelta(days=1))
     staged = bench.lake.stage("bars", add=[first]), bench.another_lake().stage("bars", add=[second])
-    holder, waiter = bench.connect(), bench.connect()
+    holder = bench.connect()
+    waiter = bench.connect()
     bench.lake.apply(holder, staged[0])
     outcome: list[BaseException] = []
 
@@ -246,7 +249,8 @@ def test_no_unit_straddles_a_partition(bench: LakeWithTable, unit: Span, partiti
 @pytest.mark.slow
 def test_concurrent_callers_create_and_evolve_a_table_once(fresh_settings: Settings) -> None:
     grown = (*BARS, Column("source", "text", Kind.TEXT, field_id=9))
-    start, problems = threading.Barrier(4), []
+    start = threading.Barrier(4)
+    problems = []
 
     def ensure() -> None:
         lake = open_lake(fresh_settings)
@@ -317,7 +321,8 @@ def test_incompatible_schema_change_is_rejected(bench: LakeWithTable, changed: C
 
 @pytest.mark.slow
 def test_a_swap_replaces_one_file(bench: LakeWithTable) -> None:
-    old, other = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
+    old = bench.bars()
+    other = bench.bars(BEGIN + timedelta(days=1))
     bench.publish(old, other)
     new = bench.bars(count=12)
     bench.lake.publish(bench.lake.stage("bars", add=[new], remove=[old.location]))

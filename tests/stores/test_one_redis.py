@@ -86,7 +86,8 @@ def test_sessions_survive_a_full_cache() -> None:
 def test_session_expires_and_is_removed_under_every_policy(fresh_settings, policy):
     with one_redis() as redis, Redis(port=redis.port) as server:
         server.config_set("maxmemory-policy", policy)
-        brief, lasting = replace(SESSION, seconds=1).key("u-1"), SESSION.key("u-2")
+        brief = replace(SESSION, seconds=1).key("u-1")
+        lasting = SESSION.key("u-2")
         others = {"session:text": b"E, of another program", "session:short": b"E1"}
         server.mset(others)
         server.hset("session:hash", "of", "another program")

@@ -90,7 +90,8 @@ def test_same_rows_produce_the_same_bytes_in_any_order(tmp_path: Path, names: in
 
 
 def test_dictionary_overflow_does_not_change_the_output(tmp_path: Path) -> None:
-    few, many = make_batches(20_000, 3, 900), make_batches(80_000, 4, 40_000)
+    few = make_batches(20_000, 3, 900)
+    many = make_batches(80_000, 4, 40_000)
     shift = pa.scalar(10**15, pa.duration("us"))
     later = [b.set_column(1, "ts", pa.compute.add(b.column(1), shift)) for b in many]
     one = write_parquet([*few, *later], ITEMS, ("name", "ts"), tmp_path / "1.parquet")
@@ -112,7 +113,8 @@ QUOTES = plan_columns(
 def make_quotes(rows: int, seed: int, names: int, *, long_prices: bool = False) -> list[pa.RecordBatch]:
     """Return shuffled fixed-width batches with nulls in every column but ts, each with its own dictionary."""
     rng = np.random.default_rng(seed)
-    order, schema = rng.permutation(rows), batch_schema(QUOTES)
+    order = rng.permutation(rows)
+    schema = batch_schema(QUOTES)
     found = []
     for begin in range(0, rows, 10_000):
         part = order[begin : begin + 10_000]
@@ -136,7 +138,8 @@ def make_quotes(rows: int, seed: int, names: int, *, long_prices: bool = False) 
 @pytest.mark.parametrize("names", [1, 40, 20_000], ids=["one word", "some words", "many words"])
 def test_fast_path_produces_the_same_bytes(tmp_path: Path, names: int) -> None:
     """Wide decimals use the general sort. A single word with this many rows switches to it midway."""
-    rows, sort = 420_000, ("name", "lot", "ts")
+    rows = 420_000
+    sort = ("name", "lot", "ts")
     short = write_parquet(make_quotes(rows, 1, names), QUOTES, sort, tmp_path / "short.parquet")
     general = write_parquet(make_quotes(rows, 2, names, long_prices=True), QUOTES, sort, tmp_path / "general.parquet")
     assert short == general

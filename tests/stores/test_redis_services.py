@@ -34,7 +34,8 @@ def count_keys(url):
 
 @pytest.mark.slow
 def test_cluster_with_private_ca_and_client_certificates_is_used_and_backed_up(tmp_path):
-    certificate, key = tmp_path / "crt", tmp_path / "key"
+    certificate = tmp_path / "crt"
+    key = tmp_path / "key"
     for file, text in zip((certificate, key), make_certificate("redis"), strict=True):
         file.write_text(text)
     port = choose_port(set())

@@ -54,7 +54,8 @@ def test_merge_holds_few_rows_however_many_runs_and_equal_keys(rng, distinct_key
     for begin in range(0, len(rows), 100):
         batch = make_batch(*map(list, zip(*rows[begin : begin + 100], strict=True)))
         sorter.add(batch.set_column(1, "body", batch["body"].dictionary_encode()) if begin < 600 else batch)
-    found, peaks = [], []
+    found = []
+    peaks = []
     for table in measure(sorter.slices(1000), peaks):
         found += [(row["id"], row["body"]) for row in sorter.decode(table).to_pylist()]
     assert [key for key, _ in found] == sorted(key for key, _ in rows)
@@ -106,7 +107,8 @@ def test_oversized_group_of_an_earlier_release_is_read_in_bounded_memory(rng):
     batch = make_batch(range(len(values)), values, [value.encode() for value in values])
     file = write_one_group(batch, write_batch_size=16_384, write_page_checksum=True)
     assert has_oversized_groups(pq.read_metadata(file))
-    count, peaks = 0, []
+    count = 0
+    peaks = []
     for part in measure(read_parquet_batches(file, COLUMNS), peaks):
         assert part.cast(SCHEMA).equals(batch.slice(count, len(part)))
         count += len(part)
@@ -121,7 +123,8 @@ def test_oversized_group_of_an_earlier_release_is_read_in_bounded_memory(rng):
 def test_streamed_values_equal_those_written_and_damage_is_an_ordinary_error(rng):
     for _ in range(60):
         words = [rng.randbytes(rng.choice([0, 1, 9, 300])).hex() for _ in range(rng.choice([1, 2, 300]))]
-        null_share, count = rng.choice([0, 0.05, 0.9, 1]), rng.choice([1, 2, 8, 33, 129, 700])
+        null_share = rng.choice([0, 0.05, 0.9, 1])
+        count = rng.choice([1, 2, 8, 33, 129, 700])
         texts = [None if rng.random() < null_share else rng.choice(words) for _ in range(count)]
         values = [None if text is None else text.encode() for text in texts]
         sizes = ("write_batch_size", "data_page_size", "dictionary_pagesize_limit")

@@ -48,7 +48,8 @@ class Budget:
     """Workers leave out what would start after the deadline; the controller counts what reported nothing."""
 
     def __init__(self, minutes: float) -> None:
-        self._minutes, self._deadline = minutes, time.monotonic() + 60 * minutes
+        self._minutes = minutes
+        self._deadline = time.monotonic() + 60 * minutes
         self._selected: list[str] = []
         self._reached: set[str] = set()
 

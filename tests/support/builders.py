@@ -82,7 +82,8 @@ def bars(
         first = prices[which]
         last = max(1, first + dice.randint(-20, 20))
         prices[which] = last
-        high, low = max(first, last) + dice.randint(0, 5), max(1, min(first, last) - dice.randint(0, 5))
+        high = max(first, last) + dice.randint(0, 5)
+        low = max(1, min(first, last) - dice.randint(0, 5))
         volume = dice.randint(0, 100_000)
         made.append(
             (

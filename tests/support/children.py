@@ -14,7 +14,8 @@ from tqdm import tqdm
 _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload(["tests.support.preloaded"])
 
-GO, DONE = "go", "done"
+GO = "go"
+DONE = "done"
 
 
 def share_no_lock_with_forks() -> None:

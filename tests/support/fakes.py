@@ -26,7 +26,8 @@ from tiering.stores.postgres.pool import _IS_WRITABLE
 PURE = {"location", "key", "bucket", "metadata_prefix", "close", "with_timeout"}
 """Attributes of stores that reach no server."""
 
-BEFORE, AFTER = "before", "after"
+BEFORE = "before"
+AFTER = "after"
 
 
 def kill_self() -> None:
@@ -59,7 +60,8 @@ class Tripwire:
         self.work = ""
         self.calls: list[tuple[str, str]] = []
         self.struck: tuple[str, str, str] | None = None
-        self._strike, self._also_at = strike, also_at
+        self._strike = strike
+        self._also_at = also_at
         self._at: int | None = None
         self._after = False
         self._name: tuple[str, str] | None = None
@@ -74,7 +76,10 @@ class Tripwire:
 
     def arm(self, at: int | None, *, after: bool = False, name: tuple[str, str] | None = None) -> None:
         """Start counting; with `at` None, inject nothing. With `name` (work and name), count only those calls."""
-        self._at, self._after, self._name, self._is_armed = at, after, name, True
+        self._at = at
+        self._after = after
+        self._name = name
+        self._is_armed = True
 
     def enter(self, name: str) -> Callable[[], None]:
         """Register a call before its effect; call the returned function after it."""
@@ -114,7 +119,9 @@ class Wired:
     """Wraps any store: each method call passes the tripwire."""
 
     def __init__(self, inner: Any, name: str, wire: Tripwire) -> None:
-        self._inner, self._name, self._wire = inner, name, wire
+        self._inner = inner
+        self._name = name
+        self._wire = wire
 
     def __getattr__(self, attribute: str) -> Any:
         found = getattr(self._inner, attribute)
@@ -157,7 +164,8 @@ class WiredPostgres(Wired):
 
     def _listening(self, connection: Connection) -> Connection:
         if self._wire.statements:
-            wire, name = self._wire, self._name
+            wire = self._wire
+            name = self._name
 
             class Listening(Cursor):
                 def execute(self, query: Any, vars: Any = None) -> None:

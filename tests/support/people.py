@@ -11,8 +11,10 @@ import pyarrow.parquet as pq
 from tests.support.setups.installation import NOW, days_ago
 from tiering.context import reuse_stores
 
-PERSON, OTHER = "user-0001", "user-0002"
-EAST, WEST = "us-east-1", "us-west-2"
+PERSON = "user-0001"
+OTHER = "user-0002"
+EAST = "us-east-1"
+WEST = "us-west-2"
 
 
 def add_activity(site, at, users=(PERSON, OTHER), each=5):
@@ -48,7 +50,8 @@ def erase(site, *options, user=PERSON):
 
 def contents(site, bucket=None, prefix=""):
     """Return the key and bytes of every object version in a bucket, by default the lake's."""
-    s3, bucket = site.s3(), bucket or site.setting("lake_bucket")
+    s3 = site.s3()
+    bucket = bucket or site.setting("lake_bucket")
     versions = s3.list_object_versions(Bucket=bucket, Prefix=prefix).get("Versions", [])
     return [
         (v["Key"], s3.get_object(Bucket=bucket, Key=v["Key"], VersionId=v["VersionId"])["Body"].read())
@@ -66,7 +69,8 @@ class MirrorRegion:
     """A second region without databases, which shares the backup bucket."""
 
     def __init__(self, site):
-        self.site, self.bucket = site, site.setting("lake_bucket") + "-west"
+        self.site = site
+        self.bucket = site.setting("lake_bucket") + "-west"
         site.s3().create_bucket(Bucket=self.bucket, ObjectLockEnabledForBucket=True)
         self.files = site.setting("files_bucket") + "-west"
         site.s3().create_bucket(Bucket=self.files)
@@ -92,7 +96,8 @@ class MirrorRegion:
     @contextmanager
     def as_primary(self):
         """Let the mirror run from west to east, as it does between a failover and a failback."""
-        env, east = self.site.directory / ".env", self.site.directory / f".env.{EAST}"
+        env = self.site.directory / ".env"
+        east = self.site.directory / f".env.{EAST}"
         before = env.read_text()
         east.write_text(self._settings(self.site.setting("s3_url"), self.site.setting("lake_bucket")))
         env.write_text(f"{before}TIERING_LAKE_BUCKET={self.bucket}\nTIERING_REGION={WEST}\n")

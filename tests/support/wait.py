@@ -46,7 +46,8 @@ async def eventually(test: Callable[[], object]) -> None:
 
 async def finish(work: Awaitable[T]) -> T:
     """Await something, and fail with a message if it hangs."""
-    task, progress = asyncio.ensure_future(work), _progress()
+    task = asyncio.ensure_future(work)
+    progress = _progress()
     while not (await asyncio.wait([task], timeout=POLL_SECONDS))[0]:
         # Poll from another thread: the polling thread's CPU time is not counted as progress, but the loop's is.
         if cause := await asyncio.to_thread(progress.stall_reason):

@@ -39,7 +39,8 @@ def drill_report(text: str) -> DrillReport:
     """Build a drill report with the text in every text field."""
     hour = timedelta(hours=1)
     measured = Measured(Component.MONGODB, True, hour, hour, hour, hour, text)
-    defect, phase = Defect("restore_failed", text, text), Phase("restore", text, 1.0, 1.0)
+    defect = Defect("restore_failed", text, text)
+    phase = Phase("restore", text, 1.0, 1.0)
     return DrillReport(
         *("20261123T120000Z-tier2", 2, Incident.COMPLETE_OUTAGE, Recovery.FULL, "all of it", 1, NOON, NOON, NOON),
         *((), 0, (phase,), (measured,), (defect,), (text,)),

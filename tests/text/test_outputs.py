@@ -96,7 +96,9 @@ class Talker(Service):
     """A service that reports external text, and exits once its status was read."""
 
     def __init__(self, text: str, tell: Reporter = lambda text: None) -> None:
-        self.text, self.tell, self.seen = text, tell, threading.Event()
+        self.text = text
+        self.tell = tell
+        self.seen = threading.Event()
 
     def run(self, stop: threading.Event) -> None:
         self.tell(self.text)
@@ -139,7 +141,9 @@ def test_progress_output_is_escaped() -> None:
 @each
 @covers("tiering/cli/output.py:prepare_logging", "tiering/model/text.py:log_record")
 def test_log_record_stays_on_one_line(text: str) -> None:
-    handlers, factory, written = logging.root.handlers[:], logging.getLogRecordFactory(), StringIO()
+    handlers = logging.root.handlers[:]
+    factory = logging.getLogRecordFactory()
+    written = StringIO()
     logging.root.handlers.clear()
     try:
         with redirect_stderr(written):

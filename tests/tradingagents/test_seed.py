@@ -62,7 +62,8 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: Installed
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
 def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: InstalledTable, data_class: str) -> None:
     # Use the real time: an object store rejects a lock that has already expired.
-    now, small = datetime.now(UTC), SeedScale(symbols=3, days=1, seed=7)
+    now = datetime.now(UTC)
+    small = SeedScale(symbols=3, days=1, seed=7)
 
     def seed_again() -> int:
         return sum(s.rows for s in seed(world.stores, now, small, data_class=data_class))

@@ -27,12 +27,14 @@ def require_same(rule, ours, twins, *, is_ordered=True, detail=""):
     """Compare two lists of rows, and raise a Violation that shows the first difference."""
     ours, twins = ([describe(row) for row in rows] for rows in (ours, twins))
     if not is_ordered:
-        ours, twins = sorted(ours), sorted(twins)
+        ours = sorted(ours)
+        twins = sorted(twins)
     if ours == twins:
         return
     extra, missing = ([row for row in one if row not in other] for one, other in ((ours, twins), (twins, ours)))
     if not extra and not missing:
-        extra, missing = ours, twins
+        extra = ours
+        missing = twins
     shown = "".join(f"\n  {side}: {row}" for side, rows in (("ours", extra), ("twin", missing)) for row in rows[:3])
     raise Violation(rule, f"{len(ours)} rows, and the twin has {len(twins)}. {detail}{shown}")
 

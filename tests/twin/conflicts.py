@@ -45,7 +45,8 @@ class UpsertedDocuments(Documents):
     def _upsert(self, day, slot, random):
         """Return whether some reads cannot know of the conflict until a check (docs/concepts/same-answer.md)."""
         query = {"_id": self.choose_id(day, slot, random)}
-        old, is_moved = self.twin.find_one(query), not self.hot.find_one(query)
+        old = self.twin.find_one(query)
+        is_moved = not self.hot.find_one(query)
         if old is None or (is_moved and self.setup.late == "replace"):
             return False
         counter = "views" if type(old.get("views")) is int else "stats.hits"
@@ -108,7 +109,8 @@ class UpsertedDocuments(Documents):
 
 @contextmanager
 def _client_log():
-    logger, handler = logging.getLogger("tiering.access"), BufferingHandler(10_000)
+    logger = logging.getLogger("tiering.access")
+    handler = BufferingHandler(10_000)
     logger.addHandler(handler)
     try:
         yield handler.buffer

@@ -35,7 +35,8 @@ def compare_range(pair, reader, begin, end, random):
 
 def compare_news(pair, reader, begin, end, random):
     """Compare a symbol's documents of one day at the exchange."""
-    symbol, (date, *span) = random.choice(SYMBOLS), client_reads.exchange_day(begin, random)
+    symbol = random.choice(SYMBOLS)
+    (date, *span) = client_reads.exchange_day(begin, random)
     answers = client_reads.read_twice(pair, reader, lambda: pair.client("get", NEWS.key(symbol, date)), *span)
     if answers is REFUSED:
         return REFUSED

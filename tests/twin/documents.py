@@ -29,7 +29,10 @@ class Documents(Pair):
         strayed: the `_id`s of the documents that were ever outside their own unit.
     """
 
-    name, time, key, columns = "news", TIME, ("_id",), fields.COLUMNS
+    name = "news"
+    time = TIME
+    key = ("_id",)
+    columns = fields.COLUMNS
 
     def create(self):
         database = self.world.mongo("hot")

@@ -18,25 +18,30 @@ FORMS = ("tables", "documents", *existing.LAYOUTS, "views")
 """The form `views` has `cold_rows: read`, on each of the three forms of tables in turn."""
 
 COLUMNS = 9
-READS_PER_CHANGE, READS_PER_MIGRATION = 11, 80
+READS_PER_CHANGE = 11
+READS_PER_MIGRATION = 80
 VIEW_READS_FACTOR = 4
 """A history of views has so many times the reads for the same changes, which cost far more."""
 
 
 def draw_history(form, seed, reads):
     """Draw a history with this many reads. Its units grow older as it proceeds, so that each is read in every tier."""
-    random, has_views = Random(f"{form} {seed}"), form == "views"
+    random = Random(f"{form} {seed}")
+    has_views = form == "views"
     if has_views:
         form = ("tables", *existing.LAYOUTS)[seed % 3]
     setup = _draw_table(random, seed) if form != "documents" else _draw_collection(seed)
     writes = tables.WRITES if form != "documents" else documents.WRITES
     readers = (table_reads if form != "documents" else document_reads).READERS
     if form in existing.LAYOUTS:
-        time, late = list(existing.TIMES)[seed % len(existing.TIMES)], "replace" if form == "rows" else setup.late
+        time = list(existing.TIMES)[seed % len(existing.TIMES)]
+        late = "replace" if form == "rows" else setup.late
         on_delete = existing.ON_DELETE[seed % len(existing.ON_DELETE)]
-        setup, readers = replace(setup, layout=form, time=time, late=late, on_delete=on_delete), existing.READERS
+        setup = replace(setup, layout=form, time=time, late=late, on_delete=on_delete)
+        readers = existing.READERS
     if has_views:
-        setup, readers = replace(setup, databases=1, cold_rows="read"), view_reads.READERS
+        setup = replace(setup, databases=1, cold_rows="read")
+        readers = view_reads.READERS
     elif form != "documents":  # the readers of views have sessions of their own
         setup = replace(setup, settings=tuple(Random(f"settings {form} {seed}").sample(list(SETTINGS), 4)))
     changes = [_draw_change(random, form, writes) for _ in range(reads // READS_PER_CHANGE)]

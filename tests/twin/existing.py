@@ -169,7 +169,8 @@ class ExistingTables(Tables):
             super()._write_sql(way, rows, facts)
 
     def deletereferenced(self, market):
-        action, condition = self.setup.on_delete, f"market = '{market}'"
+        action = self.setup.on_delete
+        condition = f"market = '{market}'"
         if not action:
             return False
         if action != "SET NULL":  # deleting a late row is refused, or withdraws only the correction

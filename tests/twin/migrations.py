@@ -112,7 +112,8 @@ def _replace(pair, column, random):
 
 
 def _using(pair, column, random):
-    value, old_type = _next_value(pair, column, random), pair.columns[column]
+    value = _next_value(pair, column, random)
+    old_type = pair.columns[column]
     pair.columns[column] = TYPES[old_type].wider or CASTS.get(old_type, old_type)
     if TYPES[old_type].wider:  # the moved rows are widened first
         value = value.replace("::text", f"::{TYPES[old_type].sql}::text", 1)
@@ -134,7 +135,8 @@ def _rename_labels(pair, column, random):
 
 
 def _add_and_fill(pair, column, random):
-    new, value = pair.choose_name(random), f"concat(symbol, {quoted(column)})"
+    new = pair.choose_name(random)
+    value = f"concat(symbol, {quoted(column)})"
     if new is None:
         return None
     pair.columns[new] = "text"

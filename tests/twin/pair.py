@@ -61,8 +61,14 @@ class Pair(ABC):
     errors = (TieringError, Failed)
 
     def __init__(self, world, setup, readers, report):
-        self.world, self.setup, self.readers, self.report = world, setup, readers, report
-        self.counts, self.units, self.rehydrated, self.deleted = Counter(), {}, {}, None
+        self.world = world
+        self.setup = setup
+        self.readers = readers
+        self.report = report
+        self.counts = Counter()
+        self.units = {}
+        self.rehydrated = {}
+        self.deleted = None
         self.create()
 
     def step(self, operation):
@@ -130,7 +136,8 @@ class Pair(ABC):
             self.counts[f"compared: {reader}, {next(t for t in ('cold', 'warm', 'hot') if t in tiers)}"] += 1
 
     def delete(self, way, day, last, seed):
-        random, is_for_sql = Random(seed), way == "command"
+        random = Random(seed)
+        is_for_sql = way == "command"
         begin, end = choose_range(random, day, last)
         where = self.choose_filter(random, is_for_sql=is_for_sql) or {"symbol": [random.choice(op.SYMBOLS)]}
         if is_for_sql:

@@ -30,7 +30,8 @@ def compare_all_rows(pair, reader):
 
 
 def _compare_columns(pair, reader, columns, condition):
-    path, rest = pair.world.directory / "result.parquet", f"WHERE {condition} ORDER BY {listed(pair.key)}"
+    path = pair.world.directory / "result.parquet"
+    rest = f"WHERE {condition} ORDER BY {listed(pair.key)}"
     is_all = len(columns) == len(pair.columns) and "_raw" not in columns
     pair.command("query", f"SELECT {'*' if is_all else listed(columns)} FROM {pair.name} {rest}", "--out", path)
     result = parquet.read_table(path)
@@ -51,7 +52,8 @@ def compare_postgres_engine(pair, reader, begin, end, random):
 def compare_order(pair, reader, begin, end, random):
     """Compare the keys of the rows that pass a comparison, in the order of a column."""
     tested, ordered = (_choose_column(pair, random) for _ in range(2))
-    type_, tests = TYPES[pair.columns[tested]], [_choose_condition(pair, begin, end, random)]
+    type_ = TYPES[pair.columns[tested]]
+    tests = [_choose_condition(pair, begin, end, random)]
     if type_.has_literals and random.random() < 0.7:
         operator = random.choice(("<", "<=", "=", "<>", ">=", ">"))
         tests.append(f"{quoted(tested)} {operator} {literal(random.choice(type_.plain))}")
@@ -65,7 +67,8 @@ def compare_order(pair, reader, begin, end, random):
 def compare_aggregates(pair, reader, begin, end, random):
     """Compare counts, minimums, maximums, sums and products per symbol."""
     column = _choose_column(pair, random)
-    name, value = pair.columns[column], quoted(column)
+    name = pair.columns[column]
+    value = quoted(column)
     results = {"symbol": "text", "count(*)": "bigint", f"count({value})": "bigint"}
     if needs_rows := random.random() < 0.5:  # otherwise PostgreSQL may aggregate its part
         results[f"count(DISTINCT {value})"] = "bigint"
@@ -81,20 +84,23 @@ def compare_aggregates(pair, reader, begin, end, random):
     answer = pair.attempt(lambda: pair.command("query", statement), reader, begin, end, is_beyond=is_unsummable)
     if answer is REFUSED:
         return REFUSED
-    ours, twins = _parse(pair, results, answer["rows"]), _select(pair, results, rest, quote=str)
+    ours = _parse(pair, results, answer["rows"])
+    twins = _select(pair, results, rest, quote=str)
     return require_same(f"{reader} differs", _by_value(results, ours), _by_value(results, twins), detail=statement)
 
 
 def compare_export(pair, reader, begin, end, random):
     """Compare a text file or a workbook: PostgreSQL must read each cell as the twin's value."""
-    columns, suffix = _choose_columns(pair, random), random.choice(SUFFIXES)
+    columns = _choose_columns(pair, random)
+    suffix = random.choice(SUFFIXES)
     rest = f"WHERE {_choose_condition(pair, begin, end, random)} ORDER BY {listed(pair.key)}"
     path = pair.world.directory / f"result.{suffix}"
     words = "query", f"SELECT {listed(columns)} FROM {pair.name} {rest}", "--out", path, "--raw"
     is_binary = "sv" in suffix and "bytea" in columns.values()
     if pair.attempt(lambda: pair.command(*words), reader, begin, end, is_beyond=is_binary) is REFUSED:
         return REFUSED
-    ours, twins = _parse(pair, columns, _read_file(path, columns)), _select(pair, columns, rest)
+    ours = _parse(pair, columns, _read_file(path, columns))
+    twins = _select(pair, columns, rest)
     if suffix == "xlsx":  # its numbers have no scale, and the reader takes empty text for an empty cell
         ours, twins = (
             [{c: v if v != "" else None for c, v in row.items()} for row in _by_value(columns, rows)]
@@ -108,7 +114,8 @@ def compare_iceberg(pair, reader, begin, end, random):
     days = [day for day in days_in(begin, end) if pair.tier(day) == "cold" and not pair.has_late_rows(day)]
     if not days:
         return False
-    begin, end = time_of(day := random.choice(days)), time_of(day + 1)
+    begin = time_of(day := random.choice(days))
+    end = time_of(day + 1)
     columns, is_comparable = pair.in_iceberg(day)
     rows = pair.in_range(begin, end)
     result = pair.world.catalog.load_table(f"lake.{pair.name}").scan(rows).to_arrow().select(list(columns))
@@ -200,7 +207,8 @@ def _read_file(path, columns):
     elif path.suffix in (".json", ".jsonl"):
         text = path.read_text("utf-8")
         objects = json.loads(text) if path.suffix == ".json" else [json.loads(line) for line in text.split("\n")[:-1]]
-        header, rows = list(objects[0] if objects else columns), [list(one.values()) for one in objects]
+        header = list(objects[0] if objects else columns)
+        rows = [list(one.values()) for one in objects]
     else:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
         types = {column: pa.binary() if name == "bytea" else pa.string() for column, name in columns.items()}
@@ -211,6 +219,7 @@ def _read_file(path, columns):
                 column_types=types, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
             ),
         )
-        header, rows = table.column_names, [list(row.values()) for row in table.to_pylist()]
+        header = table.column_names
+        rows = [list(row.values()) for row in table.to_pylist()]
     require_same("an export has another header", header, columns)
     return rows

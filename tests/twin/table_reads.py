@@ -23,7 +23,9 @@ def compare_live(pair, reader, begin, end, random):
     if not pair.is_installed and random.random() < 0.7:
         return False
     pair.install()
-    world, days, side = pair.world, days_in(begin, end), "hot"
+    world = pair.world
+    days = days_in(begin, end)
+    side = "hot"
     is_guarded = pair.setup.cold_rows == "error" and (world.is_one_database or random.random() < 0.05)
     if not world.is_one_database and "hot" not in pair.tiers(begin, end) and not any(map(pair.has_late_rows, days)):
         side = "warm"
@@ -60,7 +62,8 @@ def compare_range(pair, reader, begin, end, random):
 
 
 def compare_row(pair, reader, begin, end, random):
-    day, slot = random.choice(days_in(begin, end)), random.choice(SLOTS)
+    day = random.choice(days_in(begin, end))
+    slot = random.choice(SLOTS)
     symbol, at = pair.place_of(day, slot)
     (n,) = pair.decode([("n", TYPES[pair.setup.key].plain[slot // 6])])
     rows = _fetch(pair, f"SELECT * FROM {TWIN} WHERE symbol = $1 AND ts = $2 AND n = $3", symbol, at, n)
@@ -74,14 +77,16 @@ def compare_quote(pair, reader, begin, end, random):
     """Compare a symbol's newest row. Of several with the same time, any is right."""
     symbol = random.choice(SYMBOLS)
     newest = f"FROM {TWIN} WHERE symbol = $1 ORDER BY ts DESC FETCH FIRST 1 ROW WITH TIES"
-    rows, times = _fetch(pair, f"SELECT * {newest}", symbol), pair.world.fetch(f"SELECT ts {newest}", symbol)
+    rows = _fetch(pair, f"SELECT * {newest}", symbol)
+    times = pair.world.fetch(f"SELECT ts {newest}", symbol)
     span = times[0]["ts"] if times else DAY_0, time_of(OLD_DAYS[-1] + 1)
     return _compare_key(pair, reader, lambda: pair.client("get", QUOTE.key(symbol, "US")), rows, rows or [None], span)
 
 
 def compare_bars(pair, reader, begin, end, random):
     """Compare a symbol's rows of one day at the exchange."""
-    symbol, (date, *span) = random.choice(SYMBOLS), client_reads.exchange_day(begin, random)
+    symbol = random.choice(SYMBOLS)
+    (date, *span) = client_reads.exchange_day(begin, random)
     statement = f"SELECT * FROM {TWIN} WHERE symbol = $1 AND ts >= $2 AND ts < $3 ORDER BY ts, n"
     rows = _fetch(pair, statement, symbol, *span)
     twins = {"columns": list(pair.columns), "rows": [list(row.values()) for row in rows]} if rows else None

@@ -46,16 +46,22 @@ class Tables(Pair):
         is_installed: `live` and the Iceberg table have had a chance to follow the last change of a column.
     """
 
-    name, time, key = "market_bars", "ts", KEY
-    hot, time_type = "hot.market_bars", "timestamptz"
+    name = "market_bars"
+    time = "ts"
+    key = KEY
+    hot = "hot.market_bars"
+    time_type = "timestamptz"
     place_of = staticmethod(place_of)
     errors = (*Pair.errors, asyncpg.PostgresError)
 
     def create(self):
-        setup, world = self.setup, self.world
+        setup = self.setup
+        world = self.world
         self.columns = {"symbol": "text", "ts": self.time_type, "n": setup.key, "market": "text"}
         self.columns |= {f"c{number}": name for number, name in enumerate(setup.types)}
-        self.required, self.defaulted, self.is_installed = set(), {}, True
+        self.required = set()
+        self.defaulted = {}
+        self.is_installed = True
         self.is_confirmed = True
         for side in world.databases:
             world.execute(CREATE_TYPES, side=side)
@@ -131,7 +137,8 @@ class Tables(Pair):
 
     def _write_sql(self, way, rows, facts):
         """Send both the same statement, except where docs/concepts/same-answer.md states another rule."""
-        twins_way, twins_rows = way, rows
+        twins_way = way
+        twins_rows = rows
         if way in ("update", "remove"):  # they reach the rows of the hot table
             twins_rows = self._found(self.hot, rows)
         elif way == "insert" and self.tier(facts["day"]) != "hot" and self.setup.layout != "rows":
@@ -154,7 +161,8 @@ class Tables(Pair):
                 self.world.execute(statement, *row.values())
 
     def _load(self, way, rows, facts):
-        on_conflict, path = way.removeprefix("load "), self.world.directory / "rows.csv"
+        on_conflict = way.removeprefix("load ")
+        path = self.world.directory / "rows.csv"
         with path.open("w", newline="", encoding="utf-8") as file:
             csv.writer(file).writerows([rows[0], *(row.values() for row in rows)])
         is_duplicate = on_conflict == "refuse" and any(map(self._differs_from_twin, rows))
@@ -206,9 +214,11 @@ class Tables(Pair):
 
     def twins_condition(self, begin, end, where):
         """Return the condition of a filter in the client's form, and its parameters."""
-        tests, values = [self.in_range(begin, end)], []
+        tests = [self.in_range(begin, end)]
+        values = []
         for column, wanted in where.items():
-            first, type_ = len(values) + 1, TYPES[self.columns[column]].sql
+            first = len(values) + 1
+            type_ = TYPES[self.columns[column]].sql
             values += wanted if isinstance(wanted, list) else [wanted]
             equals = (f"{quoted(column)} IS NOT DISTINCT FROM ${n}::{type_}" for n in range(first, len(values) + 1))
             tests.append(f"({' OR '.join(equals)})")
@@ -281,7 +291,8 @@ class Tables(Pair):
         return random.choice([name for name in NAMES if name not in self.columns] or [None])
 
     def _add(self, random, has_default):
-        name, column = random.choice(sorted(TYPES)), self.choose_name(random)
+        name = random.choice(sorted(TYPES))
+        column = self.choose_name(random)
         if column is None:
             return None
         self.columns[column] = name
@@ -295,7 +306,8 @@ class Tables(Pair):
         return clause
 
     def _rename(self, random, _):
-        old, new = random.choice(self.others), self.choose_name(random)
+        old = random.choice(self.others)
+        new = self.choose_name(random)
         if new is None:
             return None
         self.columns = {new if column == old else column: name for column, name in self.columns.items()}

@@ -11,7 +11,9 @@ from tests.twin.run import open_pair
 from tests.twin.world import open_world
 
 ROOT = Path(__file__).parents[2]
-COLD, WARM, HOT = 0, 1, 3
+COLD = 0
+WARM = 1
+HOT = 3
 ALL = tuple(op.SLOTS)
 
 
@@ -37,7 +39,8 @@ def test_the_other_rows_name_tests_that_exist():
 
 
 def test_an_error_is_by_design_only_where_its_condition_holds():
-    error, setup = "NotFound: read x: a unit of the range is in the lake", op.Collection(1)
+    error = "NotFound: read x: a unit of the range is in the lake"
+    setup = op.Collection(1)
     assert find_case(Attempt(setup, "read rows, tier warm", frozenset({"cold"}), True, False), error) == "tier-is-cold"
     assert find_case(Attempt(setup, "read rows, tier warm", frozenset({"warm"}), False, False), error) is None
     assert find_case(Attempt(setup, "read rows", frozenset({"cold"}), True, False), error) is None

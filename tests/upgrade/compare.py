@@ -117,7 +117,8 @@ def lost_parameters(recorded: str, today: str) -> Iterator[str]:
     """Report the differences between two signatures that would break a caller."""
     if recorded.startswith("async ") != today.startswith("async "):
         yield f"is {'' if today.startswith('async ') else 'no longer '}async"
-    before, now = read_signature(recorded), read_signature(today)
+    before = read_signature(recorded)
+    now = read_signature(today)
     known = {*now.positional, *now.named}
     for name in (*before.positional, *before.named):
         if name not in known:

@@ -35,7 +35,8 @@ from dotenv import dotenv_values
 from offered import call, entry_point
 
 AT = ("--at", "2024-06-20T12:00Z")
-BAD_DAY, LATE_HOUR = "2024-05-20", 22
+BAD_DAY = "2024-05-20"
+LATE_HOUR = 22
 MOVED = ("market_bars", "news", "audit_log")
 """One dataset of each kind moves through the tiers. The others stay hot, with moves due."""
 
@@ -61,7 +62,8 @@ class CommandRecorder:
     """Runs the commands of one version in one directory, and records their output and exit codes."""
 
     def __init__(self, project: Path, directory: Path) -> None:
-        self.main, self.directory = entry_point(project), directory
+        self.main = entry_point(project)
+        self.directory = directory
         self.answers: dict[str, Any] = {}
         self.codes: dict[str, int] = {}
 

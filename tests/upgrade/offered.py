@@ -217,7 +217,8 @@ def offered_exit_codes(project: Path) -> Offer:
 @contextlib.contextmanager
 def bare_directory() -> Iterator[Path]:
     """Run in an empty working directory, without `TIERING_*` variables."""
-    kept, before = dict(os.environ), Path.cwd()
+    kept = dict(os.environ)
+    before = Path.cwd()
     with tempfile.TemporaryDirectory() as name:
         for variable in [variable for variable in kept if variable.startswith("TIERING_")]:
             del os.environ[variable]
@@ -354,7 +355,8 @@ def offered_policy_keys(project: Path) -> Offer:
     that leaves the hash unchanged. Also record the ages and the hash of the first release's file (policies.yaml in this
     folder): the ledger and saved plans store that hash.
     """
-    main, shipped = entry_point(project), Path(__file__).with_name("policies.yaml").read_text(encoding="utf-8")
+    main = entry_point(project)
+    shipped = Path(__file__).with_name("policies.yaml").read_text(encoding="utf-8")
 
     def lint(text: str) -> Offer:
         Path("p.yaml").write_text(text, encoding="utf-8")

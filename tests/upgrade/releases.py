@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
-PROJECT, HERE = Path(__file__).parents[2], Path(__file__).parent
+PROJECT = Path(__file__).parents[2]
+HERE = Path(__file__).parent
 RELEASES = ("7ade208", "647879d", "554dd816", "da4db873")
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 

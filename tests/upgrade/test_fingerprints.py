@@ -65,7 +65,8 @@ def change_ledger(people, statement, *values):
 
 def store_version_1(people, day):
     """Replace a cold unit's fingerprint with the one that a release would have stored."""
-    columns, record = install.install_dataset(people.stores, people.activity), unit(people, day)
+    columns = install.install_dataset(people.stores, people.activity)
+    record = unit(people, day)
     with open_lake_file(people.stores, record) as file:
         old = fingerprint_batches(read_parquet_batches(file, columns), columns, people.activity.key, 1)
     change_ledger(people, "UPDATE tiering.unit SET fingerprint = %s WHERE begin_at = %s", as_released(old), day)
@@ -81,7 +82,8 @@ def problems(people):
 
 @pytest.mark.slow
 def test_cold_units_of_version_1_are_checked_read_merged_compacted_and_erased(people):
-    stores, days = people.stores, [days_ago(n) for n in (802, 801, 800)]
+    stores = people.stores
+    days = [days_ago(n) for n in (802, 801, 800)]
     for day in days:
         people.insert(day)
     people.run(rounds=3)
@@ -113,7 +115,9 @@ def test_cold_units_of_version_1_are_checked_read_merged_compacted_and_erased(pe
 
 @pytest.mark.slow
 def test_a_compression_that_a_release_began_is_finished(people):
-    stores, world, day = people.stores, people.world(people.activity), days_ago(300)
+    stores = people.stores
+    world = people.world(people.activity)
+    day = days_ago(300)
     people.insert(day)
     world.run(Transition.HOT_TO_WARM)
     columns = install.install_dataset(stores, people.activity)

@@ -81,14 +81,16 @@ def url(fresh_settings):
 @pytest.fixture
 def role(url):
     """A login role without privileges, and its URL."""
-    name, password = f"role_{secrets.token_hex(4)}", secrets.token_hex(8)
+    name = f"role_{secrets.token_hex(4)}"
+    password = secrets.token_hex(8)
     run(url, f"CREATE ROLE {name} LOGIN PASSWORD '{password}'")
     yield name, SecretStr(make_dsn(url.get_secret_value(), user=name, password=password))
     run(url, f"DROP OWNED BY {name} CASCADE; DROP ROLE {name}")
 
 
 def test_version_1_is_migrated_on_first_use_and_then_equals_a_fresh_ledger(fresh_two_database_settings):
-    fresh, old = fresh_two_database_settings.hot_pg_url, fresh_two_database_settings.warm_pg_url
+    fresh = fresh_two_database_settings.hot_pg_url
+    old = fresh_two_database_settings.warm_pg_url
     install(fresh)
     create_version_1(old)
     run(old, "CREATE TABLE public.alembic_version AS SELECT 'of the application' AS version_num")

@@ -103,7 +103,8 @@ def test_servers_from_wheels_are_replaced_and_mongodb_has_a_new_backup(upgrade: 
 
 
 def test_every_row_is_unchanged(upgrade: Upgrade) -> None:
-    before, after = upgrade.live["rows"], upgrade.look["rows"]
+    before = upgrade.live["rows"]
+    after = upgrade.look["rows"]
     assert before.keys() <= after.keys()
     for name, rows in before.items():
         found = [row for row in after[name] if '"symbol": "LAST"' not in row]  # written after the old version's read

@@ -57,7 +57,8 @@ class LoopBound(ABC):
             raise errors.PermanentError("use", "the client", cause, hint)
         else:
             self._build()
-            self._loop, self._is_inherited = loop, False
+            self._loop = loop
+            self._is_inherited = False
             self._restart = loop.create_task(self.start())
         if not threading.main_thread().is_alive():  # in an exit handler
             loop.set_default_executor(ExitSafeExecutor())
@@ -69,7 +70,8 @@ _clients: WeakSet[LoopBound] = WeakSet()
 def _mark_inherited() -> None:
     for client in _clients:
         never_finalize(dict(vars(client)))
-        client._is_inherited, client._ready_loop = True, None
+        client._is_inherited = True
+        client._ready_loop = None
 
 
 os.register_at_fork(after_in_child=_mark_inherited)

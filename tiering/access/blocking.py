@@ -24,7 +24,8 @@ else:
     opening = extras.COLD.module("tiering.stores.opening")
 
 
-READS, WRITES = 2, 1
+READS = 2
+WRITES = 1
 """Threads per client; each can use a core and 0.5 GB. The pools are separate so that reads never wait for writes."""
 
 Result = TypeVar("Result")
@@ -36,7 +37,8 @@ class StoreThreads:
     """One client's threads, and the stores they share, which are opened on first use."""
 
     def __init__(self, settings: Settings, policies: Policies) -> None:
-        self._settings, self._policies = settings, policies
+        self._settings = settings
+        self._policies = policies
         self._reads = ExitSafeExecutor(READS, thread_name_prefix="cold-read")
         self._writes = ExitSafeExecutor(WRITES, thread_name_prefix="cold-write")
         self._opening = threading.Lock()

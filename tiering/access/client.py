@@ -53,7 +53,8 @@ from tiering.policy.spans import EARLIEST, LATEST
 
 Where = Literal["auto", "hot", "warm", "cold"]
 Mode = Literal["real_time", "analytical", "archival"]
-DRAIN_SECONDS, ARCHIVAL_SECONDS = 30.0, 600.0
+DRAIN_SECONDS = 30.0
+ARCHIVAL_SECONDS = 600.0
 
 
 class Access(ClientParts):
@@ -132,7 +133,8 @@ class Access(ClientParts):
         if key.kind.is_sole:
             return await self._sessions.put(key, value, self.budgets.write)
         seconds = self._reading.lifetime(key)
-        fresh_until, payload = time.time() + seconds, encode_exactly(value, accepts_equal=True)
+        fresh_until = time.time() + seconds
+        payload = encode_exactly(value, accepts_equal=True)
         await self.cache.put(
             key.text, lambda stamp: pack_header(VALUE, stamp, fresh_until) + payload, max(1, int(seconds * 1000))
         )
@@ -187,7 +189,8 @@ class Access(ClientParts):
                 statement = f"SELECT * FROM {hot_table(definition)} WHERE {conditions}"
                 rows = await self.hot.fetch(statement, *parameters.values, seconds=self.budgets.warm, subject=dataset)
             if definition.is_tiered and not rows:
-                at, where = time_of(definition, key.get(definition.time_column)), {n: [v] for n, v in key.items()}
+                at = time_of(definition, key.get(definition.time_column))
+                where = {n: [v] for n, v in key.items()}
                 span = (at, at + timedelta(microseconds=2)) if at else (EARLIEST, LATEST)  # a float is rounded down
                 request = make_range(dataset, *span, where, (), False, 0)
                 rows = await self._reader.read(request, lake="direct")
@@ -295,7 +298,8 @@ class Access(ClientParts):
     async def _read_sentiment(
         self, symbols: Sequence[str], begin: datetime, end: datetime, budget: float | None
     ) -> list[SentimentHour]:
-        where, columns = {"symbol": symbols}, ("symbol", "ts", "score", "post_count")
+        where = {"symbol": symbols}
+        columns = ("symbol", "ts", "score", "post_count")
         rows = await self.read("social_sentiment", begin, end, where=where, columns=columns, budget=budget)
         dataset = self._directory.dataset("social_sentiment")
         return sentiment_by_hour(row | {"ts": instant_of(dataset, row["ts"])} for row in rows)
@@ -384,7 +388,8 @@ class Access(ClientParts):
             InDeepArchive: the unit of an archival write must be restored first. The error has the expected time.
         """
         await self._enter()
-        definition, seconds = self._directory.dataset(dataset), budget or self.budgets.write
+        definition = self._directory.dataset(dataset)
+        seconds = budget or self.budgets.write
         if not rows:
             return Written(0)
         if mode not in ("real_time", "analytical", "archival"):

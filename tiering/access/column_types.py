@@ -72,7 +72,8 @@ class ColumnType:
     def arrow_element(self) -> ArrowTypeSpec | None:
         """The Arrow type of its values, or of an array's elements; None if Arrow has none."""
         if match := _NUMERIC.fullmatch(self.element):
-            precision, scale = int(match[1]), int(match[2])
+            precision = int(match[1])
+            scale = int(match[2])
             if scale <= precision <= 76:
                 return "decimal128" if precision <= 38 else "decimal256", precision, scale
         return _ARROW.get(_MODIFIER.sub("", self.element))

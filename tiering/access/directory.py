@@ -137,7 +137,8 @@ class DatasetDirectory:
 
     def __init__(self, policies: Policies, hot: AsyncPostgres, ledger: AsyncPostgres) -> None:
         self.policies = policies
-        self._hot, self._ledger = hot, ledger
+        self._hot = hot
+        self._ledger = ledger
         self._datasets = {dataset.name: dataset for dataset in policies.datasets}
         self._shapes: dict[str, TableShape] = {}
         self._whole_views: dict[str, str] = {}

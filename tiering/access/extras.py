@@ -52,7 +52,8 @@ class Extra:
 
 class _DeferredModule:
     def __init__(self, extra: Extra, name: str) -> None:
-        self._extra, self._name = extra, name
+        self._extra = extra
+        self._name = name
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("_"):  # debuggers and `inspect` probe for such names

@@ -67,7 +67,8 @@ class ClientMetrics:
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         self.registry = registry or CollectorRegistry()
-        counter, gauge = partial(PrometheusCounter, registry=self.registry), partial(Gauge, registry=self.registry)
+        counter = partial(PrometheusCounter, registry=self.registry)
+        gauge = partial(Gauge, registry=self.registry)
         histogram = partial(Histogram, buckets=_SECONDS, registry=self.registry)
         self.reads = counter("tiering_access_reads", "Reads by key kind and outcome.", ["kind", "outcome"])
         self.seconds = LatencyHistogram()
@@ -88,7 +89,8 @@ class ClientMetrics:
 
     def note_bypass(self, cause: str) -> None:
         """Count a load or a write that could not use the cache, and log the first one of an outage."""
-        reason, now = bypass_reason(cause), time.monotonic()
+        reason = bypass_reason(cause)
+        now = time.monotonic()
         self.uncached.labels(reason.name).inc()
         if now >= self._quiet_until.get(reason.name, now):
             level = logging.INFO if cause in (NO_URL, STARTING) else logging.WARNING
@@ -154,7 +156,8 @@ class _TimedCall:
     __slots__ = ("_began", "_calls", "_path")
 
     def __init__(self, calls: CallCounter, path: str) -> None:
-        self._calls, self._path = calls, path
+        self._calls = calls
+        self._path = path
 
     def __enter__(self) -> None:
         self._began = time.perf_counter()

@@ -109,7 +109,8 @@ class SyncAccess:
     """A blocking version of `Access`. Call it from any thread, but not from a coroutine, whose loop it would block."""
 
     def __init__(self, access: Access, loop: LoopThread) -> None:
-        self._access, self._loop = access, loop
+        self._access = access
+        self._loop = loop
 
     get = _make_blocking(Access.get)
     get_many = _make_blocking(Access.get_many)
@@ -136,7 +137,8 @@ def open_sync_access(settings: Settings | None = None, **options: Any) -> Iterat
     It may be opened before a fork, and used or closed in an exit handler. If it is never closed, it flushes at exit.
     """
     drain_seconds = options.pop("drain_seconds", DRAIN_SECONDS)
-    loop, access = LoopThread(), None
+    loop = LoopThread()
+    access = None
 
     def flush_at_exit() -> None:
         if access is not None and loop.is_started:

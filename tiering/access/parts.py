@@ -40,13 +40,18 @@ class ClientParts(LoopBound):
 
     def __init__(self, settings: Settings, policies: Policies, budgets: Budgets, metrics: ClientMetrics) -> None:
         super().__init__()
-        self.metrics, self.budgets, self.policies = metrics, budgets, policies
+        self.metrics = metrics
+        self.budgets = budgets
+        self.policies = policies
         self._settings = settings
         self._build()
 
     @override
     def _build(self) -> None:
-        settings, policies, budgets, metrics = self._settings, self.policies, self.budgets, self.metrics
+        settings = self._settings
+        policies = self.policies
+        budgets = self.budgets
+        metrics = self.metrics
         self._calls = CallCounter(metrics)
         self._calls.take_report()  # after a fork, the parent reports the reads so far
         postgres = partial(AsyncPostgres, statement_seconds=STATEMENT_SECONDS, took=self._calls.note_query)
@@ -65,7 +70,8 @@ class ClientParts(LoopBound):
         self._sessions = SessionStore(self.cache, settings.redis_url, metrics)
         self.watch = Watch(self.observe, self._reading.log.symbol_reads, self.cache, metrics, self._calls)
         self._blocking = StoreThreads(settings, policies)
-        databases, mongo = (self.hot, self.warm), (self._hot_documents, self._warm_documents)
+        databases = (self.hot, self.warm)
+        mongo = (self._hot_documents, self._warm_documents)
         self._reader = RangeReader(self._directory, databases, mongo, self._blocking, self.cache, budgets, self._calls)
         self._tickets = self._reader.tickets
         invalidator = CacheInvalidator(self.cache, self.trust, metrics)

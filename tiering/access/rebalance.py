@@ -55,7 +55,8 @@ def list_range_groups(url: SecretStr) -> list[RangeGroup]:
     Raises:
         StoreUnavailable: a master does not respond.
     """
-    topology, slots = read_topology(url), [slot_of(tag) for tag in hash_tags()]
+    topology = read_topology(url)
+    slots = [slot_of(tag) for tag in hash_tags()]
     if not topology.is_cluster:
         master = topology.masters[0]
         return [
@@ -63,7 +64,8 @@ def list_range_groups(url: SecretStr) -> list[RangeGroup]:
                 0, len(slots) - 1, (hash_tags()[0], hash_tags()[-1]), (slots[0], slots[-1]), _master_address(master), 0
             )
         ]
-    owners, counts = redis_slots.slot_owners(topology), redis_slots.key_counts(url, topology, slots)
+    owners = redis_slots.slot_owners(topology)
+    counts = redis_slots.key_counts(url, topology, slots)
     return [
         RangeGroup(
             first,

@@ -108,7 +108,9 @@ class LoopThread:
     def close(self) -> None:
         """Cancel the calls in progress, and end the thread."""
         with self._lock:
-            loop, self._loop, self._is_closed = self._loop, None, True
+            loop = self._loop
+            self._loop = None
+            self._is_closed = True
         _loop_threads.discard(self)
         if loop is not None and self._thread is not None:
             loop.call_soon_threadsafe(loop.stop)

@@ -33,7 +33,10 @@ class Watch:
         metrics: ClientMetrics,
         calls: CallCounter,
     ) -> None:
-        self._observe, self._symbol_reads, self._cache, self._metrics = observe, symbol_reads, cache, metrics
+        self._observe = observe
+        self._symbol_reads = symbol_reads
+        self._cache = cache
+        self._metrics = metrics
         self._calls = calls
         self._heat = HeatCounters(None)
         self._task: asyncio.Task[None] | None = None

@@ -121,7 +121,8 @@ def backups_with(catalogue: Catalogue, backup: Backup, scratch_dir: Path | None 
 
 def backups_for_destination(backups: StoreBackups, place: str) -> StoreBackups:
     """Return PostgreSQL's logical backups for a URL, and its physical ones, if it has any, for a directory."""
-    is_url, source_key = place.startswith(POSTGRES_SCHEMES), (backups.store, backups.source)
+    is_url = place.startswith(POSTGRES_SCHEMES)
+    source_key = (backups.store, backups.source)
     if backups.store is not StoreName.POSTGRESQL or is_url == backups.is_logical:
         return backups
     catalogue = backups.vault_catalogue
@@ -315,7 +316,10 @@ def describe_archives(
     states = []
     for store, source in sorted({(backup.store, backup.source) for backup in pitr_entries}):
         backups = backups_of(catalogue, store, source, scratch_dir)
-        timelines, latest_at, problem, clusters = Timelines(backups.subject, ()), None, "", None
+        timelines = Timelines(backups.subject, ())
+        latest_at = None
+        problem = ""
+        clusters = None
         try:
             clusters = backups.clusters()
             timelines = backups.timelines()

@@ -28,7 +28,9 @@ class ArchiverSupervisor(Service):
     """
 
     def __init__(self, report: Reporter, store: StoreName, make_service: Callable[[], Service]) -> None:
-        self._report, self._store, self._make = report, store, make_service
+        self._report = report
+        self._store = store
+        self._make = make_service
         self._settings = load_settings()
         self._running: Service | None = None
         self._is_idle = False
@@ -69,7 +71,8 @@ class ArchiverSupervisor(Service):
 
     def _should_archive(self, is_archiving: bool) -> bool:
         with suppress(errors.PolicyError):
-            text, file = read_policies(self._settings.policies), str(self._settings.policies)
+            text = read_policies(self._settings.policies)
+            file = str(self._settings.policies)
             if (self._store in parse_strategy(text, file).streamed) != is_archiving:
                 parse_policies(text, file)  # a mistyped section, or a file that is half saved, changes nothing
                 return not is_archiving

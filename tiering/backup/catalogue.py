@@ -182,7 +182,8 @@ class Catalogue:
 
         Nothing is recorded for errors that do not show the backup to be bad (`verdicts.py`).
         """
-        started_at, details = time.monotonic(), dict[str, object]()
+        started_at = time.monotonic()
+        details = dict[str, object]()
         try:
             yield details
         except TieringError as exc:
@@ -354,7 +355,9 @@ class Catalogue:
 
     def incarnations(self, store: StoreName, source: str) -> list[str]:
         """List the incarnations that have archived ranges, without listing the ranges."""
-        prefix, names, after = _log_prefix(store, source, None), list[str](), ""
+        prefix = _log_prefix(store, source, None)
+        names = list[str]()
+        after = ""
         while stat := next(self.vault.list_objects(prefix, after=after), None):
             names.append(stat.key.removeprefix(prefix).partition("/")[0])
             after = f"{prefix}{names[-1]}/~"
@@ -514,7 +517,8 @@ def _parse_range_run(store: StoreName, source: str, run: RangeRun) -> LogRange:
 def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRange:
     _, _, _, incarnation, timeline, positions = stat.key.split("/")
     begins, _, ends = positions.partition("-")
-    stored, span = StoredObject(stat.key, 0, stat.size, ""), (decode_position(begins), decode_position(ends))
+    stored = StoredObject(stat.key, 0, stat.size, "")
+    span = (decode_position(begins), decode_position(ends))
     return LogRange(store, source, incarnation, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
 
 

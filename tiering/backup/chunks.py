@@ -62,7 +62,8 @@ class ChunkWriter:
         self._vault = vault
         self._place = prefix
         self.corrupt_names = corrupt_names
-        self._key, self._gear = vault.derive_secret(b"chunk names"), gear_table(vault.derive_secret(b"chunk cuts"))
+        self._key = vault.derive_secret(b"chunk names")
+        self._gear = gear_table(vault.derive_secret(b"chunk cuts"))
         self._sizes = {stat.key: stat.size for stat in vault.list_objects(prefix)}
         self.table: list[StoredObject] = []
         self._ends: list[int] = []
@@ -94,12 +95,14 @@ class ChunkWriter:
         return pieces
 
     def _pieces_from(self, number: int, begin: int, length: int) -> tuple[ChunkRange, ...]:
-        pieces, end = [], begin + length
+        pieces = []
+        end = begin + length
         while begin < end:
             chunk_start = self._ends[number] - self.table[number].size_bytes
             last = min(end, self._ends[number])
             pieces.append(ChunkRange(number, begin - chunk_start, last - begin))
-            begin, number = last, number + 1
+            begin = last
+            number = number + 1
         return tuple(pieces)
 
     def _append_to_table(self, stored: StoredObject) -> None:

@@ -224,7 +224,8 @@ class StoreBackups(ABC):
         Raises:
             NotFound: there is no usable backup.
         """
-        entries, now = self.catalogue.usable_entries(self.store, self.source), datetime.now(UTC)
+        entries = self.catalogue.usable_entries(self.store, self.source)
+        now = datetime.now(UTC)
         past_entries = [entry for entry in entries if not entry.backup.is_dated_after(now)] or entries
         if past_entries[-1] != entries[-1]:
             log.warning(_DATED_IN_FUTURE, entries[-1].backup.backup_id, self.subject)

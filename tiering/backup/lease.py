@@ -99,7 +99,8 @@ class BackupLease:
     def renew(self, stop: threading.Event, interval: timedelta) -> None:
         """Renew the lease until `stop` is set, deleting each previous renewal record. Runs in its own thread."""
         ignore_this_thread()
-        number, last_name = 0, ""
+        number = 0
+        last_name = ""
         while not stop.wait(interval.total_seconds()):
             with self._lock:
                 name = f"{number:010d}"

@@ -68,7 +68,8 @@ def create_bucket(settings: Settings) -> None:
 
 def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) -> str:
     """Return a warning if the backups are known to be on the disk of the data, or else an empty string."""
-    objects, location = open_backup_location(settings), ""
+    objects = open_backup_location(settings)
+    location = ""
     if isinstance(objects, BackupDirectory):
         with suppress(OSError):  # no embedded stack, or no such directory
             location = str(objects.root) if objects.root.stat().st_dev == stack_dir.stat().st_dev else ""

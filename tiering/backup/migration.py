@@ -31,7 +31,8 @@ def _take_verified_backup(env: Path) -> str:
     from tiering.backup.sources import choose_source
     from tiering.model.backup import BackupKind, StoreName
 
-    settings, now = load_settings(env), datetime.now(UTC)
+    settings = load_settings(env)
+    now = datetime.now(UTC)
     catalogue = open_catalogue(settings, for_transfer=True)
     source, _ = choose_source(settings, StoreName.MONGODB, None)
     backup = take_backup(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)

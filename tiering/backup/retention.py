@@ -102,7 +102,8 @@ def expire_backups(
         results.append(catalogue.run_when_free(rules.store, source, partial(expire_later, rules, source)))
     for other in (name for name in StoreName if store in (None, name) and strategy.of(name) is None):
         for source in sorted({listed.source for listed in catalogue.list_backups(other) if listed.exists}):
-            entries, logs = catalogue.all_entries(other, source), catalogue.logs(other, source)
+            entries = catalogue.all_entries(other, source)
+            logs = catalogue.logs(other, source)
             results.append(RetentionResult(plan_keep_all(other, source, entries, logs, now)))
     if apply:
         _delete_objects(run, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
@@ -146,7 +147,8 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
 
 def _record_run(run: _RetentionRun, strategy: StoreStrategy, plan: RetentionPlan) -> None:
     """Record what later runs cannot tell from the backups that remain."""
-    catalogue, source_key = run.catalogue, (plan.store, plan.source)
+    catalogue = run.catalogue
+    source_key = (plan.store, plan.source)
     clock = ClockRecords(catalogue.vault, *source_key)
     furthest = max(stored_times(catalogue.all_entries(*source_key), catalogue.logs(*source_key)), default=run.now)
     clock.record_future(furthest, run.now)
@@ -205,7 +207,8 @@ def _unreferenced_chunks(
 
 
 def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:
-    plan, freed_bytes = result.plan, 0
+    plan = result.plan
+    freed_bytes = 0
     by_id = {listed.backup_id: listed for listed in run.catalogue.list_backups(plan.store, plan.source)}
     for half_removed in (listed for listed in by_id.values() if listed.is_removed):
         freed_bytes += _delete_backup(run, half_removed)

@@ -54,7 +54,8 @@ def warm(
 
     if market is not None and market not in MARKETS:
         raise typer.BadParameter(f"one of {', '.join(MARKETS)}", param_hint="--market")
-    now, settings = parse_time_option(at), load_settings()
+    now = parse_time_option(at)
+    settings = load_settings()
     with open_current_stores() as stores:
         predicted = _predict_keys(stores, now)
         policies = stores.policies
@@ -128,7 +129,8 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
 
     now = parse_time_option(at)
     with open_current_stores() as stores:
-        training, predictions = preload_model.latest_training(stores), preload_model.predict(stores, now)
+        training = preload_model.latest_training(stores)
+        predictions = preload_model.predict(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in predictions]
     title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
     output.emit(

@@ -56,7 +56,9 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     from tiering.backup.catalogue import open_catalogue
     from tiering.settings import load_recovery_settings, load_settings
 
-    now, kit, strategy = datetime.now(UTC), load_recovery_settings(), None
+    now = datetime.now(UTC)
+    kit = load_recovery_settings()
+    strategy = None
     with suppress(errors.SettingsError):
         strategy = api.read_strategy(load_settings())
     catalogue = open_catalogue(kit)
@@ -65,7 +67,8 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     pauses = _find_pauses(due) if due else {}
     schedule = [asdict(item) | {"pause": pauses.get(item, "")} for item in due]
     archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
-    gaps, timelines = api.find_log_gaps(catalogue, entries, archives), _timeline_rows(archives)
+    gaps = api.find_log_gaps(catalogue, entries, archives)
+    timelines = _timeline_rows(archives)
     gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
     document = {"now": now, "backups": [_entry_document(entry) for entry in entries], "due": schedule, "gaps": gaps}
@@ -139,7 +142,8 @@ def retention(
         )  # fmt: skip
     if apply:
         _update_catalogue_table(settings, catalogue)
-    document, rows = [], []
+    document = []
+    rows = []
     for outcome in outcomes:
         plan = outcome.plan
         document.append(

@@ -57,7 +57,8 @@ def copy(
     from tiering.stores.objects.backups import open_backup_location
 
     settings = load_recovery_settings()
-    source, target = open_backup_location(settings), open_backup_location(load_backup_location(to, settings))
+    source = open_backup_location(settings)
+    target = open_backup_location(load_backup_location(to, settings))
     with output.progress("copying objects") as advance:
         result = location.copy_backups(source, target, settings.scratch_dir, advance)
     locations = {"from": source.location(""), "to": target.location("")}

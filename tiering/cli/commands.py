@@ -229,7 +229,8 @@ def run(words: Sequence[str]) -> int:
 
 def _usage_code(exc: Exception, as_json: bool) -> int:
     """Print a usage error as typer does and return its exit code. Re-raise any other exception."""
-    show, code = getattr(exc, "show", None), getattr(exc, "exit_code", None)
+    show = getattr(exc, "show", None)
+    code = getattr(exc, "exit_code", None)
     if callable(show) and isinstance(code, int):
         show()
         if as_json:

@@ -49,11 +49,15 @@ def to_document(data_map: DatasetMap) -> dict[str, Any]:
 
 def print_maps(maps: list[DatasetMap]) -> None:
     """Print a strip for each dataset that has data, and the legend."""
-    length, tiers, rows = max(20, min(40, shutil.get_terminal_size().columns - 100)), TIERS[::-1], []
+    length = max(20, min(40, shutil.get_terminal_size().columns - 100))
+    tiers = TIERS[::-1]
+    rows = []
     for data_map in maps:
         if data_map.span:
-            first, last = data_map.span[0].date(), (data_map.span[1] - timedelta(seconds=1)).date()
-            count, held = sum(total.rows for total in data_map.totals.values()), "all" if None in data_map.holds else ""
+            first = data_map.span[0].date()
+            last = (data_map.span[1] - timedelta(seconds=1)).date()
+            count = sum(total.rows for total in data_map.totals.values())
+            held = "all" if None in data_map.holds else ""
             sizes = [_format_tier_size(data_map, tier) for tier in tiers]
             rows.append([data_map.dataset.name, first, data_map.text_strip(length), last, *sizes, count, held])
     headers = ["dataset", "from", "oldest to newest", "to", *tiers, "rows", "held"]

@@ -142,7 +142,8 @@ def _units_table(verb: str, result: Deleted) -> output.Table:
 
 
 def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
-    result, first_keys = selection.summary(), sorted(selection.keys)[:EXAMPLES]
+    result = selection.summary()
+    first_keys = sorted(selection.keys)[:EXAMPLES]
     examples = condition.sample_rows(EXAMPLES, span_of(first_keys)) if first_keys else []
     tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
     document = _result_document(result, dry_run=True) | {"examples": examples}

@@ -157,7 +157,8 @@ def _find_servers(operation: str, name: str, directory: Path, report: Report) ->
     if not (services := [service for service in SERVICES if state.program(service)]):
         hint = "Run `tiering up`, or name the stack's directory with --dir."
         raise errors.BadArgument(operation, name, f"there is no embedded stack in {state.directory}", hint)
-    stack, server = Stack(directory, services, report), STORE_SERVERS.get(name, name)
+    stack = Stack(directory, services, report)
+    server = STORE_SERVERS.get(name, name)
     if not (servers := [node for node in stack.servers() if server in (node, node.split("-")[0])]):
         hint = f"Its servers are {', '.join(stack.servers())}."
         raise errors.BadArgument(operation, name, "the embedded stack has no such server", hint)
@@ -275,7 +276,8 @@ def install(
 
     with show_progress() as report:
         if download_to:
-            directory, lock = download_to.absolute(), installer.download_to(download_to, report)
+            directory = download_to.absolute()
+            lock = installer.download_to(download_to, report)
         else:
             directory = installer.install(report)
             lock = read_lock(directory.parent / INSTALLED_LOCK)

@@ -124,7 +124,8 @@ def rebuild(
     if complete and dumped_at is not None:
         raise typer.BadParameter("give only one of them", param_hint="--dumped-at and --complete")
     at = None if dumped_at is None else parse_time_option(dumped_at, "--dumped-at")
-    options, now = RebuildOptions(at, complete, accept_loss), parse_time_option(None)
+    options = RebuildOptions(at, complete, accept_loss)
+    now = parse_time_option(None)
     with open_current_stores() as stores, output.progress("rebuilding") as advance:
         results = api.rebuild(stores, load_settings(), collections or (), options, now, advance)
     headers = ["collection", "trimmed", "in MongoDB", "erased", "given up"]

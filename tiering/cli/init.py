@@ -57,7 +57,8 @@ def init(
     from tiering.onboarding.plan.candidates import estimate_saving
     from tiering.onboarding.plan.draft import draft_policy
 
-    now, age = parse_time_option(at), parse_span(after)
+    now = parse_time_option(at)
+    age = parse_span(after)
     if zone not in available_timezones() - {"localtime"}:
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
     if file.exists() and not force:
@@ -134,7 +135,9 @@ def _candidate_document(candidate: TieringCandidate, saving: SavingEstimate) -> 
 
 
 def _report_tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[output.Table]:
-    sizes, savings, findings = [], [], []
+    sizes = []
+    savings = []
+    findings = []
     for source in sources:
         name = " + ".join([source["name"], *source["children"]])
         age_sizes = [format_bytes(size) if source["time_column"] else "" for size in source["older_bytes"].values()]

@@ -61,7 +61,8 @@ def _interruptible() -> Iterator[None]:
     )
     if is_default:
         signal.signal(signal.SIGINT, _interrupt)
-    old_hook, sys.unraisablehook = sys.unraisablehook, _interrupt_again
+    old_hook = sys.unraisablehook
+    sys.unraisablehook = _interrupt_again
     try:
         yield
     finally:

@@ -15,7 +15,8 @@ from tiering.cli.common import Json, actor, run_in_foreground
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory
 from tiering.model.text import plural
 
-BETWEEN_SECONDS, ANSWER_SECONDS = 1.0, 15.0
+BETWEEN_SECONDS = 1.0
+ANSWER_SECONDS = 15.0
 alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_is_help=True)
 
 
@@ -96,10 +97,12 @@ def health(as_json: Json = False) -> None:
         problems = {store.name: store.problem or "it did not answer in time" for store in silent}
     state = poller.state
     breaches = {(BY_NAME[name].metric, label): name for name, label in state.alerts}
-    rows, cells = [], []
+    rows = []
+    cells = []
     for metric in METRICS:
         for series in sorted(series for series in state.values if series.name == metric.name):
-            value, alert = state.values[series], breaches.get((metric.name, series.of), "")
+            value = state.values[series]
+            alert = breaches.get((metric.name, series.of), "")
             rows.append({"number": metric.name, "of": series.of, "value": value, "unit": metric.unit, "alert": alert})
             cells.append((metric.name, series.of, format_metric(metric, value), alert))
     tables = [output.Table("", ["metric", "subject", "value", "alert"], cells)]

@@ -138,9 +138,11 @@ def withheld(
 
 
 def _emit_units(document: dict[str, object], title: str, units: list[TieredUnit], as_json: bool) -> None:
-    entries, lines = [], []
+    entries = []
+    lines = []
     for entry in units:
-        name, handover = entry.unit.name, entry.handover
+        name = entry.unit.name
+        handover = entry.handover
         counts = {
             "withheld": handover.withheld_count,
             "removed": handover.removed_count,

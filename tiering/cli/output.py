@@ -21,7 +21,9 @@ from tiering.model.plain import plain as plain
 from tiering.model.text import PROGRESS_LOGGER, lines, log_record, one_line
 from tiering.process.manual import resolve_citations
 
-FAILED, BAD_ARGUMENTS, DIFFERENCES = 1, 2, 3
+FAILED = 1
+BAD_ARGUMENTS = 2
+DIFFERENCES = 3
 PIPE_COLUMNS = 200
 """The width of output that does not go to a terminal, unless COLUMNS is set."""
 

@@ -61,7 +61,8 @@ def drill(
         report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, now, check)
         advance(1, "done", 1)
     evidence_key = api.store_evidence(report, evidence)
-    title, body = drill_report.title_of(report), drill_report.summary_of(report)
+    title = drill_report.title_of(report)
+    body = drill_report.summary_of(report)
     notices = api.send_notice(Notice(title, body, report.passed))
     document = drill_report.document_of(report) | {"evidence": evidence_key, "told": notices}
     output.emit(document, as_json, *_drill_tables(report, title))
@@ -233,7 +234,8 @@ def heartbeat(
     from tiering.recovery.heartbeat import HeartbeatService
 
     service = HeartbeatService(output.note, new_chain, math.inf if seconds is None else seconds)
-    document, rows = run_in_foreground(service), service.rows()
+    document = run_in_foreground(service)
+    rows = service.rows()
     output.emit(document, as_json, output.Table("heartbeat", ["store", "last", "problem"], rows))
     if any(problem for *_, problem in rows):
         raise typer.Exit(output.FAILED)

@@ -234,7 +234,9 @@ def mirror(
 
 
 def _compare_mirrors(service: MirrorService, read: bool, as_json: bool) -> None:
-    objects, diff_count, rows = 0, 0, []
+    objects = 0
+    diff_count = 0
+    rows = []
     with output.progress("comparing") as advance:
         for pair, diff in service.compare(read=read):
             objects += 1

@@ -59,7 +59,8 @@ def apply(
     from tiering.scaling.redis import RedisStore
     from tiering.settings import load_settings
 
-    settings, now = load_settings(), datetime.now(UTC)
+    settings = load_settings()
+    now = datetime.now(UTC)
     if to is None and replicas is None:
         redis, postgres = scaling.run_on_both_stores(
             settings, lambda store: scaling.autoscale_once(store, now, output.note), output.note
@@ -82,7 +83,8 @@ def _show_status(as_json: bool, with_nodes: bool = False) -> None:
     from tiering.scaling import api as scaling
     from tiering.settings import load_settings
 
-    settings, now = load_settings(), datetime.now(UTC)
+    settings = load_settings()
+    now = datetime.now(UTC)
     statuses = scaling.run_on_both_stores(settings, lambda store: scaling.inspect_store(store, now), output.note)
     _emit_statuses(*statuses, as_json, with_nodes)
 

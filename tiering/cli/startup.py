@@ -29,7 +29,8 @@ prefer_our_packages()  # the working directory may have a package named `deploym
 
 secrets_app = typer.Typer()
 
-SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
+SPACE_BYTES = 3_000_000_000
+FULL_BYTES = 50_000_000
 
 LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
 """This exists in the package once `tiering.kernels` has run."""
@@ -166,7 +167,8 @@ def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False
     lines, exported = read_variables()
     names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
     names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
-    user, path = pwd.getpwuid(os.geteuid()).pw_name, inherited_environment().get("PATH", os.defpath)
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    path = inherited_environment().get("PATH", os.defpath)
     unit = systemd.write_unit(sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names))
     output.emit_text({"unit": unit, "variables": names}, as_json, unit.rstrip("\n"))
     if names:

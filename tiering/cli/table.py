@@ -88,7 +88,8 @@ def _fit_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     """Choose the column widths, narrowing the widest first. Return none if the columns cannot fit."""
     from rich.cells import cell_len
 
-    widths, minimums = [], []
+    widths = []
+    minimums = []
     for header, *cells in columns:
         line = max((cell_len(line) for cell in cells for line in cell.split("\n")), default=0)
         word = max(map(cell_len, " ".join((header, *cells)).split()), default=1)

@@ -25,8 +25,11 @@ from tiering import errors
 if TYPE_CHECKING:
     import httpx
 
-URL, AUTH_STRING, API_KEY = "PREFECT_API_URL", "PREFECT_API_AUTH_STRING", "PREFECT_API_KEY"
-CERT_FILE, SKIP_VERIFY = "PREFECT_API_SSL_CERT_FILE", "PREFECT_API_TLS_INSECURE_SKIP_VERIFY"
+URL = "PREFECT_API_URL"
+AUTH_STRING = "PREFECT_API_AUTH_STRING"
+API_KEY = "PREFECT_API_KEY"
+CERT_FILE = "PREFECT_API_SSL_CERT_FILE"
+SKIP_VERIFY = "PREFECT_API_TLS_INSECURE_SKIP_VERIFY"
 HEADERS = "PREFECT_CLIENT_CUSTOM_HEADERS"
 VARIABLES = (URL, AUTH_STRING, API_KEY, CERT_FILE, SKIP_VERIFY, HEADERS)
 """Prefect's settings that say how to reach a server."""
@@ -40,8 +43,11 @@ FIRST_BACKUP_TAG = "first-backup"
 BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*}}")
 """A reference to a Secret block, as in prefect.yaml."""
 
-CONNECT_SECONDS, CHECK_SECONDS, REQUEST_SECONDS = 5.0, 10.0, 60.0
-BUSY, BUSY_DELAYS = (429, 502, 503), (0.5, 2.0)
+CONNECT_SECONDS = 5.0
+CHECK_SECONDS = 10.0
+REQUEST_SECONDS = 60.0
+BUSY = (429, 502, 503)
+BUSY_DELAYS = (0.5, 2.0)
 RETRY_SECONDS_MAX = 60.0
 BLOCK_SECONDS = 60.0
 """How long a process reuses the value of a Secret block."""
@@ -87,7 +93,8 @@ class PrefectServer:
             if response.status_code in BUSY:
                 time.sleep(_retry_seconds(response, delay))
                 response = self._send(method, path, body, seconds)
-        code, context = response.status_code, ("use Prefect at", self.address)
+        code = response.status_code
+        context = ("use Prefect at", self.address)
         if code in (401, 403):
             hint = f"Set {AUTH_STRING} (user:password) or, for Prefect Cloud, {API_KEY}."
             refused = "the login"
@@ -183,7 +190,8 @@ class PrefectServer:
 
     def read_secret(self, block: str) -> str | None:
         """Return the value of a Secret block; None if there is none. While the server is away, the last value stays."""
-        key, now = (self.address, block), time.monotonic()
+        key = (self.address, block)
+        now = time.monotonic()
         read_at, value = _blocks.get(key, (None, ""))
         if read_at is None or now - read_at > BLOCK_SECONDS:
             try:
@@ -210,7 +218,8 @@ class PrefectServer:
     def _send(self, method: str, path: str, body: object, seconds: float) -> httpx.Response:
         import httpx
 
-        url, timeout = self.variables[URL].rstrip("/") + path, httpx.Timeout(seconds, connect=CONNECT_SECONDS)
+        url = self.variables[URL].rstrip("/") + path
+        timeout = httpx.Timeout(seconds, connect=CONNECT_SECONDS)
         try:
             return self._client.request(method, url, json=body, timeout=timeout)
         except (httpx.HTTPError, httpx.InvalidURL) as exc:
@@ -236,7 +245,8 @@ class PrefectServer:
             headers["Authorization"] = f"Bearer {variables[API_KEY]}"
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if variables.get(SKIP_VERIFY, "").lower() in ("true", "1", "yes", "on"):
-            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+            tls.check_hostname = False
+            tls.verify_mode = ssl.CERT_NONE
         elif not self.address.startswith("http://"):
             try:
                 tls.load_verify_locations(variables.get(CERT_FILE) or certifi.where())
@@ -269,7 +279,8 @@ def _read_toml(file: Path) -> dict[str, Any]:
 
 def ui_address(url: str) -> str:
     """Return the address of the UI that belongs to an API's URL, without credentials."""
-    cloud, address = r"api\.(prefect\.cloud)/api/accounts/(.*)/workspaces/", PrefectServer({URL: url}).address
+    cloud = r"api\.(prefect\.cloud)/api/accounts/(.*)/workspaces/"
+    address = PrefectServer({URL: url}).address
     return re.sub(cloud, r"app.\1/account/\2/workspace/", address).removesuffix("/api")
 
 

@@ -13,7 +13,8 @@ from pathlib import Path
 from tiering.launch import PROJECT
 
 RELEASE_VARIABLE = "TIERING_SHIPPED_POLICY"
-CURRENT_RELEASE, UNRECORDED_RELEASE = "0.4", "0.3"
+CURRENT_RELEASE = "0.4"
+UNRECORDED_RELEASE = "0.3"
 RELEASES = ("0.3", "0.4")
 """The releases that have changed the shipped policy."""
 

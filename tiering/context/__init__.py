@@ -94,7 +94,8 @@ def open_current_stores() -> Iterator[Stores]:
     from tiering.settings import load_settings
     from tiering.stores.opening import open_stores
 
-    settings, pool = load_settings(), _idle_stores.get()
+    settings = load_settings()
+    pool = _idle_stores.get()
     policies = load_policies(settings.policies)
     with pool.borrow(settings, policies) if pool else open_stores(settings, policies) as stores:
         token = _current_stores.set(stores)

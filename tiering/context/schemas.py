@@ -27,10 +27,8 @@ def read_schema(policies: Policies, dataset: Dataset) -> str:
     """
     if not dataset.schema:
         return shipped_script(dataset.name) if is_shipped_table(dataset) else ""
-    path, key = (
-        Path(policies.file).parent / dataset.schema,
-        PolicyKey(policies.file) / "datasets" / dataset.name / "schema",
-    )
+    path = Path(policies.file).parent / dataset.schema
+    key = PolicyKey(policies.file) / "datasets" / dataset.name / "schema"
     try:
         script = read_text(path)
     except OSError as exc:

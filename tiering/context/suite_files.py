@@ -31,7 +31,8 @@ def load_suite(dataset: Dataset) -> Suite:
     Raises:
         PolicyError: the file is missing, too large, not JSON or not a suite.
     """
-    file, operation = suite_path(dataset), f"read the suite of {dataset.name}"
+    file = suite_path(dataset)
+    operation = f"read the suite of {dataset.name}"
     try:
         if file.stat().st_size > SIZE_BYTES_MAX:
             hint = "Check that it is the suite, and shorten its value sets."
@@ -49,7 +50,8 @@ _parse = functools.lru_cache(maxsize=64)(parse_suite)
 
 def describe_missing_columns(dataset: Dataset, absent: Iterable[str], present: Sequence[str]) -> list[str]:
     """Describe the columns that a suite names and the dataset lacks."""
-    noun, problems = "column" if dataset.form is Form.TABLE else "declared field", []
+    noun = "column" if dataset.form is Form.TABLE else "declared field"
+    problems = []
     for name in dict.fromkeys(absent):
         matches = difflib.get_close_matches(name, present, 1)
         problems.append(f"there is no {noun} {name!r}" + (f" (did you mean {matches[0]!r}?)" if matches else ""))

@@ -154,7 +154,8 @@ def delete(
         InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was deleted.
         CommitConflict, LeaseHeld: rows kept changing, or another run kept a unit. Other units may be done.
     """
-    dataset, needs = selection.dataset, marks.stores_of(stores, selection.dataset)
+    dataset = selection.dataset
+    needs = marks.stores_of(stores, selection.dataset)
     marks.require_reconciled(stores, "delete", needs)
     require_unprotected(stores, selection, now)
     readable.require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
@@ -184,7 +185,8 @@ def delete(
 def _delete_in_rounds(
     request: DeleteRequest, selection: SelectedRows, progress: Callable[[str], None]
 ) -> Counter[Unit]:
-    counts, pending_keys = Counter[Unit](), selection.keys
+    counts = Counter[Unit]()
+    pending_keys = selection.keys
     for number in range(ROUNDS + 1):
         targets = _snapshot_targets(request, selection, pending_keys, is_first=not number)
         if not targets or number == ROUNDS:
@@ -215,8 +217,10 @@ def _snapshot_targets(
 
     The newest unit comes first, because its rows are the most likely to change.
     """
-    stores, dataset = request.stores, request.dataset
-    records, versions = _read_unit_records(stores, dataset), EFFECTS[dataset.form].hash_row_versions
+    stores = request.stores
+    dataset = request.dataset
+    records = _read_unit_records(stores, dataset)
+    versions = EFFECTS[dataset.form].hash_row_versions
     targets = [
         DeleteSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
         for unit, keys in sorted(pending_keys.items(), reverse=True)

@@ -98,9 +98,11 @@ class TableCondition(DeleteCondition):
     def _query(self, expressions: Sequence[str], span: Span | None, order: str = "") -> list[pa.Table]:
         """Select each row's time in microseconds, and some expressions."""
         if is_epoch(self.dataset):
-            number, factor = self._time_column, MICROS_PER[self.dataset.time_format]
+            number = self._time_column
+            factor = MICROS_PER[self.dataset.time_format]
         else:
-            number, factor = f"extract(epoch FROM {self._time_column})", 10**6
+            number = f"extract(epoch FROM {self._time_column})"
+            factor = 10**6
         limit = _DATED_MICROS.stop // factor
         micros = f"CASE WHEN {number} BETWEEN -{limit} AND {limit} THEN floor({number} * {factor}::numeric)::bigint END"
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.

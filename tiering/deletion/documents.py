@@ -170,7 +170,8 @@ class DocumentDeletion(DeletionEffects):
 
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""
-        count, hot = _remove_warm_documents(context, connection, target), collections.hot_collection(context)
+        count = _remove_warm_documents(context, connection, target)
+        hot = collections.hot_collection(context)
         if target.home:
             _recount_warm_unit(context, connection, target.unit)
         for batch in _find_by_ids(hot, target.keys):
@@ -191,7 +192,8 @@ class DocumentDeletion(DeletionEffects):
         self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
     ) -> int:
         """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
-        place, hot = trash.open_trash(context.stores, context.dataset, item), collections.hot_collection(context)
+        place = trash.open_trash(context.stores, context.dataset, item)
+        hot = collections.hot_collection(context)
         if place is None:  # the delete was killed before it removed any
             return 0
         old_format = context.record.details.time_format, context.record.details.time_zone
@@ -248,7 +250,8 @@ def _unchanged_documents(batch: RawBatch, target: DeleteSelection) -> RawBatch:
 
 
 def _rewrite_file(context: MoveContext, target: DeleteSelection, old_copy: UnitRecord) -> tuple[MoveRecord, int] | None:
-    stores, dataset = context.stores, context.dataset
+    stores = context.stores
+    dataset = context.dataset
     readable.require_readable(stores, old_copy, context.now)
     with stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
         moved_ids = {entry.key for entry in list_superseded(connection, dataset.name, context.unit.begin)}
@@ -281,9 +284,12 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 
     A hidden one may be in another unit, if the hot version has another time. That unit is counted again.
     """
-    hot, warm, count = collections.hot_collection(context), collections.warm_collection(context), 0
+    hot = collections.hot_collection(context)
+    warm = collections.warm_collection(context)
+    count = 0
     for batch in _find_by_ids(warm, target.keys):
-        hot_ids, selected_ids = set[bytes](), set[bytes]()
+        hot_ids = set[bytes]()
+        selected_ids = set[bytes]()
         for hot_versions in _find_by_ids(hot, document_keys(batch)):
             hot_ids.update(document_keys(hot_versions))
             selected_ids.update(document_keys(_unchanged_documents(hot_versions, target)))
@@ -323,7 +329,8 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
     """Return those of the `_id`s that the file of each cold unit has. Only that column is read."""
     if not cold or not keys:
         return {}
-    by_location, ids_by_unit = {record.location: record.unit for record in cold}, dict[Unit, list[bytes]]()
+    by_location = {record.location: record.unit for record in cold}
+    ids_by_unit = dict[Unit, list[bytes]]()
     with open_engine(stores, "512MB", 2) as engine, duck.map_errors("search", cold[0].unit.dataset):
         duck.connect_to_files(engine, stores.objects, by_location)
         wanted = comparable_texts(pa.array(map(format_id, keys), pa.string()))

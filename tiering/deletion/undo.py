@@ -47,7 +47,9 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     for item, move in zip(items, stores.ledger.read_moves([item.move_id for item in items]), strict=True):
         if move.details.is_given_back:
             continue
-        tier, name, refusal = tiers.get(item.begin, Tier.HOT), plan.unit_name(move.unit), ""
+        tier = tiers.get(item.begin, Tier.HOT)
+        name = plan.unit_name(move.unit)
+        refusal = ""
         if move.move_id < discard_number:
             refusal = "its rows are from before `tiering convert --discard-rows`, which has no undo"
         elif tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
@@ -105,7 +107,8 @@ def undo_deletes(
 
 def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
     """Give a unit's rows back, while neither the sweep can take its trash nor a move change its copy."""
-    stores, unit = context.stores, context.unit
+    stores = context.stores
+    unit = context.unit
     with stores.warm.transaction("undo", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         items = [item for item in trash.lock_unit_trash(connection, unit) if item.move_id == context.record.move_id]
         item = next((item for item in items if has_deleted_rows(item.location)), None)

@@ -43,7 +43,8 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
     started_delete: tuple[MoveContext, UnitRecord | None] | None = _retry_on_conflict(_begin_delete, request, target)
     if started_delete is None:
         return 0
-    (context, unit_record), count = started_delete, 0
+    (context, unit_record) = started_delete
+    count = 0
     if unit_record and context.record.state is State.SEALED:
         try:
             with request.stores.ledger.lease(context.record.move_id, request.actor) as record:
@@ -77,9 +78,12 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
     An open move of a unit that has left the hot tier is cancelled, because it was made from rows that are to go. If
     there is no warm or cold copy to rewrite, the new move is committed from the start.
     """
-    stores, dataset, effects = request.stores, request.dataset, EFFECTS[request.dataset.form]
+    stores = request.stores
+    dataset = request.dataset
+    effects = EFFECTS[request.dataset.form]
     with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        open_move, unit_record = _lock_unit(stores, connection, target), read_unit(connection, target.unit)
+        open_move = _lock_unit(stores, connection, target)
+        unit_record = read_unit(connection, target.unit)
         if not is_same_copy(unit_record, target.home):
             return None
         if unit_record and open_move:
@@ -97,7 +101,8 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
             details = MoveDetails(delete_number=request.number, selected_count=len(target.keys), tier=tier)
             if dataset.time_format is not TimeFormat.DATE:  # an undo reads the trash by it
                 details |= MoveDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)
-            state, source = State.SEALED if is_stored else State.COMMITTED, f"hot.{dataset.name}"
+            state = State.SEALED if is_stored else State.COMMITTED
+            source = f"hot.{dataset.name}"
             record = takeover.insert_move(connection, unit, Transition.DELETE, state, source, details)
             context = request.move_context(record)
             require_no_hold(context, connection, "delete from")
@@ -111,7 +116,8 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
 
 def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitRecord) -> tuple[int, UnitRecord | None]:
     """Take the unit to its next generation. Return how many rows readers have lost, and the unit's new record."""
-    stores, effects = context.stores, EFFECTS[context.dataset.form]
+    stores = context.stores
+    effects = EFFECTS[context.dataset.form]
     needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
     marks.guard_move(stores, "delete", needs, advances=False)
     result = effects.rewrite_unit(context, target, old_copy)
@@ -144,7 +150,8 @@ def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int:
 
     An open move has to forget its copy first, in a transaction of its own: the hot store commits before the ledger.
     """
-    stores, effects = context.stores, EFFECTS[context.dataset.form]
+    stores = context.stores
+    effects = EFFECTS[context.dataset.form]
     while True:
         with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             open_move = _lock_unit(stores, connection, target)

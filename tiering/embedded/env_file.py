@@ -10,7 +10,8 @@ from tiering.config.shipped_policy import RELEASE_VARIABLE
 from tiering.embedded.state import env_line, write_private
 from tiering.settings import read_text
 
-BACKUP_KEY, DATABASE_URL = "TIERING_BACKUP_KEY", "TIERING_HOT_PG_URL"
+BACKUP_KEY = "TIERING_BACKUP_KEY"
+DATABASE_URL = "TIERING_HOT_PG_URL"
 
 
 def is_embedded_url(url: str, port: int | None) -> bool:

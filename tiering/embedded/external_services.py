@@ -25,7 +25,8 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
 
     A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
     """
-    environment, lines = inherited_environment(), read_variables(env_file)[0] if env_file else {}
+    environment = inherited_environment()
+    lines = read_variables(env_file)[0] if env_file else {}
     external = {
         service
         for service, variables in (URL_VARIABLES | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()

@@ -31,7 +31,9 @@ PARAMETERS = {
     "shutdownTimeoutMillisForSignaledShutdown": "0",
 }
 
-_INVALID_CONFIG, _NOT_INITIATED, _ELECTION_FAILED = 93, 94, 125
+_INVALID_CONFIG = 93
+_NOT_INITIATED = 94
+_ELECTION_FAILED = 125
 
 Client = MongoClient[dict[str, Any]]
 
@@ -45,7 +47,9 @@ class EmbeddedMongo:
     """
 
     def __init__(self, state: StackState, name: str = "mongo") -> None:
-        self._state, self.name, self.port_names = state, name, (name,)
+        self._state = state
+        self.name = name
+        self.port_names = (name,)
         self._directory = state.directory / name
         self.key_file = self._directory / "members.key"
 

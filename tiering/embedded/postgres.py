@@ -80,7 +80,9 @@ class EmbeddedPostgres:
     """
 
     def __init__(self, state: StackState, name: str = "postgres") -> None:
-        self._state, self.name, self.port_names = state, name, (name,)
+        self._state = state
+        self.name = name
+        self.port_names = (name,)
         self._data = state.directory / name
         self._log = state.directory / "logs" / f"{name}.log"
 

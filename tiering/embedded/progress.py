@@ -22,7 +22,9 @@ WORK_SECONDS_MAX = 600.0
 POLL_SECONDS = 1.0
 """The minimum interval between inspections of the processes, which take milliseconds each."""
 
-PAUSE_SECONDS, PAUSE_SECONDS_MAX, PAUSE_GROWTH = 0.03, 0.5, 1.05
+PAUSE_SECONDS = 0.03
+PAUSE_SECONDS_MAX = 0.5
+PAUSE_GROWTH = 1.05
 """Probes back off because they make the server work too: a hung server would otherwise appear busy."""
 
 WORK_WEIGHT = 2.0
@@ -48,10 +50,13 @@ class WaitProgress:
         idle_seconds_max: float = IDLE_SECONDS_MAX,
         work_seconds_max: float = WORK_SECONDS_MAX,
     ) -> None:
-        self._pids, self._read_markers = pids, markers
-        self._idle_seconds_max, self._work_seconds_max = idle_seconds_max, work_seconds_max
+        self._pids = pids
+        self._read_markers = markers
+        self._idle_seconds_max = idle_seconds_max
+        self._work_seconds_max = work_seconds_max
         self._idle_seconds = self._work_seconds = 0.0
-        self._polled_at, self._pause_seconds = time.monotonic(), PAUSE_SECONDS
+        self._polled_at = time.monotonic()
+        self._pause_seconds = PAUSE_SECONDS
         # Set by the first poll; most waits are over before it.
         self._markers: object = None
         self._used_seconds: float | None = None
@@ -86,7 +91,9 @@ class WaitProgress:
         else:
             weight = WORK_WEIGHT * (elapsed if is_busy else min(work_seconds, elapsed))
             self._idle_seconds = max(0.0, self._idle_seconds + elapsed - weight)
-        self._polled_at, self._used_seconds, self._markers = now, used_seconds, markers
+        self._polled_at = now
+        self._used_seconds = used_seconds
+        self._markers = markers
         if self._idle_seconds > self._idle_seconds_max:
             return f"no progress for {self._idle_seconds_max:.0f} s"
         if self._work_seconds > self._work_seconds_max:

@@ -33,7 +33,8 @@ NODES = 2 * MASTERS
 MEET_AGAIN_SECONDS = 4.0
 """Longer than the node timeout, after which Redis abandons an unanswered CLUSTER MEET."""
 
-QUIET_SECONDS, QUIET_SECONDS_MAX = 1.0, 30.0
+QUIET_SECONDS = 1.0
+QUIET_SECONDS_MAX = 30.0
 """A node is removed once it has had no requests for the first period, and at the latest after the second."""
 
 # The password is in a file of mode 0600, not on the command line.
@@ -73,7 +74,8 @@ class RedisCluster:
     name = "redis"
 
     def __init__(self, state: StackState, *, is_passive: bool = False) -> None:
-        self._state, self.is_passive = state, is_passive
+        self._state = state
+        self.is_passive = is_passive
 
     @property
     def pairs(self) -> int:
@@ -111,7 +113,8 @@ class RedisCluster:
         while (now := time.monotonic()) - quiet_since < QUIET_SECONDS and now - started_at < QUIET_SECONDS_MAX:
             counts = [self._info(node, "errorstats").get("errorstat_MOVED") for node in self.newest_nodes(pairs)]
             if counts != last_counts:
-                last_counts, quiet_since = counts, now
+                last_counts = counts
+                quiet_since = now
             time.sleep(QUIET_SECONDS / 10)
 
     @property
@@ -131,7 +134,8 @@ class RedisCluster:
     def connect(self, node: str) -> Redis:
         """Connect to one node, such as "redis-2". During a rotation, the former password is tried too."""
         port = self._state.port(node)
-        client, old_password = connect_node(port, self._state.secret("redis")), self._state.former_secret("redis")
+        client = connect_node(port, self._state.secret("redis"))
+        old_password = self._state.former_secret("redis")
         if old_password is not None:
             try:
                 client.ping()
@@ -145,7 +149,8 @@ class RedisCluster:
         self._update_known_ports()
 
     def _write_configurations(self) -> None:
-        settings, password = load_server_settings(), self._state.secret("redis")
+        settings = load_server_settings()
+        password = self._state.secret("redis")
         for node in self._nodes:
             directory = self._directory(node)
             directory.mkdir(parents=True, exist_ok=True)
@@ -155,7 +160,8 @@ class RedisCluster:
 
     def commands(self) -> Sequence[ServerCommand]:
         """Return the commands that start the nodes."""
-        server, environment = program_path(self._state, "redis"), bare_environment(self._state.directory)
+        server = program_path(self._state, "redis")
+        environment = bare_environment(self._state.directory)
         logs = self._state.directory / "logs"
         return [
             ServerCommand(node, [server, self._directory(node) / "redis.conf"], logs / f"{node}.log", environment)
@@ -172,7 +178,8 @@ class RedisCluster:
     def apply_password(self, notify_clients: Callable[[], None]) -> None:
         """Change the password of every node; both are valid while clients are notified. Connections stay open."""
         self._write_configurations()
-        password, nodes = self._state.secret("redis"), [self.connect(node) for node in self._nodes]
+        password = self._state.secret("redis")
+        nodes = [self.connect(node) for node in self._nodes]
         for node in nodes:
             node.execute_command("ACL", "SETUSER", "default", f">{password}")  # type: ignore[no-untyped-call]
         for node in nodes:
@@ -255,7 +262,8 @@ class RedisCluster:
     def _meet_nodes(self, nodes: Sequence[str]) -> None:
         """Send the first node a CLUSTER MEET for each of these nodes. Idempotent."""
         for node in nodes:
-            port, bus = self._state.port(node), self._state.port(f"{node}.bus")
+            port = self._state.port(node)
+            bus = self._state.port(f"{node}.bus")
             self._call(self._nodes[0], "CLUSTER", "MEET", "127.0.0.1", port, bus)
 
     def _is_healthy(self, node: str) -> bool:

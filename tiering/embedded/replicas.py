@@ -20,7 +20,8 @@ from tiering.embedded.state import StackState, write_private
 REPLICAS_MAX = 5
 """Each uses one of the ten WAL senders; backups and other regions need some too."""
 
-NAME, SLOT = "replica-", "tiering_replica_"
+NAME = "replica-"
+SLOT = "tiering_replica_"
 
 # Replicas share the machine's memory with the primary, and backups are never taken from them.
 OVERRIDES = """
@@ -82,7 +83,8 @@ class ReadReplicas:
     """The configured number of replicas, and the replicas that exist."""
 
     def __init__(self, state: StackState, primary: EmbeddedPostgres) -> None:
-        self._state, self._primary = state, primary
+        self._state = state
+        self._primary = primary
         self._file = state.directory / "replicas"
 
     @property

@@ -30,7 +30,8 @@ def find_unused_services(directory: Path, project: Path = Path(), env: Path | No
         if not any(_has_data(directory / service) for service in URL_VARIABLES):
             raise
         policy_stores = usage.REQUIRED_STORES
-    environment, external = inherited_environment(), find_given_services(directory, env or project / ENV_FILE)
+    environment = inherited_environment()
+    external = find_given_services(directory, env or project / ENV_FILE)
     return {
         service
         for service, store in OPTIONAL_SERVICES.items()

@@ -23,7 +23,8 @@ from tiering.embedded.state import write_private
 ARCHIVE_SLOT = "tiering"
 """The WAL archiver's replication slot. Base backups do not include slots."""
 
-JOURNAL, FINISHED = "rebuild.json", "rebuilt.json"
+JOURNAL = "rebuild.json"
+FINISHED = "rebuilt.json"
 
 
 def adopt_postgres(stack: Stack, data: Path) -> None:

@@ -23,7 +23,8 @@ REGION = "us-east-1"
 PROBE = "stack-probe"
 # Every component of SeaweedFS listens on ports, by default on well-known ones.
 PARTS = ("master", "volume", "filer", "s3", "admin")
-CERTIFICATE, KEY = "parts.pem", "parts.key"
+CERTIFICATE = "parts.pem"
+KEY = "parts.key"
 
 
 class EmbeddedS3:

@@ -41,7 +41,8 @@ from tiering.embedded.service import EmbeddedService
 from tiering.embedded.state import ProgramOrigin, ServerProgram, StackState
 from tiering.settings import Settings
 
-STOP_SECONDS_MAX, SUPERVISOR_SECONDS_MAX = 20.0, 150.0
+STOP_SECONDS_MAX = 20.0
+SUPERVISOR_SECONDS_MAX = 150.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
 REGIONS = "regions"
 """The directory of the other regions, each of which has its own stack there (see `regions/`)."""
@@ -79,7 +80,8 @@ class Stack:
         self.directory = directory.resolve()
         self._create_directories()
         self.state = StackState(self.directory)
-        self._report, self._may_download = report, may_download
+        self._report = report
+        self._may_download = may_download
         self.postgres = EmbeddedPostgres(self.state)
         self.replicas = ReadReplicas(self.state, self.postgres)
         self.s3 = EmbeddedS3(self.state)
@@ -341,7 +343,8 @@ class Stack:
 
     def _setting_values(self, two_databases: bool) -> dict[str, str]:
         values: dict[str, str] = {}
-        name, warm = self.state.name, "trading_warm" if two_databases else "trading"
+        name = self.state.name
+        warm = "trading_warm" if two_databases else "trading"
         if "postgres" in self._services:
             values["HOT_PG_URL"] = self.postgres.url(name("hot_pg", "trading"))
             values["WARM_PG_URL"] = self.postgres.url(name("warm_pg", warm))

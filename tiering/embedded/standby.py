@@ -47,7 +47,10 @@ class StandbyPostgres(EmbeddedPostgres):
         name: str = "postgres",
     ) -> None:
         super().__init__(state, name)
-        self._primary, self._primary_port, self._label, self.slot = primary, port, label, slot
+        self._primary = primary
+        self._primary_port = port
+        self._label = label
+        self.slot = slot
         self._passfile = state.directory / "postgres.pass"
         self._backup_label = f"{slot}_copy"  # the application_name of pg_basebackup
 

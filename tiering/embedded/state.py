@@ -26,7 +26,9 @@ from tiering.embedded.processes import ProcessIdentity, is_running
 
 log = logging.getLogger(__name__)
 
-LOCK_POLL_SECONDS, LOCK_QUIET_SECONDS, LOCK_SECONDS_MAX = 0.05, 5.0, 1800.0
+LOCK_POLL_SECONDS = 0.05
+LOCK_QUIET_SECONDS = 5.0
+LOCK_SECONDS_MAX = 1800.0
 
 
 class ProgramOrigin(StrEnum):
@@ -65,7 +67,9 @@ class StackState:
         Raises:
             StackError: another process has held the lock for LOCK_SECONDS_MAX.
         """
-        path, started_at, is_reported = self.directory / name, time.monotonic(), False
+        path = self.directory / name
+        started_at = time.monotonic()
+        is_reported = False
         with path.open("w") as file:
             while not _try_lock(file):
                 seconds = time.monotonic() - started_at

@@ -318,7 +318,8 @@ def _finish_erasures(
         stores, registry, erased.read_erased_objects(stores, is_synchronized=True), dry_run=dry_run
     )
     requests = {request.subject_hash: request for request in registry.requests}
-    region_names, messages = {stores.region, *stores.open_regions()}, []
+    region_names = {stores.region, *stores.open_regions()}
+    messages = []
     for old_certificate in certificates:
         old_places = [OutstandingPlace(**item) for item in old_certificate["outstanding"]]
         outstanding = [

@@ -64,7 +64,8 @@ def issue_certificate(
     stays_open: bool = False,
 ) -> dict[str, Any]:
     """Store the certificate and add its hash to the audit chain. Return it with its location and hash."""
-    request, places = erasure.request, _to_json_types(erasure_ledger.list_places(stores.warm, erasure))
+    request = erasure.request
+    places = _to_json_types(erasure_ledger.list_places(stores.warm, erasure))
     closed_at = max(server_time(stores.warm), request.opened_at)
     is_kept = any(place["state"] != "ERASED" for place in places)
     certificate = {

@@ -53,7 +53,8 @@ class DocumentErasure:
 
     def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
         """Refuse if an upsert without the subject field has missed one of the people's moved documents."""
-        finder, count = ConflictFinder(stores, dataset), 0
+        finder = ConflictFinder(stores, dataset)
+        count = 0
         for pair in filter(finder.is_open, finder.find_all_pairs({subject_path(dataset): {"$exists": False}})):
             moved, _ = to_lake_batch(RawBatch.from_documents([pair.moved]), dataset)
             count += SubjectMatcher(dataset, people).mask(moved).true_count

@@ -169,7 +169,8 @@ def refusal_error(obstacles_by_person: Sequence[tuple[ErasureObstacle, ...]]) ->
 
 def certificate_text(certificate: Mapping[str, Any]) -> str:
     """Render a certificate as text."""
-    proof, outstanding = certificate["proof"], certificate.get("outstanding")
+    proof = certificate["proof"]
+    outstanding = certificate.get("outstanding")
     lines = [
         f"Certificate of erasure {certificate['erasure_id']}",
         *([f"continues erasure {certificate['follows']}"] if certificate.get("follows") else []),

@@ -146,7 +146,8 @@ def _rebuild_warm_unit(
     stores: Stores, dataset: Dataset, record: UnitRecord, erasures: RunningErasures, actor: str
 ) -> None:
     """Rebuild a warm unit without the people, verify it, swap it in and drop the old table, in one transaction."""
-    warm, unit = stores.warm_tables, record.unit
+    warm = stores.warm_tables
+    unit = record.unit
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not _take_unit(connection, record):
             return
@@ -198,7 +199,8 @@ def _swap_warm_table(
     rows: int,
     trash_table: str,
 ) -> None:
-    warm, unit = stores.warm_tables, record.unit
+    warm = stores.warm_tables
+    unit = record.unit
     columns = plan_columns(partitions.described_columns(connection, stage))
     if rows == 0:
         _remove_unit(stores, connection, dataset, record, trash_table)

@@ -32,7 +32,9 @@ class ChangedKeys:
     """The cache keys of the rows that are being written. `keys` is None if the whole cache must be invalidated."""
 
     def __init__(self, dataset: Dataset, rows_max: int) -> None:
-        self.dataset, self._rows, self.rows_max = dataset, 0, rows_max
+        self.dataset = dataset
+        self._rows = 0
+        self.rows_max = rows_max
         self.keys: set[str] | None = set()
 
     def add(self, key: Sequence[str], rows: Iterable[Mapping[str, Any]]) -> None:

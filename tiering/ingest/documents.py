@@ -26,7 +26,8 @@ from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.conflicts import put_resolutions
 from tiering.stores.opening import Stores
 
-BATCH_DOCUMENTS, BATCH_BYTES = 500, 4 << 20
+BATCH_DOCUMENTS = 500
+BATCH_BYTES = 4 << 20
 MEMORY = "128MB"
 
 
@@ -65,7 +66,8 @@ def write(
     wanted: frozenset[DocumentMatch],
 ) -> int:
     """Write the documents whose comparison result is in `wanted`, and return their number."""
-    hot, written = locations.hot_collection(stores, dataset), 0
+    hot = locations.hot_collection(stores, dataset)
+    written = 0
     with invalidate_on_exit(stores, dataset) as changed_keys:
         for batch, ids in _encode_batches(dataset, documents):
             if indexes := [
@@ -116,5 +118,6 @@ def _encode_batches(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> It
             size += len(part[-1])
         if part and (document is None or len(part) == BATCH_DOCUMENTS or size >= BATCH_BYTES):
             batch = RawBatch.from_documents(part)
-            part, size = [], 0
+            part = []
+            size = 0
             yield batch, to_lake_batch(batch, dataset)[0].column("_id").to_pylist()

@@ -17,7 +17,9 @@ class Channel:
     """Methods raise OSError if the client has gone, or the deadline has passed. Nothing is read ahead of TLS."""
 
     def __init__(self, client: socket.socket) -> None:
-        self._socket, self._deadline, self._output = client, 0.0, bytearray()
+        self._socket = client
+        self._deadline = 0.0
+        self._output = bytearray()
 
     def tune(self) -> None:
         """Send replies at once, and notice a host that has disappeared."""
@@ -66,7 +68,8 @@ class Channel:
 
     def flush(self, content: bytes = b"") -> None:
         """Send what is queued, and then `content`."""
-        output, self._output = self._output + content, bytearray()
+        output = self._output + content
+        self._output = bytearray()
         if output:
             self._timed_socket().sendall(output)
 

@@ -47,7 +47,8 @@ class ServedTable:
             Refusal: the table has no such column.
             IncompatibleColumns: a conversion is open, or is needed.
         """
-        dataset, changes = self.dataset, self.migration.changes
+        dataset = self.dataset
+        changes = self.migration.changes
         columns = {c.field_id: c for c in self.layout.live if c.field_id in field_ids or c.name == dataset.time_column}
         if not self.migration.conversion.is_finished:
             raise errors.IncompatibleColumns("read", dataset.name, *value_changes.describe_unfinished(dataset))
@@ -67,7 +68,8 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
         hint = "Give the service the policy file that `tiering install` used."
         raise Refusal(SqlState.UNDEFINED_TABLE, f"the policy has no dataset {name} with `cold_rows: read`", hint)
     require_definition(stores, dataset)
-    layout, migration = read_layout(stores, dataset), value_changes.read_state(stores, dataset)
+    layout = read_layout(stores, dataset)
+    migration = value_changes.read_state(stores, dataset)
     if migration.facts.columns and value_changes.is_altered(stores, dataset, migration):
         # The reader may hold or block this lock while it waits for us, a deadlock that PostgreSQL cannot see.
         migration = value_changes.inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state

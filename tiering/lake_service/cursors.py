@@ -19,7 +19,8 @@ from tiering.lake_service.plan.wire import Refusal, SqlState
 from tiering.lake_service.slices import Batches, SliceReader
 from tiering.stores.opening import Stores
 
-_ITEM_BYTES, _STREAM_BYTES = 256, 1 << 18
+_ITEM_BYTES = 256
+_STREAM_BYTES = 1 << 18
 """Estimates: of a cursor's file, hint or column, and of what an open result holds outside DuckDB's limit."""
 
 
@@ -127,7 +128,8 @@ class SessionCursors:
         yield wire.row_description(cursor.declaration.width)
         try:
             while count and (rows := self._next_rows(cursor)) is not None:
-                sent_rows, cursor.pending_rows = rows[:count], rows[count:]
+                sent_rows = rows[:count]
+                cursor.pending_rows = rows[count:]
                 count -= len(sent_rows)
                 self._usage.count(rows=len(sent_rows))
                 yield joined_bytes(sent_rows)
@@ -162,7 +164,8 @@ class SessionCursors:
 
     def _forget_rows(self, cursor: _Cursor) -> None:
         self._held_bytes -= cursor.pending_bytes
-        cursor.pending_rows, cursor.pending_bytes = None, 0
+        cursor.pending_rows = None
+        cursor.pending_bytes = 0
 
     def _find(self, name: str) -> _Cursor:
         if name not in self._cursors:

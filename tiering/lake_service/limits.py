@@ -86,7 +86,8 @@ class Cancellation:
     """Lets another thread end a session's running statement."""
 
     def __init__(self) -> None:
-        self._lock, self._is_requested = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_requested = False
         self._interrupt: Callable[[], None] | None = None
 
     def request(self) -> None:

@@ -24,7 +24,9 @@ from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.lake_server import is_loopback, read_password
 
-_ACCEPT_SECONDS, _CLOSE_SECONDS, _REPORT_SECONDS = 0.5, 10.0, 10.0
+_ACCEPT_SECONDS = 0.5
+_CLOSE_SECONDS = 10.0
+_REPORT_SECONDS = 10.0
 
 
 class LakeListener:
@@ -33,8 +35,11 @@ class LakeListener:
     def __init__(
         self, settings: Settings, current_stores: Callable[[], Stores], usage: ServiceUsage, report: Reporter
     ) -> None:
-        self._current_stores, self._usage, self._report = current_stores, usage, report
-        tls_file, address = settings.lake_service_tls_file, parse_address(settings.lake_service_listen)
+        self._current_stores = current_stores
+        self._usage = usage
+        self._report = report
+        tls_file = settings.lake_service_tls_file
+        address = parse_address(settings.lake_service_listen)
         self._certificate = load_certificate(tls_file) if tls_file else generate_certificate(settings.scratch_dir)
         self._requires_tls = bool(tls_file) or not is_loopback(address[0])
         try:
@@ -45,7 +50,8 @@ class LakeListener:
             hint = "Choose another with TIERING_LAKE_SERVICE_LISTEN, and run `tiering install`."
             raise errors.SettingsError("listen", settings.lake_service_listen, str(exc), hint) from exc
         self.port: int = self._socket.getsockname()[1]
-        self._closed, self._report_at = threading.Event(), 0.0
+        self._closed = threading.Event()
+        self._report_at = 0.0
         self._channels: dict[threading.Thread, Channel] = {}
         self._sessions: dict[bytes, Session] = {}
         self._engines = EnginePool(usage.limits.reader_bytes * 3 // 4)
@@ -58,7 +64,8 @@ class LakeListener:
         with self._socket, suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._accepting.join()
-        channels, deadline = self._channels.copy(), time.monotonic() + _CLOSE_SECONDS
+        channels = self._channels.copy()
+        deadline = time.monotonic() + _CLOSE_SECONDS
         for channel in channels.values():
             channel.cut()
         for session in self._sessions.copy().values():

@@ -14,7 +14,10 @@ from tiering.lake_service.plan import scram, wire
 from tiering.lake_service.plan.wire import Refusal, SqlState
 from tiering.lake_service.tls import ServerCertificate
 
-_OK, _SASL, _SASL_CONTINUE, _SASL_FINAL = 0, 10, 11, 12
+_OK = 0
+_SASL = 10
+_SASL_CONTINUE = 11
+_SASL_FINAL = 12
 _SERVER_PARAMETERS = {
     "server_version": "15.0",
     "client_encoding": "UTF8",

@@ -22,7 +22,8 @@ class LakeService(Service):
     """Serves cold rows to postgres_fdw. It follows edits of the policy file, and is idle until a dataset needs it."""
 
     def __init__(self, report: Reporter, settings: Settings | None = None) -> None:
-        self._report, self._settings = report, settings or load_settings()
+        self._report = report
+        self._settings = settings or load_settings()
         limits = ServiceLimits(self._settings.lake_service_readers, self._settings.lake_service_reader_bytes)
         self._usage = ServiceUsage(limits)
         self._is_ready = False

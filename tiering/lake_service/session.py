@@ -15,7 +15,13 @@ from tiering.lake_service.plan.wire import Refusal, SqlState
 from tiering.process.service import Reporter
 from tiering.stores.opening import Stores
 
-QUERY, PARSE, BIND, DESCRIBE, EXECUTE, SYNC, TERMINATE = b"Q", b"P", b"B", b"D", b"E", b"S", b"X"
+QUERY = b"Q"
+PARSE = b"P"
+BIND = b"B"
+DESCRIBE = b"D"
+EXECUTE = b"E"
+SYNC = b"S"
+TERMINATE = b"X"
 
 
 class Session:
@@ -30,7 +36,8 @@ class Session:
         report: Reporter,
     ) -> None:
         self.cancellation = Cancellation()
-        self._channel, self._usage = channel, usage
+        self._channel = channel
+        self._usage = usage
         self._current_stores = current_stores
         self._report = report
         self._cursors = SessionCursors(current_stores, usage, engines, self.cancellation)
@@ -75,7 +82,8 @@ class Session:
                 has_failed = True
                 self._send_error(exc)
             if kind in (QUERY, SYNC):
-                self._parsed_text, self._bound_statement = "", None
+                self._parsed_text = ""
+                self._bound_statement = None
                 return
             kind = self._channel.receive(1)
 

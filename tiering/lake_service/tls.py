@@ -50,7 +50,8 @@ def generate_certificate(scratch_dir: Path | None) -> ServerCertificate:
 
 def self_signed_pem(encryption: serialization.KeySerializationEncryption) -> bytes:
     """Return a new certificate that does not expire, and its key."""
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=Tiering lake service")
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=Tiering lake service")
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
     builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC)).not_valid_after(datetime.max)
     certificate = builder.serial_number(x509.random_serial_number()).sign(key, hashes.SHA256())

@@ -20,7 +20,9 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 def cancel_move(context: MoveContext, connection: Connection, reason: str) -> None:
     """End a move whose lease the transaction holds. Its sealed rows are late rows again, and its object is trash."""
-    stores, move, effects = context.stores, context.record, UNDO_EFFECTS[context.dataset.form]
+    stores = context.stores
+    move = context.record
+    effects = UNDO_EFFECTS[context.dataset.form]
     record = read_unit(connection, move.unit)
     if move.transition is not Transition.DELETE:
         effects.cancel(context, connection)

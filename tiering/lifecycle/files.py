@@ -162,7 +162,8 @@ class FileTransition(TransitionEffects):
 
     def seal(self, context: MoveContext) -> MoveRecord:
         """Record the unit's current objects and their target storage class."""
-        stores, dataset = context.stores, context.dataset
+        stores = context.stores
+        dataset = context.dataset
         if not stores.files.is_versioned():
             # On a store without atomic conditional copies, an object overwritten during the copy could be lost.
             hint = f"Enable versioning on bucket {stores.files.bucket}; this does not change its objects."
@@ -240,7 +241,8 @@ class FileTransition(TransitionEffects):
         """
         from tiering.lifecycle.move_context import require_no_hold  # a slow import, which `survey` must not pay for
 
-        record, details = context.record, context.record.details
+        record = context.record
+        details = context.record.details
         location = context.stores.files.location(context.dataset.prefix)
         new_class = details.storage_class
         with context.commit() as connection:

@@ -43,7 +43,10 @@ from tiering.stores.warm.rehydrate import list_copies
 STALE_AFTER = timedelta(days=1)
 """A move that has not advanced for this long is stuck: any schedule would have resumed it."""
 
-_LEDGER, _LAKE, _TABLES, _DOCUMENTS = "ledger", "lake", "PostgreSQL", "MongoDB"
+_LEDGER = "ledger"
+_LAKE = "lake"
+_TABLES = "PostgreSQL"
+_DOCUMENTS = "MongoDB"
 
 Progress = Callable[[str, int, int], None]
 """Called with (dataset, done, total)."""
@@ -110,11 +113,13 @@ def fsck(
         if findings:
             findings = confirmed_findings(findings, check.run()[0])
         all_findings += findings
-        units, objects = units + counts[0], objects + counts[1]
+        units = units + counts[0]
+        objects = objects + counts[1]
         if deep:
             damaged = {finding.subject for finding in findings}
             contents, rows_read = _check_contents(stores, dataset, damaged, reader, progress)
-            all_findings, rows = all_findings + contents, rows + rows_read
+            all_findings = all_findings + contents
+            rows = rows + rows_read
     all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
     went_back = ledger_may_be_restored(divergences)
     all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back))
@@ -163,8 +168,10 @@ class _DatasetCheck:
 
     def run(self) -> tuple[list[FsckFinding], tuple[int, int]]:
         """Make one pass. Return the findings, and the number of units and objects checked."""
-        stores, name = self.stores, self.dataset.name
-        records, trash = stores.ledger.units(name), stores.ledger.trash(name)
+        stores = self.stores
+        name = self.dataset.name
+        records = stores.ledger.units(name)
+        trash = stores.ledger.trash(name)
         listing: dict[str, ObjectStat] = {}
 
         def check_bucket() -> Iterator[FsckFinding]:
@@ -183,7 +190,8 @@ class _DatasetCheck:
         return findings, (len(records), len(listing))
 
     def _check_tables(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
-        stores, name = self.stores, self.dataset.name
+        stores = self.stores
+        name = self.dataset.name
         warm = {record.location: record for record in records if record.tier is Tier.WARM}
         with stores.warm.transaction("check", name, read_only=True) as connection:
             parents = (partitions.warm_parent(name), partitions.compressed_parent(name))
@@ -292,7 +300,8 @@ class _DatasetCheck:
         for location in sorted(files.keys() - cold.keys() - compacted_files.keys()):
             yield FsckFinding(FindingCode.NOT_IN_LEDGER, location, "in the Iceberg table, but not the copy of any unit")
         for location in sorted(files.keys() & cold.keys()):
-            file, record = files[location], cold[location]
+            file = files[location]
+            record = cold[location]
             if (file.size_bytes, file.row_count) != (record.size_bytes, record.row_count):
                 text = f"Iceberg has {plural(file.row_count, 'row')} in {file.size_bytes} bytes, unlike the ledger"
                 yield FsckFinding(FindingCode.LAKE_DIFFERS, str(record.unit), text)

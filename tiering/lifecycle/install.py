@@ -207,7 +207,8 @@ def _install_collections(stores: Stores, dataset: Dataset, check: DefinitionChec
         apply_edits(stores, dataset, check, column_types={})
     times.forget_formats(stores, dataset)
     mark_collections(stores, dataset, ownership)
-    hot, warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
+    hot = locations.hot_collection(stores, dataset)
+    warm = locations.warm_collection(stores, dataset)
     if dataset.collection:
         indexes = [index for index in hot.documents.indexes(hot.collection) if not is_own(index)]
         warm.documents.copy_indexes(warm.collection, indexes)
@@ -357,7 +358,8 @@ def create_units(
 
 
 def _create_hot_partition(stores: Stores, dataset: Dataset, unit: Unit) -> None:
-    table, parent = partitions.hot_partition(unit), partitions.hot_parent(dataset)
+    table = partitions.hot_partition(unit)
+    parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_exclusively(connection, parent, partitions.late_partition(connection, dataset))
         # Table first, ledger second: if another scheduler has created and moved this unit since the survey, its name

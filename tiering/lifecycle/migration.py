@@ -23,13 +23,15 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lo
 def begin_migration(stores: Stores) -> list[str]:
     """Free the owner's enums from our objects, and stop the moves of tables. Return the datasets that had one."""
     stores.ownership.require("begin a migration")
-    datasets, changed_names = _list_installed_tables(stores), set()
+    datasets = _list_installed_tables(stores)
+    changed_names = set()
     with stores.warm.transaction("read", "columns", read_only=True) as ledger:
         known = {dataset.name: known_columns(ledger, dataset.name)[1] for dataset in datasets}
     for database in install.list_databases(stores):
         with database.transaction("begin a migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             take_advisory_lock(connection, "tiering.install")
-            tables, recorded_names = enum_columns.list_detached_tables(connection), dict[str, str]()
+            tables = enum_columns.list_detached_tables(connection)
+            recorded_names = dict[str, str]()
             for dataset in datasets:
                 companions = _list_companions(connection, dataset)
                 tables += companions
@@ -50,7 +52,8 @@ def end_migration(stores: Stores) -> list[str]:
         IncompatibleColumns: it has ended, but moved rows need a conversion, as from a label that is gone.
     """
     stores.ownership.require("end a migration")
-    datasets, unfit_enums = _list_installed_tables(stores), set[str]()
+    datasets = _list_installed_tables(stores)
+    unfit_enums = set[str]()
     for database in install.list_databases(stores):
         with database.transaction("check enums in", database.name, read_only=True) as connection:
             unfit_enums |= enum_columns.find_unfit_enums(connection)

@@ -91,7 +91,8 @@ def check_collection(
     stores: Stores, dataset: Dataset, actor: str, must_combine: Callable[[VersionPair], bool] = lambda pair: False
 ) -> int:
     """Count and record the open conflicts, and release the units that none holds up any more."""
-    finder, open_keys = ConflictFinder(stores, dataset), set()
+    finder = ConflictFinder(stores, dataset)
+    open_keys = set()
     unused_digests = set(finder.resolutions)
     for pair in finder.find_all_pairs():
         unused_digests -= pair.digests
@@ -112,7 +113,9 @@ def check_collection(
 
 def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: datetime) -> bool:
     """Return whether both versions are in a unit past its retention, which has to be merged before it can expire."""
-    unit, retention, hot = pair.unit, dataset.policy.retention, hot_collection(stores, dataset)
+    unit = pair.unit
+    retention = dataset.policy.retention
+    hot = hot_collection(stores, dataset)
     if unit is None or retention is None or (expires_at := add_span(unit.end, retention)) > now:
         return False
     (at,) = document_times(dataset, RawBatch.from_documents([pair.hot]))
@@ -129,7 +132,8 @@ def _validate_request(
     stores: Stores, dataset: Dataset, id_texts: Collection[str], combination: Combination | None
 ) -> set[bytes]:
     """Return the keys of the chosen conflicts. A misspelt path would let the hot value win, so it is refused."""
-    keys, unknown_paths = set(), {*combination.added, *combination.kept} if combination else set()
+    keys = set()
+    unknown_paths = {*combination.added, *combination.kept} if combination else set()
     for pair in list_conflicts(stores, dataset, id_texts):
         keys.add(pair.key)
         unknown_paths = {path for path in unknown_paths if not (has_path(pair.hot, path) or has_path(pair.moved, path))}

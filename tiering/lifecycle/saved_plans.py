@@ -138,7 +138,9 @@ def make_plans(
     surveys = [(dataset, *survey_dataset(stores, dataset, is_routine=is_routine)) for dataset in datasets]
     pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
     seconds = time.perf_counter() - started_at
-    surveyed, waits, costs = [], [], dict[Move, SpaceCost]()
+    surveyed = []
+    waits = []
+    costs = dict[Move, SpaceCost]()
     for (dataset, residences, newest), dataset_pins in zip(surveys, pins, strict=True):
         plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
         plan = align_with_family(stores, plan, residences)
@@ -155,7 +157,8 @@ def make_plans(
     estimator = MoveEstimator(stores.policies.prices, compute_statistics(samples), stores.is_one_database, lake_bytes)
     estimates = tuple(estimate for entry in surveyed for estimate in _estimate_moves(estimator, entry))
     units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
-    totals, space = estimator.total(units, estimates), sum(costs.values(), SpaceCost())
+    totals = estimator.total(units, estimates)
+    space = sum(costs.values(), SpaceCost())
     children: tuple[ChildEstimate, ...] = ()
     for entry in surveyed:
         children += tuple(estimate_children(stores, entry.dataset, entry.plan.moves))
@@ -206,7 +209,8 @@ def to_document(plans: EstimatedPlans, policy_version: str) -> dict[str, Any]:
 
 
 def _move_row(estimate: MoveEstimate, residence: Residence) -> dict[str, Any]:
-    move, unit = estimate.move, estimate.move.unit
+    move = estimate.move
+    unit = estimate.move.unit
     costs = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
     return {
         "dataset": unit.dataset,
@@ -328,10 +332,8 @@ def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime
         [row for row in rows if row["transition"] == Transition.HOT_TO_WARM]
     ).items():
         if (dataset := stores.policies.dataset(name)) and dataset.policy.skips_warm:
-            units, plan = (
-                set(map(_parse_unit, dataset_rows)),
-                plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD]),
-            )
+            units = set(map(_parse_unit, dataset_rows))
+            plan = plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD])
             plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit in units))
             open_moves += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies.version), strict=True)
     return open_moves
@@ -348,7 +350,8 @@ def _run_moves(
     from tiering.lifecycle.api import run_in_groups  # a slow import, which making a plan must not pay for
 
     receipts: list[Receipt] = []
-    moves, ids = [move for move, _ in open_moves], [move_id for _, move_id in open_moves]
+    moves = [move for move, _ in open_moves]
+    ids = [move_id for _, move_id in open_moves]
     for number, (move, result) in enumerate(zip(moves, run_in_groups(stores, moves, ids, now, owner), strict=True), 1):
         if isinstance(result, errors.TieringError):
             problems[str(move.unit)] = str(result)

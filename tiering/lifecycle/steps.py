@@ -140,7 +140,8 @@ def run_step(
         check_definition(dataset)
         return MoveContext(stores, dataset, record, now, owner, layout)
 
-    guard_before_effects, guard_after_commits = _RestoreGuard(stores, step), _RestoreGuard(stores, step)
+    guard_before_effects = _RestoreGuard(stores, step)
+    guard_after_commits = _RestoreGuard(stores, step)
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
             with _collect_error(move_id, leased, failed):
@@ -188,7 +189,8 @@ class _RestoreGuard:
     """Checks the high-water marks, and optionally advances them, once for all moves that change the same stores."""
 
     def __init__(self, stores: Stores, step: MoveStep) -> None:
-        self._stores, self._step = stores, step
+        self._stores = stores
+        self._step = step
         self._passed: set[tuple[frozenset[str], bool]] = set()
 
     def check_marks(self, changed_stores: frozenset[str], *, advances: bool) -> None:
@@ -274,7 +276,8 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
         PermanentError: an earlier step has not run.
         VerificationError: the copy differs from its source. The move is quarantined and all copies are kept.
     """
-    record, state = context.record, STATE_AFTER_STEP[step]
+    record = context.record
+    state = STATE_AFTER_STEP[step]
     if record.state is State.QUARANTINED or record.has_reached(state):
         return StepResult(record)
     previous_state = STEPS[STEPS.index(state) - 1]

@@ -9,8 +9,10 @@ from urllib.parse import unquote, urlsplit
 
 REFERENCE = "docs/reference/object-stores.md"
 
-IF_NONE_MATCH, NO_CREATE_ONLY = "if-none-match", "none"
-_OSS_HEADER, _COS_HEADER = "x-oss-forbid-overwrite", "x-cos-forbid-overwrite"
+IF_NONE_MATCH = "if-none-match"
+NO_CREATE_ONLY = "none"
+_OSS_HEADER = "x-oss-forbid-overwrite"
+_COS_HEADER = "x-cos-forbid-overwrite"
 
 _CHOICES = {
     "addressing": ("path", "virtual"),

@@ -36,17 +36,22 @@ from tiering.model import Dataset, TimeFormat
 
 Filter = dict[str, Any]
 
-_EPOCH, _MICRO = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICRO = timedelta(microseconds=1)
 _WALL_EPOCH = _EPOCH.replace(tzinfo=None)
-_SECOND, _MINUTE, _DAY = 10**6, 60 * 10**6, 86_400 * 10**6
-FIRST, END = (datetime.min - _WALL_EPOCH) // _MICRO, (datetime.max - _WALL_EPOCH) // _MICRO + 1
+_SECOND = 10**6
+_MINUTE = 60 * 10**6
+_DAY = 86_400 * 10**6
+FIRST = (datetime.min - _WALL_EPOCH) // _MICRO
+END = (datetime.max - _WALL_EPOCH) // _MICRO + 1
 """The supported times in microseconds since 1970: years 1 to 9999, common to Python, PostgreSQL and units."""
 
 MICROS_PER = {TimeFormat.EPOCH_SECONDS: _SECOND, TimeFormat.EPOCH_MILLIS: 1000, TimeFormat.EPOCH_MICROS: 1}
 _NUMBER_MAX = 2**53 - 1
 """Up to here every integer is a double, so one bound is exact for both. In microseconds: the years 1684 to 2255."""
 
-_MISTAKEN_FIRST, _MISTAKEN_END = 10**8, 10**13
+_MISTAKEN_FIRST = 10**8
+_MISTAKEN_END = 10**13
 """Seconds that are read as milliseconds, or either as microseconds, are at least this number and fall before this time,
 in April 1970. Such numbers are undated, because they would expire at once."""
 
@@ -62,7 +67,8 @@ _WITH_ZONE = re.compile(rf"{_DATE}{_CLOCK}{_ZONE}(?![\s\S])")
 _ANY_ISO = re.compile(rf"{_DATE}(?:{_CLOCK}(?:{_ZONE})?)?(?![\s\S])")
 """Python and the server run the same patterns, which accept only days that exist, in the years 2 to 9998."""
 
-_NUMBERS, _TEXTS = ("double", "int", "long", "decimal"), ("string", "symbol")
+_NUMBERS = ("double", "int", "long", "decimal")
+_TEXTS = ("string", "symbol")
 _NEVER_TIMES = (
     *("object", "binData", "undefined", "bool", "regex", "dbPointer", "javascript"),
     *("javascriptWithScope", "timestamp", "minKey", "maxKey"),
@@ -132,7 +138,8 @@ class TimeField:
 
         The server sorts dates, numbers and ObjectIds in time order, but text only to within its offsets.
         """
-        first, after = max((begin - _EPOCH) // _MICRO, FIRST), min((end - _EPOCH) // _MICRO, END)
+        first = max((begin - _EPOCH) // _MICRO, FIRST)
+        after = min((end - _EPOCH) // _MICRO, END)
         filters = [self._scalar_filter(_date_range(first, after))]
         if self.format is TimeFormat.ISO:
             text = self._scalar_filter(_text_range(first, after) | {"$regex": self._pattern.pattern})
@@ -147,7 +154,8 @@ class TimeField:
 
     def undated_filter(self) -> Filter:
         """Return the filter for undated documents. It can use indexes, but under `iso` it has to inspect all text."""
-        dates, types = _date_range(FIRST, END), [*_NEVER_TIMES]
+        dates = _date_range(FIRST, END)
+        types = [*_NEVER_TIMES]
         tests: list[Filter] = [{"$eq": None}, {"$lt": dates["$gte"]}, {"$gt": dates["$lte"]}]
         if self.format in MICROS_PER:
             numbers = _number_range(FIRST, END, MICROS_PER[self.format])
@@ -320,7 +328,8 @@ def _wrong_scale_filter(scale: int) -> Filter:
 
 def _date_range(first: int, after: int) -> Filter:
     """Bound BSON dates, which are whole milliseconds. The upper bound is inclusive, as Python has no year 10000."""
-    lowest, highest = -(-first // 1000) * 1000, (after - 1) // 1000 * 1000
+    lowest = -(-first // 1000) * 1000
+    highest = (after - 1) // 1000 * 1000
     return {"$gte": _EPOCH + lowest * _MICRO, "$lte": _EPOCH + highest * _MICRO} if lowest <= highest else {"$in": []}
 
 
@@ -328,7 +337,8 @@ def _object_id_range(first: int, after: int) -> Filter:
     """Bound ObjectIds, which begin with the seconds since 1970 as an unsigned 32-bit number."""
     from bson import ObjectId
 
-    lowest, highest = max(-(-first // _SECOND), 0), min((after - 1) // _SECOND, 2**32 - 1)
+    lowest = max(-(-first // _SECOND), 0)
+    highest = min((after - 1) // _SECOND, 2**32 - 1)
     if lowest > highest:
         return {"$in": []}
     return {"$gte": ObjectId(lowest.to_bytes(4) + bytes(8)), "$lte": ObjectId(highest.to_bytes(4) + b"\xff" * 8)}

@@ -64,7 +64,8 @@ class Fingerprint:
             f"column {name}: only on one side" for name in sorted(own_columns.keys() ^ other_columns.keys())
         ]
         for name in sorted(own_columns.keys() & other_columns.keys()):
-            a, b = own_columns[name], other_columns[name]
+            a = own_columns[name]
+            b = other_columns[name]
             if a.value_count != b.value_count:
                 differences.append(f"column {name}: {a.value_count} values != {b.value_count}")
             elif a.hash_sum != b.hash_sum:

@@ -22,7 +22,8 @@ class OperatorKind(Enum):
     )
 
     def __init__(self, pattern: str, form: str) -> None:
-        self.pattern, self.form = pattern, form
+        self.pattern = pattern
+        self.form = form
 
 
 OF_POSTGRES = (OperatorKind.CLOUDNATIVE_PG, OperatorKind.AURORA)

@@ -9,7 +9,8 @@ from typing import NamedTuple
 ORIGINALS = "originals"
 KEY = ("namespace", "series", "ts", "id", "version")
 
-DELETED, WITHHELD = "deleted", "withheld"
+DELETED = "deleted"
+WITHHELD = "withheld"
 """In place of a hash: the mark of a deletion, and that of a document that exists but could not be saved."""
 
 

@@ -18,7 +18,8 @@ from zoneinfo import ZoneInfo
 from tiering.model import Dataset, Form
 from tiering.model.document_time import END, FIRST, MICROS_PER
 
-_EPOCH, _MICRO = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICRO = timedelta(microseconds=1)
 
 
 def has_wall_clock(dataset: Dataset) -> bool:

@@ -98,7 +98,8 @@ def log_record(*fields: Any, **more: Any) -> logging.LogRecord:
         return record  # the handler reports the malformed call
     safe_text = lines(text.replace("\n", " ") if record.args else text)
     if safe_text != text:  # otherwise keep the arguments, which some formatters read
-        record.msg, record.args = safe_text, None
+        record.msg = safe_text
+        record.args = None
     if record.exc_info:
         record.exc_text = lines(logging.Formatter().formatException(record.exc_info))
     return record

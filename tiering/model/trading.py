@@ -7,19 +7,22 @@ from tiering.model import Dataset
 BARS = "market_bars"
 """A policy with this dataset is the trading platform's, for which cache warming and adoption are written."""
 
-PLATFORM_BARS, PLATFORM_MARKET = "index_bars", "CN"
+PLATFORM_BARS = "index_bars"
+PLATFORM_MARKET = "CN"
 """The dataset of the daily bars that are adopted from TradingAgents-CN, and their exchange."""
 
 USER_TABLES = ("user_activity", "user_configurations", "positions", "alert_triggers")
 """Cache warming also reads these tables, which one script creates."""
 
-SYMBOL_COLUMN, MARKET_COLUMN = "symbol", "market"
+SYMBOL_COLUMN = "symbol"
+MARKET_COLUMN = "market"
 """Reads are also counted by symbol. A bar's market determines its trading hours."""
 
 INDEX_DEFAULT = (SYMBOL_COLUMN, "session_id")
 """The declared fields that are indexed if a dataset has no `index`, as they were before that key existed."""
 
-QUERY_VIEWS, VIEW_TIME_COLUMN = {"market_data": BARS, "social_media_sentiment": "social_posts"}, "timestamp"
+QUERY_VIEWS = {"market_data": BARS, "social_media_sentiment": "social_posts"}
+VIEW_TIME_COLUMN = "timestamp"
 """The names that the platform's SQL has for two datasets and their time columns, which `tiering query` accepts."""
 
 TRADING_SUITES = (

@@ -17,7 +17,8 @@ IDENTIFIER_LENGTH_MAX = 63
 SHORT_TAG = r"\d{4}[0-9a-z]{3}x[0-9a-z]+"
 TRASH_COLLECTION = r"trash_{dataset}_\d+(_hot|_warm|_deleted)?"
 """The pattern of the names of trash in MongoDB (lifecycle/documents/trash.py)."""
-_DIGITS, _HOUR = "0123456789abcdefghijklmnopqrstuvwxyz", timedelta(hours=1)
+_DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
+_HOUR = timedelta(hours=1)
 
 
 def trash_name(unit: Unit, move_id: int, purpose: str) -> str:

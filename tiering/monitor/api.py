@@ -70,8 +70,12 @@ from tiering.tradingagents.gateway.status import collect_gateway
 from tiering.tradingagents.gateway.stores.server import UpstreamServer
 from tiering.tradingagents.originals.stores.ledger import has_trimmed
 
-POLL_SECONDS, TIMEOUT_SECONDS = 15.0, 5.0
-MINUTE_POLLS, ARCHIVE_POLLS, DATA_POLLS, DRILL_POLLS = 4, 8, 20, 240
+POLL_SECONDS = 15.0
+TIMEOUT_SECONDS = 5.0
+MINUTE_POLLS = 4
+ARCHIVE_POLLS = 8
+DATA_POLLS = 20
+DRILL_POLLS = 240
 """Collectors that cost more and change slowly run at every nth poll: every 1, 2, 5 and 60 minutes."""
 
 Collector = Callable[[], Sample]
@@ -82,7 +86,8 @@ Check = tuple[str, Collector, int]
 @contextmanager
 def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[PolledStore]]:
     """Open a target for every configured store, and close the connections on exit."""
-    policies, has_backups = load_policies(settings.policies), bool(backed_up_stores(settings))
+    policies = load_policies(settings.policies)
+    has_backups = bool(backed_up_stores(settings))
     collectors: dict[str, Collector] = {}
     with ExitStack() as stack:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
@@ -158,7 +163,8 @@ def _collect_drill_age(settings: Settings) -> Sample:
 
 def _prefect_url() -> str:
     """Return the address of the Prefect UI for links; empty if it is unknown."""
-    (lines, exported), server = read_variables(), load_prefect_server()
+    (lines, exported) = read_variables()
+    server = load_prefect_server()
     url = ui_address((lines | exported).get("PREFECT_UI_URL") or (server.address if server else ""))
     return url if url.startswith(("http://", "https://")) else ""
 
@@ -182,8 +188,11 @@ class Monitor(Service):
         also: Callable[[notices.Notification, alerts.AlertStates], object] = lambda notification, states: None,
         seconds: float = math.inf,
     ) -> None:
-        self._report, self._has_alerts, self._also = report, has_alerts, also
-        self._seconds, self._settings = seconds, load_settings()
+        self._report = report
+        self._has_alerts = has_alerts
+        self._also = also
+        self._seconds = seconds
+        self._settings = load_settings()
         self._listen = listen or self._settings.monitor_listen
         self._poller: Poller | None = None
         self._is_listening = False

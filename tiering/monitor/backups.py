@@ -20,7 +20,8 @@ CLOCK_SKEW_MAX = timedelta(minutes=5)
 def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
     """Compare each source's newest backup and test restore with their schedules, by the names of the records."""
     now = datetime.now(UTC)
-    values, details = {}, {}
+    values = {}
+    details = {}
     for strategy in api.read_strategy(settings).stores:
         age_max = backup_age_max(strategy)
         for source in sources_to_back_up(settings, strategy.store):
@@ -34,7 +35,8 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
             newest = max((at for at in times if at <= now + CLOCK_SKEW_MAX), default=None)
             series = Series("backup_overdue", f"{strategy.store}/{source}")
             if newest is None:
-                values[series], details[series] = 1.0, "There is no usable backup."
+                values[series] = 1.0
+                details[series] = "There is no usable backup."
             else:
                 values[series] = float(age_max is not None and now - newest > age_max)
                 details[series] = f"The newest one is from {newest:%F %H:%M} UTC."

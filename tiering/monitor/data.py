@@ -105,7 +105,8 @@ def collect_obstacles(stores: Stores) -> Sample:
 def collect_damage(stores: Stores) -> Sample:
     """Count, for each dataset that has any, the lake objects that are damaged and those repaired in the last day."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
-        damaged, repaired = list_damaged(connection), list_repaired(connection, timedelta(days=1))
+        damaged = list_damaged(connection)
+        repaired = list_repaired(connection, timedelta(days=1))
     values: dict[Series, float] = {}
     details = {}
     for metric, objects in (("damaged_objects", damaged), ("repaired_objects", repaired)):

@@ -26,7 +26,8 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
         if not relation_exists(connection, "tiering.unit"):
             raise errors.NotFound("read", "the ledger", "nothing is installed yet", "Run `tiering install`.")
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
-    hot, failures = {}, dict[str, errors.TieringError]()
+    hot = {}
+    failures = dict[str, errors.TieringError]()
     child_tables = {}
     for dataset in datasets:
         hot_tier = hot_tier_of(stores, dataset)
@@ -39,11 +40,14 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
             failures |= {other.name: exc for other in datasets if other.hot == dataset.hot and other.name not in hot}
         except errors.TieringError as exc:
             failures[dataset.name] = exc
-    holds, quarantined, maps = stores.ledger.holds(), stores.ledger.moves(None, [State.QUARANTINED]), []
+    holds = stores.ledger.holds()
+    quarantined = stores.ledger.moves(None, [State.QUARANTINED])
+    maps = []
     # The ledger is read last, so that a unit that moves meanwhile is found at its new location.
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
         for dataset in datasets:
-            name, failure = dataset.name, failures.get(dataset.name)
+            name = dataset.name
+            failure = failures.get(dataset.name)
             residences, newest = hot.get(name, ([], None))
             is_complete = hot_tier_of(stores, dataset).surveys_moved_units and not failure
             moved = [] if is_complete else moved_units(connection, dataset)

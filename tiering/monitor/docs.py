@@ -60,7 +60,8 @@ class DataDocs:
             TieringError: the ledger cannot be read.
         """
         path, _, query = target.partition("?")
-        root, options = "../" * path.count("/") or "./", dict(parse_qsl(query))
+        root = "../" * path.count("/") or "./"
+        options = dict(parse_qsl(query))
         is_valid = unquote(target).isprintable()
         match [unquote(part) for part in path.split("/")] if is_valid else None:
             case [""]:
@@ -80,7 +81,8 @@ class DataDocs:
         raise errors.NotFound("show", "Data Docs", "no such page", f"The index is at {validation_results.PATH}.")
 
     def _index_page(self, root: str, options: Mapping[str, str]) -> str:
-        dataset, only_failed = options.get("dataset"), options.get("show") == "failed"
+        dataset = options.get("dataset")
+        only_failed = options.get("show") == "failed"
         number = options.get("page", "1")
         page = max(int(number), 1) if number.isdecimal() and len(number) < 10 else 1
         with self.ledger.transaction("list", "validation results", read_only=True) as connection:

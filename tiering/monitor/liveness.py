@@ -12,7 +12,8 @@ from urllib.error import HTTPError
 from pydantic import SecretStr
 
 LATE_SECONDS = 120.0
-ANSWER_SECONDS, START_SECONDS = 30.0, 60.0
+ANSWER_SECONDS = 30.0
+START_SECONDS = 60.0
 _POLLED_AT = re.compile(r"^tiering_looked_at_seconds (\S+)$", re.MULTILINE)
 
 

@@ -23,7 +23,8 @@ from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.settings import load_prefect_server, read_block, read_variables
 
-PREFECT, SECRETS = "prefect", "secrets"
+PREFECT = "prefect"
+SECRETS = "secrets"
 
 
 def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
@@ -80,7 +81,8 @@ def check_workers(
     In the pools of `starting`, `tiering up` has started a worker, which takes seconds to come online.
     """
     for name in pools:
-        pool, subject = server.find("/work_pools", name), f"the work pool {name}"
+        pool = server.find("/work_pools", name)
+        subject = f"the work pool {name}"
         workers = server.online_workers(name) if pool else []
         if pool and pool["is_paused"]:
             remedy = f"Run `prefect work-pool resume {name}`."

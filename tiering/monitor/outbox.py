@@ -18,8 +18,10 @@ from pydantic import SecretStr
 from tiering.recovery.notify import Notice, send_to_url
 
 VERSION = 1
-RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 30.0, 1800.0
-KEEP_SECONDS, MESSAGES_MAX = 3 * 86_400.0, 100
+RETRY_SECONDS_MIN = 30.0
+RETRY_SECONDS_MAX = 1800.0
+KEEP_SECONDS = 3 * 86_400.0
+MESSAGES_MAX = 100
 """A channel's older messages are dropped."""
 
 
@@ -53,7 +55,9 @@ class Outbox:
     def __init__(self, urls: SecretStr | None, file: Path | None, report: Callable[[str], None]) -> None:
         url_list = urls.get_secret_value().split() if urls else []
         self._urls = {hashlib.sha256(url.encode()).hexdigest(): SecretStr(url) for url in url_list}
-        self._file, self._report, self._lock = file, report, threading.Lock()
+        self._file = file
+        self._report = report
+        self._lock = threading.Lock()
         saved = self._load()
         self._queues = {channel: [item for item in saved if item.channel == channel] for channel in self._urls}
 

@@ -39,12 +39,15 @@ class PolledStore:
     """
 
     def __init__(self, name: str, collect: Callable[[], Sample], every_seconds: float, is_server: bool = True) -> None:
-        self.name, self.is_server = name, is_server
+        self.name = name
+        self.is_server = is_server
         self.has_responded = False
         self.problem = ""
-        self._collect, self._every = collect, every_seconds
+        self._collect = collect
+        self._every = every_seconds
         self._sample = Sample()
-        self._began, self._responded = float("-inf"), time.monotonic()
+        self._began = float("-inf")
+        self._responded = time.monotonic()
         self._unanswered_since: float | None = None
         self._thread: threading.Thread | None = None
 
@@ -61,8 +64,10 @@ class PolledStore:
     def _poll(self) -> None:
         try:
             self._sample = self._collect()
-            self._responded, self.problem = time.monotonic(), ""
-            self._unanswered_since, self.has_responded = None, True
+            self._responded = time.monotonic()
+            self.problem = ""
+            self._unanswered_since = None
+            self.has_responded = True
         except errors.TieringError as exc:
             if not self.problem:
                 log.warning("no data: %s", exc)
@@ -83,8 +88,11 @@ class PolledStore:
         return 0.0 if since is None else max(0.0, now - since)
 
 
-PROBE, PROBE_SECONDS, PROBES_MAX = "storage_latency", 600.0, 100
-SAVE_SECONDS, ANSWER_SECONDS = 300.0, 2.0
+PROBE = "storage_latency"
+PROBE_SECONDS = 600.0
+PROBES_MAX = 100
+SAVE_SECONDS = 300.0
+ANSWER_SECONDS = 2.0
 
 Notify = Callable[[notices.Notification, MonitorState], object]
 
@@ -129,7 +137,9 @@ class Poller:
         self._counts: Mapping[Series, float] = {}
         self._probes = PollHistory(PROBES_MAX)
         self.history = PollHistory()
-        self._file, self._saved_at, now = file, time.monotonic(), time.time()
+        self._file = file
+        self._saved_at = time.monotonic()
+        now = time.time()
         states, self._sent = record.load_state(file, self.history, now) if file else ({}, notices.SentNotifications())
         self.state = MonitorState(now, {}, states, {}, {}, has_channels)
         self.lock = threading.Lock()

@@ -36,7 +36,9 @@ from tiering.stores.postgres.connection import Postgres, fetch_value
 def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iterator[DoctorRemark]:
     """Check the server of the source `postgresql/<source>`. Read-only."""
     facts = postgres_facts(url, name, SLOT)
-    major, bin_dir, rules = facts.version // 10_000, None, None
+    major = facts.version // 10_000
+    bin_dir = None
+    rules = None
     with suppress(StackError):  # other checks report these two
         bin_dir = find_postgres_bin()
     with suppress(errors.PolicyError):

@@ -30,7 +30,8 @@ NAMED_MAX = 3
 
 def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Check the live view, row-level security, migrations and added columns of a dataset, if it is installed."""
-    name, view = dataset.name, f"live.{dataset.name}"
+    name = dataset.name
+    view = f"live.{dataset.name}"
     with stores.hot.transaction("inspect", name, read_only=True) as connection:
         if not partitions.relation_exists(connection, partitions.sealed_parent(name)):
             return
@@ -111,7 +112,8 @@ def _check_lake_files(stores: Stores, dataset: Dataset, layout: ColumnLayout) ->
         faults["Spark misses rows when it filters by UUID"] = stores.lake.files_with_uuid_bounds(name)
     for fault, files in faults.items():
         if files:
-            text, remedy = f"{fault} in {plural(len(files), 'file')}", f"Run `tiering compact --dataset {name}`."
+            text = f"{fault} in {plural(len(files), 'file')}"
+            remedy = f"Run `tiering compact --dataset {name}`."
             yield DoctorRemark(f"lake.{name}", "columns", DoctorVerdict.LIMIT, text, remedy)
 
 

@@ -43,7 +43,8 @@ def load_state(file: Path, history: PollHistory, now: float) -> tuple[AlertState
     try:
         with open(file, "rb") as handle, np.load(handle, allow_pickle=False) as arrays:
             saved = json.loads(str(arrays["words"]))
-            states, sent = _recent_states(saved, now), {(name, label): float(at) for name, label, at in saved["told"]}
+            states = _recent_states(saved, now)
+            sent = {(name, label): float(at) for name, label, at in saved["told"]}
             if saved["version"] == VERSION:
                 history.load_columns(arrays, now)
                 return states, SentNotifications({key: at for key, at in sent.items() if key[0] in BY_NAME})

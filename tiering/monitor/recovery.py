@@ -39,7 +39,8 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
         probes = [
             probe for probe in tier.probes if probe.query and all(sources_of(settings, store) for store in probe.stores)
         ]
-        name, verdict = f"recovery tier {tier.tier}", DoctorVerdict.PROBLEM if is_installed else DoctorVerdict.LIMIT
+        name = f"recovery tier {tier.tier}"
+        verdict = DoctorVerdict.PROBLEM if is_installed else DoctorVerdict.LIMIT
         remarks: list[DoctorRemark] = []
         probe_count = 0
         for probe in probes:

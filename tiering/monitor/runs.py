@@ -10,7 +10,8 @@ from tiering.config.prefect_api import Entry, PrefectServer
 from tiering.model.watched import Sample, Series
 
 METRICS = {"FAILED": "run_failed", "CRASHED": "run_crashed"}
-SCHEDULED_AGE_MAX, MANUAL_AGE_MAX = timedelta(days=35), timedelta(days=1)
+SCHEDULED_AGE_MAX = timedelta(days=35)
+MANUAL_AGE_MAX = timedelta(days=1)
 """How long a failure counts. Without an active schedule, no later run may ever come to resolve it."""
 
 FINDINGS = ("log-gaps/all", "replication/all")
@@ -46,7 +47,8 @@ class RunCollector:
         now = datetime.now(UTC)
         self._read_deployments()
         values = self._measure_lateness(now)
-        details, notified = {}, set()
+        details = {}
+        notified = set()
         for state_type, metric in METRICS.items():
             for run in self._newest_runs(state_type, now - SCHEDULED_AGE_MAX):
                 series = Series(metric, self._names[run["deployment_id"]])
@@ -68,7 +70,8 @@ class RunCollector:
         self._read_at = time.monotonic()
 
     def _measure_lateness(self, now: datetime) -> dict[Series, float]:
-        count, delay = 0, 0.0
+        count = 0
+        delay = 0.0
         if self._deployments:
             late_filter = {"deployment_id": {"any_": list(self._deployments)}, "state": {"name": {"any_": ["Late"]}}}
             count = self._server.request("POST", "/flow_runs/count", {"flow_runs": late_filter})

@@ -29,7 +29,9 @@ GRACE_SECONDS_MAX = 120.0
 """How long the steps of a stopped run have to end."""
 
 # Work counts as progress when it adds up to these rates over the limit. An idle scratch server stays below them.
-OWN_CPU_SHARE, CHILD_CPU_SHARE, CHILD_BYTES_PER_SECOND = 0.01, 0.1, 256 << 10
+OWN_CPU_SHARE = 0.01
+CHILD_CPU_SHARE = 0.1
+CHILD_BYTES_PER_SECOND = 256 << 10
 
 HINT = (
     "Repair the server or end the blocking session; the next run resumes the work. "
@@ -49,9 +51,12 @@ class ProgressWatchdog:
     def __init__(
         self, flow: str, limit_seconds: float, give_up: Callable[[NoProgress, Mapping[str, str]], None]
     ) -> None:
-        self._flow, self._limit_seconds, self._give_up = flow, limit_seconds, give_up
+        self._flow = flow
+        self._limit_seconds = limit_seconds
+        self._give_up = give_up
         self._poll_seconds = stalls.poll_interval(limit_seconds)
-        self._activity, self._other_pids = activity.RunActivity(), frozenset(psutil.pids())
+        self._activity = activity.RunActivity()
+        self._other_pids = frozenset(psutil.pids())
         self._lock = threading.Lock()
         self._steps: dict[str, str] = {}
         self._is_polling = False
@@ -135,8 +140,10 @@ class ProgressWatchdog:
 
     def _has_progressed(self) -> bool:
         """Return whether there was progress since the last poll, and if so start counting again."""
-        calls, self._calls = self._calls, self._activity.calls
-        before, self._children = self._children, self._measure_children()
+        calls = self._calls
+        self._calls = self._activity.calls
+        before = self._children
+        self._children = self._measure_children()
         self._work_seconds += sum(max(0.0, work - before.get(pid, 0.0)) for pid, work in self._children.items())
         has_progressed = calls != self._calls or self._work_seconds >= self._limit_seconds or self._is_server_working()
         if has_progressed:
@@ -145,7 +152,8 @@ class ProgressWatchdog:
 
     def _sleep(self) -> float:
         """Sleep until the next poll, and return the CPU seconds that the run's threads have used meanwhile."""
-        before, began = self._measure_other_threads(), time.process_time()
+        before = self._measure_other_threads()
+        began = time.process_time()
         time.sleep(self._poll_seconds)
         cpu_seconds = time.process_time() - began
         return cpu_seconds - sum(now - before.get(thread, now) for thread, now in self._measure_other_threads().items())
@@ -182,10 +190,8 @@ class ProgressWatchdog:
         obstacles = [f"{server} does not answer" for server in silent]
         obstacles += [f"on {backend.server}, backend {backend.pid} is suspended" for backend in stopped]
         self._obstacles = [*obstacles, *(backend.obstacle for backend in backends if backend.obstacle)][:1]
-        before, self._positions = (
-            self._positions,
-            {(backend.server, backend.pid): backend.position for backend in backends},
-        )
+        before = self._positions
+        self._positions = {(backend.server, backend.pid): backend.position for backend in backends}
         has_advanced = any(before.get(key, position) != position for key, position in self._positions.items())
         return has_advanced or any(backend.is_working and backend not in stopped for backend in backends)
 

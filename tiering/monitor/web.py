@@ -82,12 +82,16 @@ class MonitorServer(ThreadingHTTPServer):
 
 class _RequestHandler(BaseHTTPRequestHandler):
     timeout = SECONDS_MAX
-    server_version, sys_version = "tiering", ""
+    server_version = "tiering"
+    sys_version = ""
 
     def __init__(
         self, site: MonitorSite, docs: DataDocs | None, login: SecretStr | None, host: str, *arguments: object
     ) -> None:
-        self._site, self._docs, self._login, self._host = site, docs, login, host
+        self._site = site
+        self._docs = docs
+        self._login = login
+        self._host = host
         super().__init__(*arguments)  # type: ignore[arg-type]
 
     def do_GET(self) -> None:  # noqa: N802 - named by the base class

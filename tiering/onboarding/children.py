@@ -27,7 +27,8 @@ def find_referring_tables(
 ) -> Iterator[ReferringTable]:
     """Yield each table that refers to `root` or to a child of it once, parents first."""
     paths: dict[str, list[TableReference]] = {root: []}
-    parents, rejected = [root], dict[str, ReferringTable]()
+    parents = [root]
+    rejected = dict[str, ReferringTable]()
     for parent in parents:
         for name in dict.fromkeys(key.table for key in referencing_keys(database.connection, parent)):
             if name in paths or name not in database.tables:
@@ -54,7 +55,8 @@ def find_chains(database: DatabaseReflection, table: str, time: TimeColumn) -> I
     for key in referencing_keys(database.connection, table):
         for reference in database.read_keys(table).references:
             if key.table == reference.parent == table and list(key.columns) == reference.columns:
-                longer, shorter = [reference] * CHAIN_LENGTH_MIN, [reference]
+                longer = [reference] * CHAIN_LENGTH_MIN
+                shorter = [reference]
                 time_pairs = database.sample_time_pairs(table, (longer, time), (shorter, time))
                 if 2 * sum(far != near for far, near in time_pairs) > len(time.seconds):
                     yield key
@@ -64,7 +66,8 @@ def _find_objection(
     database: DatabaseReflection, table: str, path: Sequence[TableReference], root_time: TimeColumn
 ) -> str | None:
     """Say why a table's rows may outlive those at the end of a path of foreign keys."""
-    reference, root = path[0], path[-1].parent
+    reference = path[0]
+    root = path[-1].parent
     if not reference.is_owning:
         action = f"ON DELETE {reference.on_delete}" if reference.on_delete.startswith("SET") else "optional"
         return f"its foreign key is {action}, so its rows can outlive those that they refer to"

@@ -165,7 +165,8 @@ class _Inspection:
         candidate.findings += _obstacle_findings(find_type_obstacles(server, candidate.name, options))
         if candidate.findings:
             return
-        documents, indexes = sampling.sample_documents(server, candidate.name), server.indexes(candidate.name)
+        documents = sampling.sample_documents(server, candidate.name)
+        indexes = server.indexes(candidate.name)
         fields = list(_time_fields(documents, {name for index in indexes for name in index["key"]}))
         if candidate.name not in self.stated_times:
             fields = time_columns.shortlist_fields(fields)
@@ -246,7 +247,8 @@ def _key_entry(key: list[str]) -> dict[str, object]:
 def _table_findings(
     database: DatabaseReflection, dataset: Dataset, family: Sequence[Dataset]
 ) -> Iterator[CandidateFinding]:
-    connection, structure = database.connection, database.read_keys(dataset.table)
+    connection = database.connection
+    structure = database.read_keys(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
     yield from _name_findings(dataset, find_foreign_names(connection, dataset.name, is_installed=False))
@@ -289,7 +291,9 @@ def _name_findings(dataset: Dataset, taken_names: Sequence[str]) -> Iterator[Can
 def _collection_findings(
     server: MongoDatabase, dataset: Dataset, indexes: Sequence[Index]
 ) -> Iterator[CandidateFinding]:
-    name, time, options = dataset.collection, time_field(dataset), sampling.list_options(server)
+    name = dataset.collection
+    time = time_field(dataset)
+    options = sampling.list_options(server)
     ownership = survey_collections(server, server, dataset, recorded_names=(), is_installed=False)
     yield from _name_findings(dataset, [taken_name for _, taken_name in ownership.foreign])
     yield from _obstacle_findings(find_obstacles(server, dataset, is_installed=ownership.is_installed))

@@ -201,7 +201,8 @@ def _set_kept_hot(
 ) -> None:
     """Keep or release whole units: those that the range overlaps."""
     grid = read_grid(stores, dataset)
-    begin, end = begin and grid.unit_at(begin)[0], end and grid.unit_at(end - datetime.resolution)[1]
+    begin = begin and grid.unit_at(begin)[0]
+    end = end and grid.unit_at(end - datetime.resolution)[1]
     with stores.warm.transaction("untier", dataset.name) as connection:
         for member in dataset.family:
             set_range_kept(connection, member.name, begin or EARLIEST, end or LATEST, is_kept=is_kept)

@@ -65,7 +65,8 @@ class DocumentUntier(UntierEffects):
             AlreadyExists: a unique index refuses a document. The unit keeps its copy.
             DocumentConflict: a hot document must not replace its version in the unit, likewise.
         """
-        stores, dataset = context.stores, context.dataset
+        stores = context.stores
+        dataset = context.dataset
         if old_copy.tier is Tier.COLD and old_copy.fingerprint:
             actual = hash_batches(collections.read_file_batches(stores, dataset, old_copy))
             verify_returned_rows(old_copy.unit, old_copy.row_count, old_copy.fingerprint, actual)
@@ -113,7 +114,8 @@ def _read_returning(context: MoveContext, connection: Connection, old_copy: Unit
 
 def _require_unexpired(context: MoveContext, batches: Iterator[RawBatch]) -> None:
     """Refuse documents that MongoDB would delete on arrival. They are read only if there is a TTL index."""
-    server, collection = context.stores.hot_documents, context.dataset.hot_collection
+    server = context.stores.hot_documents
+    collection = context.dataset.hot_collection
     if not (indexes := list_ttl_indexes(server, collection)):
         return
     counts = Counter[str]()

@@ -34,7 +34,8 @@ class WithheldChange:
 
 def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | None) -> tuple[int, pa.Table]:
     """Count the withheld rows that meet an SQL condition, and read up to `limit` of them as text. Read-only."""
-    operation, tables = "list withheld rows of", _list_withheld_tables(stores, dataset)
+    operation = "list withheld rows of"
+    tables = _list_withheld_tables(stores, dataset)
     count = 0
     rows: list[tuple[str | None, ...]] = []
     with stores.hot.transaction(operation, dataset.name, read_only=True) as hot, reject_bad_sql(operation, dataset):
@@ -57,10 +58,13 @@ def change_withheld(
         BadArgument: PostgreSQL rejects the SQL.
         HeldError: a unit with such rows is under legal hold.
     """
-    operation, root = "change withheld rows of", dataset.root
+    operation = "change withheld rows of"
+    root = dataset.root
     marks.require_reconciled(stores, operation, marks.stores_of(stores, root))
     action = "drop-withheld" if assignments is None else "correct-withheld"
-    row_count, trash_tables, units = 0, list[str](), list[untier.TieredUnit]()
+    row_count = 0
+    trash_tables = list[str]()
+    units = list[untier.TieredUnit]()
     with untier.lock_untier(stores, root):
         tables = _list_withheld_tables(stores, dataset)
         if assignments is not None:

@@ -93,7 +93,8 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
     if SECTION not in document:
         return timedelta()
     strategy = read_strategy(document[SECTION], at / SECTION)
-    database, lake = strategy.of(StoreName.POSTGRESQL), strategy.of(StoreName.LAKE)
+    database = strategy.of(StoreName.POSTGRESQL)
+    lake = strategy.of(StoreName.LAKE)
     if database is None:
         return timedelta()
     oldest_backup = database.retention[BackupKind.FULL]

@@ -62,7 +62,8 @@ def _find_unmet_needs(tier: Objective, strategy: BackupStrategy) -> Iterator[Mis
 def _find_undrilled_stores(objectives: Objectives, strategy: BackupStrategy) -> Iterator[Mismatch]:
     drilled_stores = {store for tier in objectives.tiers for store in tier.stores}
     for store in (rules.store for rules in strategy.stores if rules.store not in drilled_stores):
-        text, remedy = "no recovery tier needs it, so no drill restores it", f"Add {_COVERED_BY[store]} to a tier."
+        text = "no recovery tier needs it, so no drill restores it"
+        remedy = f"Add {_COVERED_BY[store]} to a tier."
         yield f"{backups.SECTION}.{store}", "never_drilled", text, remedy
     for name in objectives.unused:
         key = f"{recovery.SECTION}.components.{name}"

@@ -124,7 +124,8 @@ def derive_deployments(
     text: str, file: str, policies: Policies, *, has_platform: bool = False
 ) -> tuple[Deployment, ...]:
     """List the deployments of a valid policy file, with the schedules of its `schedules:` section or the defaults."""
-    sections, stores = read_sections(text, PolicyKey(file)), used_stores(text, file)
+    sections = read_sections(text, PolicyKey(file))
+    stores = used_stores(text, file)
     strategies = backups.parse_strategy(text, file).stores
     tiers = recovery.parse_objectives(text, file).tiers if recovery.SECTION in sections else ()
     deployments = (
@@ -161,7 +162,8 @@ def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> 
 
     A line of the shipped policy is no mistake: it is left over when a copy of that policy loses a class or a stage.
     """
-    by_name, at = {deployment.full_name: deployment for deployment in deployments}, PolicyKey(file, schedules.SECTION)
+    by_name = {deployment.full_name: deployment for deployment in deployments}
+    at = PolicyKey(file, schedules.SECTION)
     for name, overrides in schedules.parse_schedules(text, file).items():
         if name in by_name:
             parameters = by_name[name].parameters
@@ -278,24 +280,25 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
         times = _cron_schedule("*/15 * * * *", "restores-all-quarter-hourly")
         yield Deployment("restores.rehydrate_objects", "all", text, ("lifecycle", "restores"), values, times)
     text = "Deletes superseded copies after their undo window, and the leftovers of crashed runs."
-    values, times = {"at": None, "dry_run": False}, _cron_schedule("30 21 * * *", "sweep-all-daily")
+    values = {"at": None, "dry_run": False}
+    times = _cron_schedule("30 21 * * *", "sweep-all-daily")
     yield Deployment("sweep.sweep", "all", text, ("lifecycle", "sweep"), values, times)
     text = "Reconciles the ledger, the databases and the lake. Run it when every store is restored or has failed over."
     yield Deployment("reconcile.reconcile", "all", text, ("recovery", "reconcile"), values | {"accept_loss": False})
     if datasets and REDIS in stores:  # reads are counted in Redis
         text = "Delays the moves of frequently read data and advances those of rarely read data, within bounds."
-        times, needs = _cron_schedule("15 * * * *", "placement-all-hourly"), _required_servers(datasets) | {REDIS}
+        times = _cron_schedule("15 * * * *", "placement-all-hourly")
+        needs = _required_servers(datasets) | {REDIS}
         yield Deployment("placement.placement", "all", text, ("lifecycle", "placement"), _SELECTION, times, needs)
     exportable = [dataset for dataset in datasets if "warm_to_cold" in rules_of(dataset).flows]
     if lake_datasets := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:
         text = "Compacts small lake files, so that Iceberg readers open fewer."
-        times, needs = _cron_schedule("0 22 * * 6", "compact-all-weekly"), _required_servers(lake_datasets)
+        times = _cron_schedule("0 22 * * 6", "compact-all-weekly")
+        needs = _required_servers(lake_datasets)
         yield Deployment("compact.compact", "all", text, ("lifecycle", "compact"), _SELECTION, times, needs)
         text = "Reads the lake within a budget, and repairs missing and damaged objects."
-        values, times = (
-            {"dataset": None, "budget_gib": BUDGET_GIB, "dry_run": False},
-            _cron_schedule("0 23 * * *", "scrub-all-daily"),
-        )
+        values = {"dataset": None, "budget_gib": BUDGET_GIB, "dry_run": False}
+        times = _cron_schedule("0 23 * * *", "scrub-all-daily")
         yield Deployment("scrub.scrub", "all", text, ("recovery", "scrub"), values, times)
         text = "Copies a range of cold rows into the warm tier as temporary read copies; pass the range."
         values = {"dataset": min(lake_datasets, key=lambda dataset: dataset.name != BARS).name}
@@ -309,7 +312,8 @@ def _needs_to_restore(stores: Collection[StoreName]) -> frozenset[str]:
 
 def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
     """Yield a deployment for each kind of backup of a store, and for its test restores if they have a schedule."""
-    store, needs = str(strategy.store), _needs_to_restore([strategy.store])
+    store = str(strategy.store)
+    needs = _needs_to_restore([strategy.store])
     tags = ("backup", store)
     proof = strategy.test_restore is None
     check = " by a test restore" if proof else ""
@@ -333,7 +337,8 @@ def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
         yield Deployment("backup.backup", name, text, tags, values | {"at": None}, times, needs)
         can_compare = strategy.store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
         if schedule.on_change and schedule.kind is BackupKind.FULL and can_compare:
-            name, text = f"{_to_kebab_case(store)}-on-change", f"Takes and verifies {content} if anything has changed."
+            name = f"{_to_kebab_case(store)}-on-change"
+            text = f"Takes and verifies {content} if anything has changed."
             times = _cron_schedule("5-59/10 * * * *", f"backup-{name}")
             yield Deployment("backup.backup", name, text, tags, values | {"if_changed": True, "at": None}, times, needs)
 
@@ -352,7 +357,8 @@ def _cron_expressions(schedule: BackupSchedule) -> Iterator[str]:
 def _backup_maintenance_deployments() -> Iterator[Deployment]:
     needs = frozenset({BACKUP_KEY})
     text = "Deletes the backups, WAL and oplog that the retention policy no longer keeps, with a reason for each."
-    values, times = {"at": None, "dry_run": False}, _cron_schedule("45 5 * * *", "backup-retention-all-daily")
+    values = {"at": None, "dry_run": False}
+    times = _cron_schedule("45 5 * * *", "backup-retention-all-daily")
     yield Deployment("backup.backup_retention", "all", text, ("backup", "retention"), values, times, needs)
     text = "Checks the WAL and oplog archives for gaps and lag, and that the monitor runs. A new gap also starts it."
     times = _cron_schedule("55 * * * *", "log-gaps-all-minutely")
@@ -366,7 +372,8 @@ def _backup_maintenance_deployments() -> Iterator[Deployment]:
 def _drill_deployments(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
     """Yield a drill for each recovery tier, on Sundays from 06:00, half an hour apart."""
     for objective in tiers:
-        tier, (hour, minute) = objective.tier, divmod((330 + 30 * objective.tier) % 1440, 60)
+        tier = objective.tier
+        (hour, minute) = divmod((330 + 30 * objective.tier) % 1440, 60)
         missing_stores = ", ".join(sorted(objective.stores.difference(backed_up)))
         yield Deployment(
             "drill.dr_drill",
@@ -403,13 +410,15 @@ def _scaling_deployments(
         if section in scaled_stores or (policies.dataset(BARS) and store in stores):
             text = f"Adds or removes a {node}; runs each minute if `auto_scaling` in the policy file has the store."
             times = _cron_schedule("* * * * *", f"autoscale-{store}-minutely") if section in scaled_stores else ()
-            values, needs = {"at": None, "store": store}, frozenset({store} & {REDIS})
+            values = {"at": None, "store": store}
+            needs = frozenset({store} & {REDIS})
             yield Deployment("scaling.autoscale", store, text, (tag, "scaling"), values, times, needs)
 
 
 def _cache_deployments() -> Iterator[Deployment]:
     """Yield cache warming, at each exchange's local time, and learned preloading. The flow skips holidays."""
-    needs, tags = frozenset({REDIS}), ("cache", "warming")
+    needs = frozenset({REDIS})
+    tags = ("cache", "warming")
 
     def market_schedule(cron: str, mode: str, market: str) -> Schedule:
         return Schedule(f"{cron} * * 1-5", _MARKETS[market], {"market": market}, f"warm-cache-{mode}-{market.lower()}")
@@ -419,9 +428,11 @@ def _cache_deployments() -> Iterator[Deployment]:
         times = tuple(market_schedule(cron, mode, market) for market in _MARKETS)
         yield Deployment("warming.warm_cache", mode, text, tags, values, times, needs)
     text = "Loads only the keys that the preload model expects to be read in the next ten minutes."
-    values, times = values | {"mode": "predicted", "market": "CN"}, (market_schedule("*/10 8-16", "predicted", "CN"),)
+    values = values | {"mode": "predicted", "market": "CN"}
+    times = (market_schedule("*/10 8-16", "predicted", "CN"),)
     yield Deployment("warming.warm_cache", "predicted", text, (*tags, "preload"), values, times, needs)
-    text, tags = "Moves the read log of tiering.access clients from Redis to S3.", ("cache", "preload")
+    text = "Moves the read log of tiering.access clients from Redis to S3."
+    tags = ("cache", "preload")
     yield Deployment(
         "preload.collect_reads", "reads", text, tags, {}, _cron_schedule("25 * * * *", "collect-reads-hourly"), needs
     )

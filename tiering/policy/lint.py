@@ -66,11 +66,14 @@ def _lint_movement(policy: PolicyFile) -> Iterator[LintFinding]:
     if len(stuck_datasets) < len(tiered_datasets):
         return
     if not datasets:
-        cause, remedy = "there is no dataset", "Add one under `datasets:` (docs/guides/own-policy.md)."
+        cause = "there is no dataset"
+        remedy = "Add one under `datasets:` (docs/guides/own-policy.md)."
     elif not tiered_datasets:
-        cause, remedy = "every dataset is `state` or `declared`", "Remove `state:` from a dataset, or add another."
+        cause = "every dataset is `state` or `declared`"
+        remedy = "Remove `state:` from a dataset, or add another."
     else:
-        cause, remedy = "no dataset has hot_to_warm or warm_to_cold", "Set one: the other stages come after them."
+        cause = "no dataset has hot_to_warm or warm_to_cold"
+        remedy = "Set one: the other stages come after them."
     yield LintFinding(LintSeverity.PROBLEM, "datasets", "nothing_moves", f"nothing can move: {cause}", remedy)
 
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from tiering import errors
 
-CHANGE_STREAMS, SHARDING = "change_streams", "sharding"
+CHANGE_STREAMS = "change_streams"
+SHARDING = "sharding"
 """The names of a collection's obstacles. Those of a table are in inventory.py."""
 
 

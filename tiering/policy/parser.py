@@ -186,7 +186,8 @@ def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:
         return {"time_format": TimeFormat.OBJECT_ID, **fields, "time_column": "_id_time", "time_path": path}
     if "." not in path or not all(map(_COLUMN_NAME.fullmatch, path.split("."))):
         return fields
-    column, key = path.replace(".", "_"), fields["key"]
+    column = path.replace(".", "_")
+    key = fields["key"]
     if isinstance(key, list):
         key = [column if name == path else name for name in key]
     return {**fields, "time_column": column, "time_path": path, "key": key}

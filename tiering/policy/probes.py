@@ -10,8 +10,12 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Probe, ProbeQuery
 from tiering.policy.reader import PolicyKey
 
-PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
-LAKE, FILES, CONFIG = StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION
+PG = StoreName.POSTGRESQL
+MONGO = StoreName.MONGODB
+REDIS = StoreName.REDIS
+LAKE = StoreName.LAKE
+FILES = StoreName.APPLICATION_DATA
+CONFIG = StoreName.CONFIGURATION
 
 WRITES_POSTGRES = "PostgreSQL accepts writes and the audit trail is intact"
 WRITES_MONGO = "MongoDB accepts writes and lists its collections"

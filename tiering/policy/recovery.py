@@ -44,7 +44,8 @@ def find_objectives(text: str, file: str) -> Objectives | None:
     if SECTION not in sections:
         return None
     objectives = read_objectives(sections[SECTION], at)
-    datasets, strategy = sections.get("datasets"), sections.get(backups.SECTION)
+    datasets = sections.get("datasets")
+    strategy = sections.get(backups.SECTION)
     bodies = datasets.items() if isinstance(datasets, dict) else ()
     documents = [name for name, body in bodies if hot_store(body) == MONGO]
     unused_stores = {store for store in (FILES, CONFIG) if not isinstance(strategy, dict) or store not in strategy}
@@ -97,7 +98,8 @@ def _read_objective(number: int, body: object, components: Mapping[str, tuple[Pr
     if not isinstance(names, list) or not names:
         raise (at / "components").error("must be a list of components")
     probes = tuple(probe for name in names for probe in _probes_of(name, components, at / "components"))
-    rto, rpo = (at / "rto").read_duration(body["rto"]), (at / "rpo").read_duration(body["rpo"])
+    rto = (at / "rto").read_duration(body["rto"])
+    rpo = (at / "rpo").read_duration(body["rpo"])
     return Objective(number, tuple(names), rto, rpo, probes)
 
 

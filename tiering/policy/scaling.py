@@ -29,7 +29,8 @@ def read_scaling(body: object, at: PolicyKey) -> dict[Scaled, ScalingPolicy]:
 
 
 def _read_policy(store: Scaled, body: object, at: PolicyKey) -> ScalingPolicy:
-    fields, default = at.read_mapping(body, KEYS, f"`{store}: {{}}` uses the defaults."), DEFAULTS[store]
+    fields = at.read_mapping(body, KEYS, f"`{store}: {{}}` uses the defaults.")
+    default = DEFAULTS[store]
     policy = ScalingPolicy(
         scale_out=_read_threshold(fields.get("scale_out", default.scale_out), at / "scale_out"),
         scale_in=_read_threshold(fields.get("scale_in", default.scale_in), at / "scale_in"),

@@ -161,7 +161,8 @@ def _expand_cron_part(part: str, values: range, names: tuple[str, ...]) -> range
     first, last = (int(word) if word and word.isdigit() else numbers.get(word, -1) for word in match.group(1, 2))
     step = int(match[3] or 1)
     if match[1] is None:
-        first, last = values[0], values[-1]
+        first = values[0]
+        last = values[-1]
     elif match[2] is None and match[3] is None:
         last = first
     elif first >= last:  # also `5/10` and `5-5`, which implementations of cron read in different ways

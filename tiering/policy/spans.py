@@ -43,7 +43,8 @@ def parse_span(text: str) -> Span:
     Raises:
         PolicyError: the text is not a span, or is in minutes or seconds.
     """
-    total, position = Span(), 0
+    total = Span()
+    position = 0
     lower_text = text.strip().lower() if isinstance(text, str) else ""
     while position < len(lower_text):
         part = _PART.match(lower_text, position)
@@ -131,7 +132,8 @@ def unit_bounds(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
     Raises:
         ValueError: the instant is naive, or the span is not a valid unit length (see `unit_problem`).
     """
-    utc_time, problem = in_utc(instant), unit_problem(unit)
+    utc_time = in_utc(instant)
+    problem = unit_problem(unit)
     if problem:
         raise ValueError(f"unit {unit}: {problem}")
     if unit.months:

@@ -24,7 +24,10 @@ from tiering.policy.reader import PolicyKey
 SHIPPED_SUITES = ("default", *TRADING_SUITES)
 """The suites in deployments/suites/, which a policy names without a path."""
 
-ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE = "row_count", "key_not_null", "inside_unit", "key_unique"
+ROW_COUNT = "row_count"
+KEY_NOT_NULL = "key_not_null"
+INSIDE_UNIT = "inside_unit"
+KEY_UNIQUE = "key_unique"
 """The rules that every dataset has."""
 
 SEVERITIES = ("critical", "warning", "info")
@@ -178,7 +181,8 @@ def _read_expectation(value: object, parameters: Mapping[str, Any], at: PolicyKe
     name = body.get("type") or body.get("expectation_type")
     if not isinstance(name, str):
         raise (at / "type").error("missing", "For example expect_column_values_to_not_be_null.")
-    raw_kwargs, meta = body.get("kwargs") or {}, body.get("meta") or {}
+    raw_kwargs = body.get("kwargs") or {}
+    meta = body.get("meta") or {}
     if not isinstance(raw_kwargs, dict) or not isinstance(meta, dict):
         raise at.error("`kwargs` and `meta` must be mappings")
     kwargs = {
@@ -232,10 +236,13 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
             f"expect_{name}", kwargs, rule, annotations={"meta": {"rule": rule, "description": description}}
         )
 
-    key, time, floor = dataset.key, dataset.time_column, row_count_floor(unit, row_count_before)
+    key = dataset.key
+    time = dataset.time_column
+    floor = row_count_floor(unit, row_count_before)
     has_rows = f"there are rows, and not far fewer than in the previous unit: at least {floor}"
     if dataset.table or dataset.collection:  # unlike a feed, an application has quiet months; the report warns of them
-        floor, has_rows = 1, "there are rows"
+        floor = 1
+        has_rows = "there are rows"
     not_null = f"no part of the key ({', '.join(key)}) is NULL"
     unique_key = f"no two rows share a key ({', '.join(key)})"
     if dataset.table:

@@ -7,7 +7,10 @@ from collections.abc import Iterator
 from tiering.model.scaling import Scaled
 from tiering.policy.reader import PolicyKey, read_sections
 
-POSTGRESQL, MONGODB, REDIS, S3 = "postgresql", "mongodb", "redis", "s3"
+POSTGRESQL = "postgresql"
+MONGODB = "mongodb"
+REDIS = "redis"
+S3 = "s3"
 REQUIRED_STORES = frozenset({POSTGRESQL, S3})
 """The ledger is in PostgreSQL and the lake in S3, whatever the datasets are."""
 OPTIONAL_STORES = (MONGODB, REDIS)

@@ -29,7 +29,8 @@ def resolve_citations(text: str, is_installed: bool = IS_INSTALLED) -> str:
 def find_section(page: str, anchor: str) -> str:
     """Return the section with this anchor, including its subsections; empty if there is none."""
     section: list[str] = []
-    depth, is_code = 0, False
+    depth = 0
+    is_code = False
     for line in page.splitlines():
         is_code ^= line.startswith("```")
         heading = None if is_code else re.fullmatch(r"(#+) (.*)", line)

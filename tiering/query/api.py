@@ -44,7 +44,8 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-MEMORY_LIMIT, THREADS = memory.AUTO, 2
+MEMORY_LIMIT = memory.AUTO
+THREADS = 2
 
 
 def query(
@@ -149,7 +150,8 @@ def _enforce_timeout(timeout: timedelta | None, engine: Any, progress: Progress)
         yield progress
         return
     error = errors.TimedOut("query", "SQL", f"no answer within {timeout.total_seconds():.0f} s")
-    expired, ended = threading.Event(), threading.Event()
+    expired = threading.Event()
+    ended = threading.Event()
 
     def watch_deadline() -> None:
         while not ended.wait(0.1 if expired.is_set() else timeout.total_seconds()):

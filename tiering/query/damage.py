@@ -16,7 +16,8 @@ from tiering.query.stores import duck
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
 from tiering.stores.opening import Stores
 
-HASHED_OBJECTS_MAX, HASHED_BYTES_MAX = 32, 4 << 20
+HASHED_OBJECTS_MAX = 32
+HASHED_BYTES_MAX = 4 << 20
 
 
 def find_damaged_object(

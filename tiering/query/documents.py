@@ -65,9 +65,11 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     """
     dataset = scan.dataset
     begin, end = _widen_to_units(scan)
-    hot, warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
+    hot = locations.hot_collection(stores, dataset)
+    warm = locations.warm_collection(stores, dataset)
     with stores.warm.transaction("query", dataset.name) as connection:
-        position, conflict_count = audit_position(connection), read_conflict_count(connection, dataset.name)
+        position = audit_position(connection)
+        conflict_count = read_conflict_count(connection, dataset.name)
     is_bounded = any(bound.column == dataset.time_column for bound in scan.bounds)
     hot_batches = _read_ranges(hot, [(begin, end)]) if is_bounded else hot.documents.read_matching(hot.collection, {})
     fill_table(engine, scan, "late", _typed_batches(scan, hot_batches), progress)
@@ -180,7 +182,8 @@ def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Seque
 
 def _widen_to_units(scan: DatasetScan) -> tuple[datetime, datetime]:
     """Return the query's time bounds, widened to unit boundaries."""
-    begin, end = EARLIEST, LATEST
+    begin = EARLIEST
+    end = LATEST
     for bound in scan.bounds:
         if bound.column == scan.dataset.time_column:
             if bound.operator in (">", ">=", "="):

@@ -306,7 +306,8 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
     select_list = ", ".join(quote_identifier(c.name) for c in scan.columns) + (
         f", {EXACT_COLUMN}" if scan.wants_exact else ""
     )
-    late, sealed = quote_identifier(f"{name} late"), quote_identifier(f"{name} sealed")
+    late = quote_identifier(f"{name} late")
+    sealed = quote_identifier(f"{name} sealed")
     has_rows = {table: bool(engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone()) for table in (late, sealed)}
     newer_tables = [table for table in (late, sealed) if has_rows[table]]
     tests = _not_shadowed_clause(scan, newer_tables, *scan.superseded_tests(engine))
@@ -333,7 +334,8 @@ def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_
     if scan.dataset.append_only or scan.is_piecewise:
         return ""
     key = [_key_expression(scan, name) for name in scan.identity]
-    values, is_complete = ", ".join(key), " AND ".join(f"{value} IS NOT NULL" for value in key)
+    values = ", ".join(key)
+    is_complete = " AND ".join(f"{value} IS NOT NULL" for value in key)
     tests = [f"(({values}) IN (SELECT {values} FROM {t} AS r WHERE {is_complete})) IS NOT TRUE" for t in newer_tables]
     tests += other_tests
     return f" WHERE {' AND '.join(tests)}" if tests else ""

@@ -102,7 +102,8 @@ class DocumentScan(DatasetScan):
     @staticmethod
     @override
     def read_columns(stores: Stores, dataset: Dataset, select: Node) -> tuple[Column, ...]:
-        select_json, columns = json.dumps(select), list(document_columns(dataset))
+        select_json = json.dumps(select)
+        columns = list(document_columns(dataset))
         if f'"{RAW_COLUMN}"' not in select_json:
             columns = [column for column in columns if column.name != RAW_COLUMN]
         if f'"{MD5_COLUMN}"' in select_json:
@@ -116,7 +117,8 @@ class DocumentScan(DatasetScan):
 
     @override
     def superseded_tests(self, engine: Any) -> list[str]:
-        table, time = quote_identifier(f"{self.dataset.name} superseded"), quote_identifier(self.dataset.time_column)
+        table = quote_identifier(f"{self.dataset.name} superseded")
+        time = quote_identifier(self.dataset.time_column)
         edges = f"(SELECT begins FROM {table} UNION SELECT ends FROM {table}) AS edges (edge)"
         texts = [text for (text,) in engine.execute(f"SELECT edge::VARCHAR FROM {edges} ORDER BY edge DESC").fetchall()]
         if not texts:

@@ -26,7 +26,8 @@ from tiering.query.stores import catalog
 from tiering.query.views import DatasetView
 from tiering.stores.postgres.connection import Postgres
 
-RANKED_MAX, RANKED_BYTES_MAX = 1_000_000, 100_000_000
+RANKED_MAX = 1_000_000
+RANKED_BYTES_MAX = 100_000_000
 """The most distinct values, and their total size, that are sent to PostgreSQL to be sorted."""
 
 _INTERVAL_MACROS = (
@@ -63,8 +64,10 @@ class Macros:
                 yield f"Equal values of {names} are spelled in several ways. The result uses one of them."
 
     def _define(self, macro: Macro) -> None:
-        origin, kind = macro.origin, macro.origin.type
-        body, is_exact = kind.conversion, kind.family is ComparisonFamily.NATIVE
+        origin = macro.origin
+        kind = macro.origin.type
+        body = kind.conversion
+        is_exact = kind.family is ComparisonFamily.NATIVE
         if kind.family is ComparisonFamily.NUMERIC:
             texts, values = self._texts_query(origin)
             rows = self.engine.execute(f"SELECT DISTINCT {DIGITS} FROM ({texts})", values).fetchall()
@@ -87,7 +90,8 @@ class Macros:
 
     def _texts_query(self, origin: TextOrigin) -> tuple[str, list[Any]]:
         """Return a query for the texts `x` that an origin can yield, and its parameters."""
-        parts, values = ["SELECT unnest(?::VARCHAR[]) AS x"], [sorted(origin.constants)]
+        parts = ["SELECT unnest(?::VARCHAR[]) AS x"]
+        values = [sorted(origin.constants)]
         for dataset, column in sorted(origin.columns):
             condition, bounds = self.views[dataset].scan.condition
             quoted_column = quote_identifier(column)

@@ -17,7 +17,8 @@ from tiering.query.kinds import TableScan
 from tiering.query.stores.streaming import stream_result
 from tiering.stores.opening import Stores
 
-MEMORY, THREADS = "160MB", 1
+MEMORY = "160MB"
+THREADS = 1
 VALUES_LISTED_MAX = 2000
 
 VERSION = "coalesce(digest, version)"

@@ -10,11 +10,14 @@ from contextlib import ExitStack, contextmanager
 from tiering.query.plan.syntax import BadQuery, Node, measure_constant_depth, measure_depth, require_select
 from tiering.query.stores import duck
 
-CHARACTERS_MAX, TOKENS_MAX, DEPTH_MAX = 8_000_000, 250_000, 800
+CHARACTERS_MAX = 8_000_000
+TOKENS_MAX = 250_000
+DEPTH_MAX = 800
 CONSTANT_DEPTH_MAX = 200
 """DuckDB evaluates a constant operand again at each level: a sum of 800 numbers would take 20 s."""
 
-_ORDINARY_DEPTH_MAX, _FRAMES_PER_LEVEL = 64, 10
+_ORDINARY_DEPTH_MAX = 64
+_FRAMES_PER_LEVEL = 10
 _RECURSION_LOCK = threading.RLock()
 _PARSER_DEPTH_ERRORS = ("Max expression depth", "memory exhausted")
 

@@ -19,8 +19,10 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import find_replicas, replayed_lsn
 
-WAIT_SECONDS_MAX, PAUSE_SECONDS = 0.5, 0.01
-PAGE_BYTES, HEADER_BYTES = 8192, (24, 40)
+WAIT_SECONDS_MAX = 0.5
+PAUSE_SECONDS = 0.01
+PAGE_BYTES = 8192
+HEADER_BYTES = (24, 40)
 
 
 @contextmanager

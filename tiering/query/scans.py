@@ -17,7 +17,8 @@ from tiering.query.kinds import scan_class_of
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 
-_UNCHANGED, _CONSTANTS_AT_ONCE = "({})", 500
+_UNCHANGED = "({})"
+_CONSTANTS_AT_ONCE = 500
 _NUMBERS = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.DECIMAL)
 _TRUNCATING_KINDS = (Kind.TIMESTAMP, Kind.DATE)
 """The cast of a constant to these can drop a part of it, so their bounds may let more rows pass than the query does."""

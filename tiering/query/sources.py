@@ -62,7 +62,8 @@ def _rename_time_column(reference: Node, source: QuerySource) -> None:
 
 def _find_in_postgres(stores: Stores, reference: Node, allows_untiered: bool) -> Dataset | None:
     """Look a name up in the hot database. A dataset's hot table stands for all its tiers."""
-    schema, name = reference["schema_name"], reference["table_name"]
+    schema = reference["schema_name"]
+    name = reference["table_name"]
     datasets = {dataset.hot_table: dataset for dataset in stores.policies.datasets if dataset.hot == "postgresql"}
     for table, dataset in datasets.items():
         if not schema and dataset.name == name.lower():

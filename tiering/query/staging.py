@@ -49,7 +49,8 @@ def append_batches(
 
 def wrap_in_view(engine: Any, name: str, clauses: str) -> None:
     """Replace a place's relation with the view `FROM relation clauses`."""
-    relation, part = quote_identifier(name), quote_identifier(f"{name} {next(_PART_NUMBERS)}")
+    relation = quote_identifier(name)
+    part = quote_identifier(f"{name} {next(_PART_NUMBERS)}")
     engine.execute(f"ALTER {'VIEW' if _is_view(engine, name) else 'TABLE'} {relation} RENAME TO {part}")
     engine.execute(f"CREATE TEMP VIEW {relation} AS FROM {part} {clauses}; SET VARIABLE {relation} = true")
 
@@ -62,7 +63,8 @@ def _add_batches(
     engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress, free_bytes: int
 ) -> int:
     """Add batches to a relation. Columns that they lack are NULL."""
-    name, row_count = f"{scan.dataset.name} {place}", 0
+    name = f"{scan.dataset.name} {place}"
+    row_count = 0
 
     def count_rows() -> Iterator[pa.RecordBatch]:
         nonlocal row_count

@@ -99,7 +99,9 @@ def prepare_statement(
     """
     datasets = {scan.dataset.name: _dataset_fields(stores, scan, EXACT_COLUMN in text.lower()) for scan in scans}
     rewriter = StatementRewriter(OperandRewriter(text), partial(duck.expression_text, engine))
-    new_select, outputs, warnings = select, [], []
+    new_select = select
+    outputs = []
+    warnings = []
     if any(field.origin for fields in datasets.values() for field in fields):
         new_select = json.loads(json.dumps(select))  # several times as fast as deepcopy
         outputs = rewriter.rewrite(new_select, datasets)

@@ -119,7 +119,8 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
         direction = " DESC" if selection.newest_first else ""
         if selection.limit and any(columns[name].kind in _LONG_KINDS for name in {*selection.columns} - {*dataset.key}):
             # DuckDB's top-N keeps 10,000 candidates of any size, so the last time is found first.
-            time, edge = order[0], ">= (SELECT min" if selection.newest_first else "<= (SELECT max"
+            time = order[0]
+            edge = ">= (SELECT min" if selection.newest_first else "<= (SELECT max"
             first_times = f"SELECT {time} FROM {rows} ORDER BY 1{direction} LIMIT {selection.limit}"
             rows += f" AND {time} {edge}({time}) FROM ({first_times}))"
         statement = f"SELECT {select_list} FROM {rows} ORDER BY {', '.join(key + direction for key in order)}"
@@ -129,13 +130,15 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
 def _range_bounds(dataset: Dataset, span: Span) -> tuple[BoundFilter, BoundFilter]:
     last = max(span[1], EARLIEST + _TICK) - _TICK  # so that the unit that starts at the end is not read
     if is_epoch(dataset):
-        first, end = epoch_number(dataset, span[0] + _TICK) - 1, epoch_number(dataset, span[1])
+        first = epoch_number(dataset, span[0] + _TICK) - 1
+        end = epoch_number(dataset, span[1])
         return BoundFilter(dataset.time_column, ">=", (first,)), BoundFilter(dataset.time_column, "<", (end,))
     return BoundFilter(dataset.time_column, ">=", (span[0],)), BoundFilter(dataset.time_column, "<=", (last,))
 
 
 def _range_condition(dataset: Dataset, span: Span) -> str:
-    time, (begin, end) = quote_identifier(dataset.time_column), (time_literal(dataset, at) for at in span)
+    time = quote_identifier(dataset.time_column)
+    (begin, end) = (time_literal(dataset, at) for at in span)
     return f"{time} >= {begin} AND {time} < {end}"
 
 
@@ -189,7 +192,8 @@ def _sort_expressions(
         return [f"CASE WHEN {exact} IS NULL THEN 0 WHEN {exact} LIKE '-%' THEN -1 ELSE 1 END", name, exact]
     if column.kind is not Kind.EXACT_TEXT:
         return [name]
-    ranks, table = rank(_distinct_texts(engine, rows, column)[0].to_pylist()), f"ranks {column.field_id}"
+    ranks = rank(_distinct_texts(engine, rows, column)[0].to_pylist())
+    table = f"ranks {column.field_id}"
     arrays = {"stored text": pa.array(ranks, pa.string()), "rank": pa.array(ranks.values(), pa.int64())}
     engine.register(table, pa.table(arrays))
     return [f'(SELECT r.rank FROM {quote_identifier(table)} AS r WHERE r."stored text" = t.{name})']

@@ -17,7 +17,8 @@ from tiering.query.plan.syntax import Node
 from tiering.query.staging import fill_table
 from tiering.query.stores import duck
 
-_PLACE, _UNCHECKED = "summary", "aggregates"
+_PLACE = "summary"
+_UNCHECKED = "aggregates"
 
 
 def summary_relation(summary: AggregateSummary, rows: sql.Composable) -> sql.Composable:
@@ -62,7 +63,8 @@ def add_results(engine: Any, scan: DatasetScan, batches: Iterable[pa.RecordBatch
 def rewrite_over_summaries(engine: Any, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
     """Rewrite a SELECT to read both the summaries and the dataset's view, which lacks the rows that they cover."""
     groups = [quote_identifier(column.name) for column in summary.groups]
-    duckdb_items, postgres_items = [*groups], [*groups]
+    duckdb_items = [*groups]
+    postgres_items = [*groups]
     for measure in summary.measures:
         name = quote_identifier(summary.result_column(measure).name)
         duckdb_items.append(

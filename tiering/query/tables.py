@@ -96,7 +96,9 @@ def load_rows(
     Raises:
         NotFound: a table in the snapshot was renamed or rewritten meanwhile; retry.
     """
-    name, hot, warm = scan.dataset.name, snapshot.hot, snapshot.warm
+    name = scan.dataset.name
+    hot = snapshot.hot
+    warm = snapshot.warm
     summaries.reset_table(engine, scan)
     require_every_row(hot, scan.dataset)
     late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.relation_exists(hot, p)]
@@ -219,7 +221,8 @@ class _PlaceReader:
         if end is None:
             return self.read_matching_rows(relations)
         scan = self.scan
-        time, limit = sql.Identifier(scan.dataset.time_column), times.bound_literal(scan.dataset, end)
+        time = sql.Identifier(scan.dataset.time_column)
+        limit = times.bound_literal(scan.dataset, end)
         tests = [bound.as_sql() for bound in scan.bounds]
         if self._load_summary(relations, sql.SQL("{} >= {}").format(time, limit)):
             tests.append(sql.SQL("({0} < {1} OR {0} IS NULL)").format(time, limit))
@@ -294,9 +297,13 @@ class _PlaceReader:
 
 def _fill_warm(stores: Stores, warm: _PlaceReader, records: Sequence[UnitRecord], *, may_be_hidden: bool) -> None:
     """Load warm units. Compressed ones come as whole segments, unless the server can filter out rows by their time."""
-    scan, dataset, connection = warm.scan, warm.scan.dataset, warm.connection
+    scan = warm.scan
+    dataset = warm.scan.dataset
+    connection = warm.connection
     columns = scan.columns if may_be_hidden else scan.visible_columns
-    row_relations, segments, arrays = [], [], array_columns(dataset, columns)
+    row_relations = []
+    segments = []
+    arrays = array_columns(dataset, columns)
     if records:
         # Decompressing a unit needs all of the dataset's columns, whichever the query selects.
         table_columns = warm_columns(connection, dataset.name)
@@ -327,12 +334,14 @@ def _union_relations(
 
     The tests are applied to each separately, because text with different collations cannot be compared after a union.
     """
-    select, pending_relations = sql.SQL("SELECT {} FROM ").format(column_list(column_names)), iter(relations)
+    select = sql.SQL("SELECT {} FROM ").format(column_list(column_names))
+    pending_relations = iter(relations)
     where = sql.SQL(" WHERE ") + sql.SQL(" AND ").join(tests) if tests else sql.SQL("")
     if (first_relation := next(pending_relations, None)) is None:
         return
     # Render this once: quoting it for each table takes as long as reading a small one.
-    pending_relations, where = chain([first_relation], pending_relations), sql.SQL(where.as_string(connection))
+    pending_relations = chain([first_relation], pending_relations)
+    where = sql.SQL(where.as_string(connection))
     separator = sql.SQL((where + sql.SQL(" UNION ALL ") + select).as_string(connection))
     group_size = min(TABLES_PER_STATEMENT, 1 + STATEMENT_BYTES // len(separator.string))
     while group := list(islice(pending_relations, group_size)):

@@ -89,7 +89,8 @@ class DatasetView:
 
     def missing_values(self) -> Iterator[str]:
         """After the statement has run, describe the values that it saw as NULL because only `_exact` has them."""
-        dataset, columns = self.scan.dataset, self._lossy_columns()
+        dataset = self.scan.dataset
+        columns = self._lossy_columns()
         has_nulls = self.engine.execute(f"SELECT {self._count_null} > 1").fetchone()[0]
         if not has_nulls and dataset.time_column not in columns:
             return

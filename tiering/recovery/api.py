@@ -57,7 +57,8 @@ def build_drill_kit(settings: RecoverySettings) -> DrillKit:
     file = "the vault's policy file"
     policies = baseline.read_newest(vault).site.get("policies", "")
     sources = backed_up_sources(Catalogue(vault), settings.scratch_dir)
-    objectives, strategy = parse_objectives(policies, file), parse_strategy(policies, file)
+    objectives = parse_objectives(policies, file)
+    strategy = parse_strategy(policies, file)
     cadence = {rules.store: min(map(longest_pause, rules.schedules)) for rules in strategy.stores}
     return DrillKit(
         vault, sources, objectives, cadence, frozenset(cadence.keys() & PITR_STORES).difference(strategy.archived)
@@ -208,7 +209,8 @@ def find_last_good_time(check: str) -> SearchResult:
     backups = next((backups for backups in _open_sources() if backups.store is StoreName.POSTGRESQL), None)
     if backups is None:
         raise errors.NotFound("search", "last good point", "the check is a PostgreSQL query, and that has no backups")
-    vault, window = backups.catalogue.vault, backups.window()
+    vault = backups.catalogue.vault
+    window = backups.window()
     is_good = partial(_finds_no_rows, vault, check)
     result = find_last_good(backups, window, window.ends, baseline.read_newest(vault).site, 0, is_good)
     if result.at is None:

@@ -99,7 +99,8 @@ def read_around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, Pri
         hint = "Run `tiering heartbeat` next to the primary; it saves one."
         raise errors.NotFound("read", "expectations", "the vault has no baseline of the primary", hint)
     index = bisect_right(names, at, key=_taken_at)
-    before, after = _first_readable(vault, names[:index][-1:]), _first_readable(vault, names[index:])
+    before = _first_readable(vault, names[:index][-1:])
+    after = _first_readable(vault, names[index:])
     if before is None and after is None:
         before = _first_readable(vault, names[::-1]) or _read_baseline(vault, names[-1])
     return before, after

@@ -88,7 +88,8 @@ def _search_snapshots(backups: StoreBackups, window: Window, latest: datetime, c
     while (index := next_candidate(len(times), verdicts)) is not None:
         with backups.restore_to_scratch(times[index]) as restored:
             verdicts[index] = check(restored)
-    good_index, candidates = last_good_index(verdicts), plural(len(times), "backup")
+    good_index = last_good_index(verdicts)
+    candidates = plural(len(times), "backup")
     if good_index is None:
         return SearchResult(None, times[0], f"no good recovery point among {candidates}")
     if good_index == len(times) - 1:

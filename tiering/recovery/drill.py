@@ -75,7 +75,8 @@ class RecoveryDrill:
         if not 1 <= tier <= (count := len(kit.objectives.tiers)):
             hint = "Choose tier 1." if count == 1 else f"Choose a tier from 1 to {count}."
             raise errors.BadArgument("drill", f"tier {tier}", "the policy file has no such recovery tier", hint)
-        began_at, began = datetime.now(UTC), time.monotonic()
+        began_at = datetime.now(UTC)
+        began = time.monotonic()
         objective = kit.objectives.of(tier)
         absent = _find_absent_stores(kit)
         scope = drill.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
@@ -84,12 +85,15 @@ class RecoveryDrill:
         skipped_stores = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
         run.notes += [f"this platform has no {store}, so none was restored" for store in skipped_stores]
         run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
-        self._run, self._check, self._is_quick = run, check, is_quick
+        self._run = run
+        self._check = check
+        self._is_quick = is_quick
         self._windows: list[tuple[StoreBackups, Window]] = []
         self._points: tuple[RecoveryPoint, ...] = ()
         self._restored: dict[Pick, RestoredPoint] = {}
         self._activity = threading.Condition()
-        self._stages_running, self._is_closed = 0, False
+        self._stages_running = 0
+        self._is_closed = False
 
     def choose_points(self) -> DrillPlan:
         """Find the recovery window of each source, and choose the recovery points that all of them can reach."""
@@ -193,7 +197,8 @@ class RecoveryDrill:
 
         Objects from after the inventory are in no backup. That is the loss which the RPO measures, and not a defect.
         """
-        run, latest = self._run, self._restored[Pick.LATEST]
+        run = self._run
+        latest = self._restored[Pick.LATEST]
         if (lake := latest.find_outdated_lake()) is None:
             return latest
         needed_stores = {

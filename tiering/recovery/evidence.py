@@ -105,7 +105,8 @@ def verify_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str, Any]:
     hint = "Pass the file that `tiering drill` wrote."
     try:
         record = parse_json(data, "verify", "evidence", hint)
-        signature, public_key = b64decode(record.pop("signature"), validate=True), record["public_key"]
+        signature = b64decode(record.pop("signature"), validate=True)
+        public_key = record["public_key"]
         document = record["document"]
         if record["kind"] != KIND or not isinstance(document, dict):
             raise KeyError("kind")

@@ -18,7 +18,8 @@ from tiering.stores.postgres.connection import Postgres, fetch
 
 def inspect_source(settings: Settings | None, backups: StoreBackups) -> SourceStatus:
     """Find the condition of a source. `settings` is None on a machine that has only the recovery kit."""
-    store, source = backups.store, backups.source
+    store = backups.store
+    source = backups.source
     if settings is None or source not in sources_of(settings, store):
         return SourceStatus(store, source, SourceHealth.UNCONFIGURED, is_logical=backups.is_logical)
     in_place = {

@@ -47,7 +47,8 @@ ALARM_SECONDS = 60.0
 """An operator is notified when a store that responds has refused heartbeats for this long."""
 
 BATCH = 500
-LOCK_SECONDS, LOCKS_PER_BASELINE = 20.0, 15
+LOCK_SECONDS = 20.0
+LOCKS_PER_BASELINE = 15
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
 
@@ -194,7 +195,8 @@ class HeartbeatWriter:
             try:
                 if batch:
                     lane.ledger.append(batch)
-                    lane.acknowledged, lane.problem = batch[-1], ""
+                    lane.acknowledged = batch[-1]
+                    lane.problem = ""
                     alarm.record_success()
                     for _ in batch:
                         lane.pending.popleft()
@@ -218,7 +220,8 @@ def open_beat_ledgers(stores: Stores) -> list[BeatLedger]:
         ledgers.append(PostgresBeats("postgresql/main", stores.hot))
     else:
         ledgers += [PostgresBeats("postgresql/hot", stores.hot), PostgresBeats("postgresql/warm", stores.warm)]
-    hot, warm = stores.hot_documents, stores.warm_documents
+    hot = stores.hot_documents
+    warm = stores.warm_documents
     if hot.url.get_secret_value():
         is_one_server = not warm.url.get_secret_value() or _server_address(hot.url) == _server_address(warm.url)
         ledgers.append(MongoBeats("mongodb/main" if is_one_server else "mongodb/hot", hot))
@@ -246,7 +249,8 @@ class HeartbeatLock:
     """The PostgreSQL lock that allows only one heartbeat service. It is taken again after a server restart."""
 
     def __init__(self, database: Postgres) -> None:
-        self._database, self._held = database, ExitStack()
+        self._database = database
+        self._held = ExitStack()
         self._is_held: Callable[[], bool] = lambda: False
 
     def __enter__(self) -> HeartbeatLock:
@@ -274,7 +278,9 @@ class HeartbeatService(Service):
     """The `tiering heartbeat` service: writes the heartbeats, and keeps the primary's baseline up to date."""
 
     def __init__(self, report: Reporter, new_chain: bool = False, seconds: float = math.inf) -> None:
-        self._report, self._new_chain, self._seconds = report, new_chain, seconds
+        self._report = report
+        self._new_chain = new_chain
+        self._seconds = seconds
         self._settings = load_settings()
         self._lanes: Sequence[HeartbeatLane] = ()
 
@@ -287,14 +293,16 @@ class HeartbeatService(Service):
         ):
             self._lanes = writer.lanes
             self._report(f"writing heartbeats to {', '.join(lane.ledger.name for lane in writer.lanes)}")
-            seconds_left, cycle = self._seconds, 0
+            seconds_left = self._seconds
+            cycle = 0
             while seconds_left > 0:
                 lock.renew()
                 if cycle % LOCKS_PER_BASELINE == 0:
                     self._update_baseline()
                 if stop.wait(min(LOCK_SECONDS, seconds_left)):
                     break
-                seconds_left, cycle = seconds_left - LOCK_SECONDS, cycle + 1
+                seconds_left = seconds_left - LOCK_SECONDS
+                cycle = cycle + 1
 
     @override
     def is_ready(self) -> bool:

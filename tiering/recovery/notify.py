@@ -20,7 +20,8 @@ from tiering.process.manual import resolve_citations
 log = logging.getLogger(__name__)
 
 SECONDS_MAX = 20.0
-CONNECT_SECONDS, READ_SECONDS = 5, 10
+CONNECT_SECONDS = 5
+READ_SECONDS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,8 @@ def send_to_channels(channels: Iterable[tuple[str, apprise.NotifyBase | None]], 
     if not channel_list:
         return ()
     kind = apprise.NotifyType.SUCCESS if notice.is_good else apprise.NotifyType.FAILURE
-    title, body = one_line(notice.title), lines(resolve_citations(notice.body))
+    title = one_line(notice.title)
+    body = lines(resolve_citations(notice.body))
     pool = ThreadPoolExecutor(len(channel_list), "notify")
     futures = [
         pool.submit(channel.notify, body=body, title=title, notify_type=kind) if channel else None

@@ -142,7 +142,9 @@ def run_probe_query(
     stores: Stores, redis: SecretStr, spec: ProbeQuery, timeout: timedelta, *, is_dry: bool = False
 ) -> QueryAnswer:
     """Run a query of the policy file. With `is_dry`, only have the server check it. Raises like `run_probe`."""
-    limit, rows_max, is_warm = spec.timeout or timeout, max(ROWS_MAX, spec.rows_min), spec.database == "warm"
+    limit = spec.timeout or timeout
+    rows_max = max(ROWS_MAX, spec.rows_min)
+    is_warm = spec.database == "warm"
     match spec.store:
         case StoreName.POSTGRESQL:
             database = stores.warm if is_warm else stores.hot

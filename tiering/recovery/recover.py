@@ -29,7 +29,8 @@ from tiering.recovery.plan.drill import choose_points, find_hole
 log = logging.getLogger(__name__)
 
 LATEST = "latest"
-LEASE, LEASE_EXPIRES_AFTER = "recovery", timedelta(seconds=30)
+LEASE = "recovery"
+LEASE_EXPIRES_AFTER = timedelta(seconds=30)
 SCHEMES = {StoreName.MONGODB: ("mongodb://", "mongodb+srv://"), StoreName.REDIS: ("redis://", "rediss://", "unix://")}
 HELD_BACK = "the platform holds back moves, expiry and the sweep until `tiering reconcile` has run"
 
@@ -127,7 +128,8 @@ def plan_recovery(
     points = choose_points(windows, 0)
     if not points:
         raise errors.BadArgument("recover to", to, "these stores have no common recoverable time")
-    newest, oldest = points[0].at, points[-1].at
+    newest = points[0].at
+    oldest = points[-1].at
     at = target or newest
     if not oldest <= at <= newest:
         cause = f"these stores are recoverable from {oldest.isoformat()} to {newest.isoformat()}"
@@ -199,7 +201,8 @@ class RecoveryRun:
         self._chosen = {
             backups.subject: (replace(backups, cluster=clusters[backups.subject]), place) for backups, place in pairs
         }
-        self._plan, self._is_approved = plan, bool(approved_by)
+        self._plan = plan
+        self._is_approved = bool(approved_by)
         self._recovered: dict[str, Recovered] = {}
         self.sources = tuple(sorted(self._chosen, key=lambda source: not source.startswith(StoreName.POSTGRESQL)))
         self._live = return_to_service.find_live_destinations(pairs)
@@ -210,7 +213,8 @@ class RecoveryRun:
 
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""
-        (backups, place), at = self._chosen[source], self._plan.at
+        (backups, place) = self._chosen[source]
+        at = self._plan.at
         result = None
         try:
             self._require_postgres_recovered(source)
@@ -227,7 +231,8 @@ class RecoveryRun:
                 text += ". It is a copy until the PostgreSQL URLs name it and you run `tiering take-over`"
             is_good = True
         except errors.TieringError as exc:
-            text, is_good = f"FAILED: {exc}", False
+            text = f"FAILED: {exc}"
+            is_good = False
             if result and result.previous_contents:
                 text += f" To return to the earlier data, put {result.previous_contents} in the place of {place}."
         self._recovered[source] = Recovered(backups.store, backups.redact(place), is_good, f"{backups.store}: {text}")
@@ -262,7 +267,8 @@ def open_recovery(
     pairs = _pair_with_destinations(sources, into, plan.timeline)
     steps = {(step.store, step.source): step for step in plan.steps}
     with ExitStack() as stack:
-        vault, now = pairs[0][0].catalogue.vault, datetime.now(UTC)
+        vault = pairs[0][0].catalogue.vault
+        now = datetime.now(UTC)
         try:
             stack.enter_context(hold_lease(vault, LEASE, actor, now, LEASE_EXPIRES_AFTER, awaits_expiry=True))
         except errors.LeaseHeld:

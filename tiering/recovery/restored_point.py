@@ -47,12 +47,16 @@ class RestoredPoint:
         self.copies: dict[str, RestoredStore] = {}
         self.chains: dict[str, list[Beat]] = {}
         self.common: Beat | None = None
-        self._run, self._point, self._is_latest = run, point, point.pick is Pick.LATEST
+        self._run = run
+        self._point = point
+        self._is_latest = point.pick is Pick.LATEST
         self._backups: dict[str, StoreBackups] = {}
-        self._servers, self._lock = ExitStack(), threading.Lock()
+        self._servers = ExitStack()
+        self._lock = threading.Lock()
         self._baselines: tuple[PrimaryBaseline | None, PrimaryBaseline | None] | None = None
         self._platform: RestoredPlatform | None = None
-        self._began, self._defects_before = run.elapsed(), len(run.defects)
+        self._began = run.elapsed()
+        self._defects_before = len(run.defects)
 
     def close(self) -> None:
         """Stop the scratch servers, and remove their files."""
@@ -70,7 +74,9 @@ class RestoredPoint:
 
     def verify(self, source: str) -> None:
         """Verify a restored source with its own checks, the baseline and its heartbeats."""
-        run, backups, copy = self._run, self._backups[source], self.copies[source]
+        run = self._run
+        backups = self._backups[source]
+        copy = self.copies[source]
         before, after = self._read_baselines()
         nearest = before or after
         if nearest is None:
@@ -98,7 +104,8 @@ class RestoredPoint:
 
     def compare(self, latest: RestoredPoint) -> Beat | None:
         """Check the verified sources against the target, each other and the latest restore; return `common`."""
-        run, chains = self._run, dict(sorted(self.chains.items()))
+        run = self._run
+        chains = dict(sorted(self.chains.items()))
         _verify_target(run, self.copies, chains, self._point.at)
         if chains:
             self.common, problem = common_beat(chains)
@@ -110,7 +117,8 @@ class RestoredPoint:
             expected = {beat.seq: beat for beat in latest.chains.get(source, ())}
             if mismatches := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
                 run.add_defect("other_history", source, f"heartbeat {mismatches[0]} differs from the latest restore")
-        name, moment = f"{self._point.pick} point", f"{self._point.at:%Y-%m-%d %H:%M:%S}Z"
+        name = f"{self._point.pick} point"
+        moment = f"{self._point.at:%Y-%m-%d %H:%M:%S}Z"
         if len(run.defects) == self._defects_before:
             run.notes.append(f"the {name}, {moment}, was restored and verified")
         run.end_phase(name, moment, self._began)
@@ -129,7 +137,8 @@ class RestoredPoint:
     def find_outdated_lake(self) -> RestoredStore | None:
         """Return the restored lake if the restored ledger has commits from after its inventory."""
         by_store = {copy.store: copy for copy in self.copies.values()}
-        lake, postgres = by_store.get(StoreName.LAKE), by_store.get(StoreName.POSTGRESQL)
+        lake = by_store.get(StoreName.LAKE)
+        postgres = by_store.get(StoreName.POSTGRESQL)
         if lake is None or postgres is None or postgres.at <= lake.at or (platform := self._open_platform()) is None:
             return None
         catalogue = self._backups[f"{lake.store}/{lake.source}"].catalogue
@@ -140,7 +149,8 @@ class RestoredPoint:
 
     def _read_baselines(self) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
         """Return the baselines before and after this point, which are read once."""
-        run, at = self._run, self._point.at
+        run = self._run
+        at = self._point.at
         with self._lock:
             if self._baselines is None:
                 self._baselines = None, None
@@ -193,7 +203,9 @@ def _verify_target(
 
 
 def _run_and_record_probe(run: DrillRun, platform: RestoredPlatform, probe: Probe, pick: Pick) -> None:
-    subject, text, seconds = f"{probe.component}: {probe.name}", "", 0.0
+    subject = f"{probe.component}: {probe.name}"
+    text = ""
+    seconds = 0.0
     is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
     with run.phase("ask", subject):
         try:
@@ -226,7 +238,8 @@ def _check_probe_answer(run: DrillRun, probe: Probe, answer: QueryAnswer, at: da
     Raises:
         VerificationError: it has fewer rows than `min_rows`, and fewer than the primary had.
     """
-    query, rows = probe.query, plural(answer.rows, "row")
+    query = probe.query
+    rows = plural(answer.rows, "row")
     if query is None or answer.rows >= query.rows_min:
         return answer.summary or rows
     if pick is Pick.INVENTORY:  # it may be hours old, so a later count alone says nothing about it

@@ -67,7 +67,8 @@ def scrub(
         raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
     prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})
     listing = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
-    suspects, queue = [], []
+    suspects = []
+    queue = []
     for live in objects:
         if location or live.problem or compare_listing(live, listing.get(live.location)):
             suspects.append(live)

@@ -51,7 +51,8 @@ class FailoverAbort:
             LeaseHeld: another failover has started.
             TransientError: a store is unreachable; run it again.
         """
-        lease, journal = self.failover.lease, FailoverJournal(self.failover.lease.witness, plan.epoch)
+        lease = self.failover.lease
+        journal = FailoverJournal(self.failover.lease.witness, plan.epoch)
         lease.require_exclusive()
         while True:
             plan = self._plan(journal, entries := journal.entries())
@@ -69,7 +70,8 @@ class FailoverAbort:
 
     def _find_journal(self) -> FailoverJournal:
         """Find the failover: it is about to take the lease, holds it, or has been aborted and given it back."""
-        lease, target = self.failover.lease, self.failover.to
+        lease = self.failover.lease
+        target = self.failover.to
         epoch, holder = (tenure.epoch, tenure.region) if (tenure := lease.current_tenure()) else (0, "")
         next_journal, journal, last_journal = (FailoverJournal(lease.witness, epoch + step) for step in (1, 0, -1))
         if next_journal.read("approved").get("to") == target:
@@ -81,7 +83,8 @@ class FailoverAbort:
         raise errors.HeldError(_OPERATION, target, "none is in progress", "`tiering regions` shows the primary.")
 
     def _plan(self, journal: FailoverJournal, entries: list[JournalEntry]) -> AbortPlan:
-        approval, target = journal.read("approved"), self.failover.to
+        approval = journal.read("approved")
+        target = self.failover.to
         status = self.failover.status(self.failover.policy.names)
         for region in {target, approval["old"]} - {region.name for region in status.regions}:
             raise errors.SettingsError(_OPERATION, target, f"{region} is not configured", f"Create .env.{region}.")

@@ -61,7 +61,8 @@ class BucketPairs:
 
 def find_pairs(regions: RegionConfiguration, source: str, target: str) -> BucketPairs:
     """Check each bucket of the target region. A witness without a database needs only those that its file names."""
-    pairs, remote = BucketPairs(), regions.places[target]
+    pairs = BucketPairs()
+    remote = regions.places[target]
     is_witness = target == regions.policy.witness and not remote.hot_pg_url
     try:
         for pair in _pair_buckets(regions.places[source], remote, target):
@@ -91,7 +92,8 @@ def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -
             "files", region, open_bucket(origin, origin.files_bucket), open_bucket(remote, remote.files_bucket)
         )
     if remote.s3_url or remote.backup_s3_url:
-        source, target = open_backup_location(origin), open_backup_location(remote)
+        source = open_backup_location(origin)
+        target = open_backup_location(remote)
         if isinstance(target, S3Objects) and not is_same_location(source, target):
             yield BucketPair("backups", region, source, target, ("lease/",))
 

@@ -50,7 +50,8 @@ def read_regions(settings: Settings) -> RegionConfiguration | None:
         PolicyError: the policy file is invalid, or does not list this region.
         SettingsError: the file of another region is malformed.
     """
-    text, file = read_policies(settings.policies), str(settings.policies)
+    text = read_policies(settings.policies)
+    file = str(settings.policies)
     policy = parse_regions(text, file)
     if policy is None:
         return None

@@ -105,7 +105,9 @@ class FailoverDrill:
     """The stages of one failover drill, in the order of their definition. Defects go into the report."""
 
     def __init__(self, settings: Settings, drill: _RegionDrill, began_at: datetime) -> None:
-        self._settings, self._drill, self._began_at = settings, drill, began_at
+        self._settings = settings
+        self._drill = drill
+        self._began_at = began_at
         self._places = load_all_region_settings(settings, drill.policy)
         self._run = DrillFindings()
         self._lags: dict[str, timedelta | None] = {}
@@ -126,7 +128,9 @@ class FailoverDrill:
 
     def find_mirrors(self) -> tuple[tuple[str, ...], StageOutcome]:
         """Return the names of the mirrored buckets. One that should be mirrored and is not is a defect."""
-        run, old, to = self._run, self._drill.old, self._drill.to
+        run = self._run
+        old = self._drill.old
+        to = self._drill.to
         with run.stage() as defects, run.phase("buckets", to, "no_mirror"):
             self._mirrors = {mirror.pair.name: mirror for mirror in open_mirrors(self._settings, old, to)}
             for name in sorted({*BUCKETS} - self._mirrors.keys()):
@@ -142,7 +146,8 @@ class FailoverDrill:
 
     def check_privileges(self) -> StageOutcome:
         """Check the privileges and preconditions of a switchover, unless there are defects already."""
-        run, drill = self._run, self._drill
+        run = self._run
+        drill = self._drill
         if run.defects:
             return NOT_ATTEMPTED
         with run.stage() as defects, run.phase("preflight", drill.to):
@@ -152,7 +157,8 @@ class FailoverDrill:
 
     def fail_over(self) -> StageOutcome:
         """Fail over to clones of the replicas, unless there are defects already. The clones are stopped again."""
-        run, drill = self._run, self._drill
+        run = self._run
+        drill = self._drill
         if run.defects:
             run.notes.append("the failover was not attempted because of these defects")
             return NOT_ATTEMPTED
@@ -177,10 +183,8 @@ def open_drill(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Itera
     if policy is None:
         yield None
         return
-    old, regions = (
-        collect_status(settings, policy).primary or policy.primary,
-        load_all_region_settings(settings, policy),
-    )
+    old = collect_status(settings, policy).primary or policy.primary
+    regions = load_all_region_settings(settings, policy)
     candidates = (name for name in (*policy.backups, policy.primary) if name != old and name in regions)
     to = next((name for name in candidates if regions[name].hot_pg_url), None)
     if to is None:
@@ -379,7 +383,8 @@ def _open_clones(settings: Settings, region: RegionSettings) -> Iterator[Candida
     scratch = LocalScratchPostgres(settings.scratch_dir, find_programs)
     with ExitStack() as exit_stack:
         for source, url in postgres_servers(region).items():
-            data, facts = exit_stack.enter_context(scratch.directory()) / "data", WalServer(url).facts()
+            data = exit_stack.enter_context(scratch.directory()) / "data"
+            facts = WalServer(url).facts()
             PgTools(find_postgres_bin()).of_version(int(facts["server_version"]), source).clone(url, data)
             server = scratch.start(data, str(facts["superuser"]))
             steps[f"postgresql/{source}"] = partial(

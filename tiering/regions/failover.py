@@ -44,7 +44,8 @@ from tiering.stores.operators.port import NotPromoted
 CACHE = "cache"
 """Stands for Redis among the stores to promote."""
 
-RUN_LEASE, RUN_LEASE_EXPIRES_AFTER = "failover-run", timedelta(seconds=30)
+RUN_LEASE = "failover-run"
+RUN_LEASE_EXPIRES_AFTER = timedelta(seconds=30)
 
 
 @dataclass
@@ -72,7 +73,8 @@ class Failover:
 
     def plan(self) -> SwitchPlan:
         """Inspect all regions and plan the failover, without changing anything."""
-        started_at, tenure = time.monotonic(), self.lease.current_tenure()
+        started_at = time.monotonic()
+        tenure = self.lease.current_tenure()
         is_begun = self.is_lease_taken(tenure)
         approval = self.approval(tenure) if is_begun and tenure else {}
         old_region = str(approval.get("old", "")) or (tenure.region if tenure else self.policy.primary)
@@ -138,8 +140,14 @@ class FailoverRun:
     ) -> None:
         if plan.refusals:
             raise errors.HeldError("fail over to", failover.to, "; ".join(plan.refusals), "See `tiering regions`.")
-        self._failover, self._plan, self._candidate, self._incumbent = failover, plan, candidate, incumbent
-        self._to, self._lease, self._approved_by, self._now = failover.to, failover.lease, approved_by, now
+        self._failover = failover
+        self._plan = plan
+        self._candidate = candidate
+        self._incumbent = incumbent
+        self._to = failover.to
+        self._lease = failover.lease
+        self._approved_by = approved_by
+        self._now = now
         self._journal = FailoverJournal(failover.lease.witness, 0)  # `approve` finds the epoch
         self._drained: Mapping[str, Any] = {}
         self._warnings: list[str] = []
@@ -177,7 +185,8 @@ class FailoverRun:
 
     def approve(self) -> None:
         """Record the approval. Of two concurrent failovers to different regions, the second is refused."""
-        failover, old_region = self._failover, self._plan.old
+        failover = self._failover
+        old_region = self._plan.old
         if self._incumbent and not failover.is_lease_taken(self._lease.current_tenure()):
             _run_in_parallel(self._incumbent.drain)  # a rehearsal, which also does the slow copying before the fence
         tenure = self._lease.current_tenure()
@@ -237,7 +246,9 @@ class FailoverRun:
 
     def announce(self) -> Switch:
         """Record that the new primary is open to applications, and send the notification, once."""
-        failover, journal, old_region = self._failover, self._journal, self._plan.old
+        failover = self._failover
+        journal = self._journal
+        old_region = self._plan.old
         journal.record_once("open", lambda: {"at": datetime.now(UTC).isoformat()})
         self._end_step(Step.OPEN)
         approver = str(journal.read("approved")["by"])
@@ -289,7 +300,8 @@ class FailoverRun:
 
     def _promote_first(self, store: str) -> None:
         """Promote the first database, and record the request and its result for `abort.py`."""
-        run, is_manual = secrets.token_hex(8), store in self._candidate.manual
+        run = secrets.token_hex(8)
+        is_manual = store in self._candidate.manual
         self._require_tenure()
         self._journal.append(JournalEntry(PromotionEvent.ASKED if is_manual else PromotionEvent.REQUESTED, run, store))
         try:
@@ -353,7 +365,8 @@ class FailoverRun:
                 self._end_step(step)
 
     def _end_step(self, step: Step) -> None:
-        started_at, self._step_began = self._step_began, time.monotonic()
+        started_at = self._step_began
+        self._step_began = time.monotonic()
         self._failover.end_step(step, started_at)
 
 
@@ -388,7 +401,8 @@ def open_failover(
         send_notification(settings.notify_urls, Notice(title, text, is_good=True))
         report(f"{title}. {text}")
 
-    status, preflight = partial(collect_status, settings, policy), partial(complete_plan, regions, lease)
+    status = partial(collect_status, settings, policy)
+    preflight = partial(complete_plan, regions, lease)
     return Failover(policy, to, status, lease, report, announce, preflight)
 
 
@@ -412,7 +426,8 @@ def open_switch(
     settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str
 ) -> Iterator[FailoverRun]:
     """Check the approval of a plan, and open the stores of both regions for its steps. Raises as `run_switch`."""
-    policy, to = failover.policy, failover.to
+    policy = failover.policy
+    to = failover.to
     if not plan.refusals and (not approved_by or confirm != plan.phrase):
         warning = "" if plan.is_sure else f" {plan.old} has no guard: make sure that its servers are off and stay off."
         hint = f"Add --approve NAME --confirm {plan.phrase!r}.{warning}"
@@ -432,5 +447,6 @@ def exclude_other_runs(failover: Failover, owner: str) -> AbstractContextManager
     Raises:
         LeaseHeld: another run is failing over.
     """
-    witness, now = failover.lease.witness, datetime.now(UTC)
+    witness = failover.lease.witness
+    now = datetime.now(UTC)
     return hold_lease(witness, RUN_LEASE, owner, now, RUN_LEASE_EXPIRES_AFTER, awaits_expiry=True)

@@ -39,7 +39,8 @@ from tiering.regions.servers import open_fences
 from tiering.regions.stores.fence import WriteFence
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 
-RENEW_EVERY, FENCE_AFTER = timedelta(seconds=5), timedelta(seconds=30)
+RENEW_EVERY = timedelta(seconds=5)
+FENCE_AFTER = timedelta(seconds=30)
 _RETRY_SECONDS = 1.0
 _DEADLINE_FORMAT = struct.Struct("<d")
 
@@ -100,7 +101,8 @@ class LeaseGuard:
     """
 
     def __init__(self, config: GuardConfig, set_deadline: Callable[[float], None]) -> None:
-        self._config, self._set_deadline = config, set_deadline
+        self._config = config
+        self._set_deadline = set_deadline
         self._until = uptime_seconds() + config.fence_after.total_seconds()
         self._tenure: Tenure | None = None
         self._is_published = False
@@ -115,7 +117,8 @@ class LeaseGuard:
 
     def check(self) -> None:
         """Renew the lease once, or fence the region."""
-        started_at, config = uptime_seconds(), self._config
+        started_at = uptime_seconds()
+        config = self._config
         try:
             tenure = self._renew()
         except TieringError as exc:
@@ -174,7 +177,8 @@ class LeaseGuard:
                 tenure = config.lease.take(config.region, datetime.now(UTC))
             if tenure is None or tenure.region != config.region or tenure.is_revoked:
                 return tenure
-            self._tenure, self._is_published = tenure, False
+            self._tenure = tenure
+            self._is_published = False
         try:
             config.lease.renew(self._tenure)
         except LeaseHeld:
@@ -220,14 +224,17 @@ class FencingWatchdog:
 
 def _run_watchdog(config: GuardConfig, reader: int) -> None:
     os.setsid()  # survive signals to the parent's terminal or process group
-    deadline, has_parent, is_fenced = uptime_seconds() + config.fence_after.total_seconds(), True, False
+    deadline = uptime_seconds() + config.fence_after.total_seconds()
+    has_parent = True
+    is_fenced = False
     while has_parent or deadline < math.inf:
         seconds_left = None if is_fenced or deadline == math.inf else max(0.0, deadline - uptime_seconds())
         if has_parent and select.select([reader], [], [], seconds_left)[0]:
             data = os.read(reader, _DEADLINE_FORMAT.size * 512)
             has_parent = bool(data)
             if data:
-                deadline, is_fenced = _DEADLINE_FORMAT.unpack(data[-_DEADLINE_FORMAT.size :])[0], False
+                deadline = _DEADLINE_FORMAT.unpack(data[-_DEADLINE_FORMAT.size :])[0]
+                is_fenced = False
             continue
         if not has_parent:
             time.sleep(seconds_left or 0.0)
@@ -274,7 +281,9 @@ class RegionGuard(Service):
 
     def run(self, stop: threading.Event) -> None:
         """Run until stopped. Afterwards the watchdog fences the region, unless another guard starts in time."""
-        settings, policy, config = self._regions.settings, self._regions.policy, self._config
+        settings = self._regions.settings
+        policy = self._regions.policy
+        config = self._config
         try:
             config.lease.require_exclusive()
         except TieringError as exc:  # failovers are refused; exiting would also fence the primary
@@ -331,14 +340,16 @@ def _run_automatic_failover(settings: Settings, failover: Failover, stop: thread
 
 def take_over_if_due(settings: Settings, failover: Failover) -> str:
     """Fail over if the primary's lease has expired, or resume an automatic failover. Return what prevents it."""
-    approver, tenure = f"the guard of {failover.to}", failover.lease.current_tenure(failover.to)
+    approver = f"the guard of {failover.to}"
+    tenure = failover.lease.current_tenure(failover.to)
     if tenure is None:
         return ""
     is_next = choose_successor(failover.policy, tenure.region) == failover.to
     is_begun = failover.unfinished_approver(tenure) == approver
     if not is_begun and not (is_next and tenure.silent_for >= failover.lease.ttl):
         return ""
-    silent_since, plan = datetime.now(UTC) - tenure.silent_for, failover.plan()
+    silent_since = datetime.now(UTC) - tenure.silent_for
+    plan = failover.plan()
     if not is_begun and (reasons := automatic_refusals(failover.policy, plan, silent_since)):
         return "; ".join(reasons)
     run_switch(settings, failover, plan, approver, plan.phrase)

@@ -87,8 +87,10 @@ class RegionLease:
         epoch, objects = epochs.newest_epoch()
         if not objects:
             return None
-        state, record = epochs.read_state(epoch), epochs.read(epoch, HELD)
-        silent_for, is_revoked = state.time_since_renewal() or timedelta(0), CLOSED in state.objects
+        state = epochs.read_state(epoch)
+        record = epochs.read(epoch, HELD)
+        silent_for = state.time_since_renewal() or timedelta(0)
+        is_revoked = CLOSED in state.objects
         if region and (in_region := self._region_epochs(region).read_state(epoch).time_since_renewal()) is not None:
             silent_for = min(silent_for, in_region)
         is_over = is_revoked and (_FENCED in state.objects or silent_for >= self.ttl)
@@ -110,7 +112,9 @@ class RegionLease:
             LeaseHeld: another region holds it, or may still act as if it did.
             VerificationError: the witness has lost its records, so there could be two primaries.
         """
-        own_epochs, tenure, token = self._region_epochs(region), self.current_tenure(), secrets.token_hex(8)
+        own_epochs = self._region_epochs(region)
+        tenure = self.current_tenure()
+        token = secrets.token_hex(8)
         if tenure and tenure.region == region and not tenure.is_revoked:
             self.renew(tenure)
             return tenure
@@ -138,7 +142,9 @@ class RegionLease:
         Raises:
             LeaseHeld: another failover has taken or revoked the lease.
         """
-        epochs, token, tenure = _epoch_log(self.witness), secrets.token_hex(8), self.current_tenure()
+        epochs = _epoch_log(self.witness)
+        token = secrets.token_hex(8)
+        tenure = self.current_tenure()
         if tenure is None or tenure.epoch <= aborted_epoch:
             for name, records in self.buckets.items():
                 if tenure and name != tenure.region:

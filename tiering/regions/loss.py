@@ -27,7 +27,8 @@ from tiering.stores.postgres.connection import Postgres, fetch
 _IDENTIFIER = re.compile(r"system identifier: +(\d+)")
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 _CHANGE = re.compile(r"(MULTI_INSERT|INSERT|HOT_UPDATE|UPDATE|DELETE)\b")
-_COUNT, _RELATION = re.compile(r"ntuples: (\d+)"), re.compile(r"rel \d+/(\d+)/(\d+)")
+_COUNT = re.compile(r"ntuples: (\d+)")
+_RELATION = re.compile(r"rel \d+/(\d+)/(\d+)")
 _SUBTRANSACTIONS = re.compile(r"subxacts:((?: \d+)+)")
 _SYSTEM_MAX = 16384
 """Lower file node numbers belong to system catalogs."""
@@ -56,7 +57,8 @@ def count_lost_rows(tools: PgTools, old_dir: Path, servers: Iterable[SecretStr])
     new_url = next((url for url in servers if system_id and _identify_server(url).system_id == system_id[1]), None)
     if new_url is None:
         raise errors.NotFound("count", str(old_dir), "no configured server has its system identifier")
-    facts, wal_dir = WalServer(new_url).facts(), old_dir / "pg_wal"
+    facts = WalServer(new_url).facts()
+    wal_dir = old_dir / "pg_wal"
     segment_bytes = int(facts["wal_segment_bytes"])
     segments = [
         parse_segment_name(file.name, segment_bytes) for file in wal_dir.iterdir() if _SEGMENT.fullmatch(file.name)
@@ -75,7 +77,8 @@ def count_lost_rows(tools: PgTools, old_dir: Path, servers: Iterable[SecretStr])
 
 def _count_committed_rows(records: Iterable[WalRecord], fork_lsn: int) -> Changes:
     """Count the rows of the transactions that committed after the fork, including rows written before it."""
-    total, uncommitted = Changes(), defaultdict[int, Changes](Changes)
+    total = Changes()
+    uncommitted = defaultdict[int, Changes](Changes)
     for record in records:
         if record.rmgr == "Transaction":
             subxacts = _SUBTRANSACTIONS.search(record.text)

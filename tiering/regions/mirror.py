@@ -71,7 +71,8 @@ _TAIL_KEYS = 32
 """Polls overlap by this many keys, because parallel uploads of WAL appear out of order."""
 
 _DAY_SECONDS = 86_400
-_KEYS_PER_RECORD, _NOTES_PER_WINDOW = 1_000, 100
+_KEYS_PER_RECORD = 1_000
+_NOTES_PER_WINDOW = 100
 _MEMORY_BYTES = 4 << 20
 _PROBLEMS_MAX = 20
 
@@ -137,8 +138,11 @@ class BucketMirror:
         may_run: Callable[[float, float], bool] = lambda *_: True,
         interval_seconds: float = listing_interval.FREE_INTERVAL,
     ) -> None:
-        self.pair, self.done = pair, MirrorCounters()
-        self._undo_window, self._scratch_dir, self._may_run = undo_window, scratch_dir, may_run
+        self.pair = pair
+        self.done = MirrorCounters()
+        self._undo_window = undo_window
+        self._scratch_dir = scratch_dir
+        self._may_run = may_run
         self._records = PlainRecords(pair.target)
         self._noted: set[int] | None = None
         self._interval = interval_seconds
@@ -159,7 +163,8 @@ class BucketMirror:
     def run(self, stop: threading.Event, on_error: Callable[[str], None]) -> None:
         """Mirror continuously until stopped."""
         while not stop.is_set():
-            old_problems, started_at = self.done.problems, time.time()
+            old_problems = self.done.problems
+            started_at = time.time()
             try:
                 pause = self.step(started_at, stop) - max(started_at, time.time())
             except TieringError as exc:
@@ -174,14 +179,16 @@ class BucketMirror:
         short_delay = min(self._interval, listing_interval.MINUTE)
         may_run = self._may_run(now, short_delay)
         if not may_run or now < self._stepped_at:  # or the clock was set back
-            self._compare_at, self._tails = 0.0, {}
+            self._compare_at = 0.0
+            self._tails = {}
         self._stepped_at = now
         if not may_run:
             return now + short_delay
         if now >= self._compare_at:
             started_at = time.monotonic()
             try:
-                object_count, duration = self.catch_up(stop, now), time.monotonic() - started_at
+                object_count = self.catch_up(stop, now)
+                duration = time.monotonic() - started_at
             except TieringError as exc:
                 is_transient = isinstance(exc, TransientError)
                 self._compare_at = now + (
@@ -195,7 +202,8 @@ class BucketMirror:
             if now >= tail.due_at:
                 self._copy_appended(folder, tail, now, stop)
         if self._is_hurried:
-            self._compare_at, self._is_hurried = min(self._compare_at, now + short_delay), False
+            self._compare_at = min(self._compare_at, now + short_delay)
+            self._is_hurried = False
         return min(self._compare_at, now + short_delay, *(tail.due_at for tail in self._tails.values()))
 
     def catch_up(self, stop: threading.Event | None = None, now: float | None = None) -> int:
@@ -206,9 +214,14 @@ class BucketMirror:
         """
         now = now or time.time()
         if now >= self._retry_at:
-            self._skipped, self._retry_at = set(), now + _DAY_SECONDS
-        deletions, erased_keys, missing_keys = list[ObjectStat](), list[str](), set[str]()
-        count, object_count, archived_keys = 0, 0, set(self._archived)
+            self._skipped = set()
+            self._retry_at = now + _DAY_SECONDS
+        deletions = list[ObjectStat]()
+        erased_keys = list[str]()
+        missing_keys = set[str]()
+        count = 0
+        object_count = 0
+        archived_keys = set(self._archived)
         self._erased = self._erasures.erased_objects()
         for origin, copy in self._copy_marks_last(stop):
             object_count += bool(origin) + bool(copy)
@@ -241,7 +254,8 @@ class BucketMirror:
 
     def _copy_appended(self, folder: str, tail: _FolderTail, now: float, stop: threading.Event | None) -> None:
         """Copy the objects that were appended to a folder."""
-        known_keys, last_key = set(tail.keys), tail.keys[-1]
+        known_keys = set(tail.keys)
+        last_key = tail.keys[-1]
         new_pairs = (
             (stat, None) for stat in self.pair.source.list(folder, after=tail.keys[0]) if stat.key not in known_keys
         )
@@ -264,7 +278,8 @@ class BucketMirror:
 
     def _copy_marks_last(self, stop: threading.Event | None) -> Iterator[StatPair]:
         """Copy a full listing. A high-water mark stands for all earlier objects, so it is copied only after them."""
-        failed_before, marks = self.done.failed, []
+        failed_before = self.done.failed
+        marks = []
 
         def other_pairs() -> Iterator[StatPair]:
             for origin, copy in self.pair.list_paired_objects():
@@ -328,7 +343,8 @@ class BucketMirror:
         self._skipped.add(hash(origin))
 
     def _transfer(self, key: str, over: bool) -> int:
-        source, target = self.pair.source, self.pair.target
+        source = self.pair.source
+        target = self.pair.target
         if isinstance(source, BackupDirectory):
             return target.copy_from(source, key)
         scratch_dir = str(self._scratch_dir) if self._scratch_dir else None
@@ -377,7 +393,8 @@ class BucketMirror:
 
     def _apply_erasures(self, keys: list[str]) -> None:
         """Delete erased objects whose successors have arrived. Without one, the undo window applies as usual."""
-        source, target = self.pair.source, self.pair.target
+        source = self.pair.source
+        target = self.pair.target
         due_keys = [
             key
             for key in keys
@@ -431,7 +448,8 @@ def open_mirror(
     regions: RegionConfiguration, pair: BucketPair, may_run: Callable[[float, float], bool] = lambda *_: True
 ) -> BucketMirror:
     """Open a mirror with the policy's undo window, and by default a long interval if either bucket is on AWS."""
-    now, settings = datetime.now(UTC), regions.settings
+    now = datetime.now(UTC)
+    settings = regions.settings
     is_billed = any(
         isinstance(bucket, S3Objects) and is_aws(bucket.endpoint_url) for bucket in (pair.source, pair.target)
     )

@@ -29,15 +29,19 @@ from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
 log = logging.getLogger(__name__)
 
-RELOAD_SECONDS, RELOADS_PER_SEARCH = 60.0, 60
+RELOAD_SECONDS = 60.0
+RELOADS_PER_SEARCH = 60
 
 
 class PrimaryCheck:
     """Tells whether this region is the primary. The mirrors share it, so that they do not each poll the witness."""
 
     def __init__(self, regions: RegionConfiguration) -> None:
-        self._own, self._primary, self._lease = regions.own, regions.policy.primary, regions.lease()
-        self._asked_at, self._lock = -math.inf, threading.Lock()
+        self._own = regions.own
+        self._primary = regions.policy.primary
+        self._lease = regions.lease()
+        self._asked_at = -math.inf
+        self._lock = threading.Lock()
 
     def __call__(self, now: float, age_max: float) -> bool:
         """Use an answer that is at most `age_max` seconds old or, while the witness is unreachable, its last one."""
@@ -126,10 +130,8 @@ class MirrorService(Service):
     @override
     def status(self) -> str:
         counters = [mirror.done for mirror in self.mirrors]
-        copied, problems = (
-            sum(tally.copied for tally in counters),
-            sum(tally.failed for tally in counters) + len(self.unmirrored),
-        )
+        copied = sum(tally.copied for tally in counters)
+        problems = sum(tally.failed for tally in counters) + len(self.unmirrored)
         return f"{plural(len(counters), 'mirror')}, {plural(copied, 'object')} copied, {plural(problems, 'problem')}"
 
     @override
@@ -157,7 +159,8 @@ class MirrorService(Service):
         regions = read_regions(load_settings())
         if regions is None:
             return
-        self._lag, self.unmirrored = regions.policy.lag, []
+        self._lag = regions.policy.lag
+        self.unmirrored = []
         open_pairs = {(mirror.pair.region, mirror.pair.name) for mirror in self.mirrors}
         for region in (name for name in regions.places if name != regions.own):
             pairs = find_pairs(regions, regions.own, region)

@@ -78,7 +78,8 @@ class _OutOfReach(Promoter):
 
 def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> WriteFence:
     """Open the fence of one of a region's PostgreSQL servers."""
-    name, operator = f"postgresql/{source}", _open_operator(region, source)
+    name = f"postgresql/{source}"
+    operator = _open_operator(region, source)
     if operator:
         return OperatedFence(name, url, operator)
     return ManualFence(name, url) if name in manual_stores(region) else PostgresFence(name, url)
@@ -94,7 +95,8 @@ def database_fences(region: RegionSettings) -> list[WriteFence]:
 
 def open_fences(regions: Mapping[str, RegionSettings], name: str) -> list[WriteFence]:
     """Open the fences of a region's databases, and then that of its cache."""
-    region, is_shared = regions[name], any(peer.redis_url for other, peer in regions.items() if other != name)
+    region = regions[name]
+    is_shared = any(peer.redis_url for other, peer in regions.items() if other != name)
     return database_fences(region) + ([redis_fence(region, region.redis_url, is_shared)] if region.redis_url else [])
 
 

@@ -66,7 +66,8 @@ def poll_regions(policy: RegionPolicy, probes: Mapping[str, Probes], now: dateti
 class _Poll(threading.Thread):
     def __init__(self, store: str, probe: Callable[[], StoreObservation | None]) -> None:
         super().__init__(name=f"inspect {store}", daemon=True)
-        self._store, self._probe = store, probe
+        self._store = store
+        self._probe = probe
         no_response = StoreObservation(store, Role.SILENT, problem=f"no response in {TIMEOUT_SECONDS:.0f} s")
         self._found: StoreObservation | None = no_response
         self.start()
@@ -115,7 +116,8 @@ def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False)
     role = Role.PRIMARY if member.is_primary else Role.COPY
     problem = "" if member.is_primary or is_manual else election_obstacle(member)
     if member.is_primary and not members.has_remote_members(member) and _was_fed_by_follower(member.server):
-        role, problem = Role.COPY, "it is an earlier release's copy: run `tiering stack up --regions 2`"
+        role = Role.COPY
+        problem = "it is an earlier release's copy: run `tiering stack up --regions 2`"
     with closing(MongoDatabase(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
         return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem)

@@ -29,7 +29,8 @@ from tiering.stores.postgres.standby import flush_wal, replayed_lsn
 
 At = TypeVar("At")
 
-POLL_SECONDS, STALL_SECONDS = 0.05, 60.0
+POLL_SECONDS = 0.05
+STALL_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,8 @@ class IncumbentRegion:
 def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) -> Iterator[IncumbentRegion]:
     """Open the stores of the primary region for a switchover that `preflight.py` has checked."""
     regions = load_all_region_settings(settings, policy)
-    primary, target = regions[old], regions[to]
+    primary = regions[old]
+    target = regions[to]
     fence: dict[str, Callable[[], None]] = {}
     drain: dict[str, Callable[[], None]] = {}
     manual: dict[str, Callable[[], bool]] = {}
@@ -115,10 +117,12 @@ def _await_replica(name: str, position: Callable[[], At], has_caught_up: Callabl
     Raises:
         StoreUnavailable: it has stalled.
     """
-    last_position, advanced_at = None, time.monotonic()
+    last_position = None
+    advanced_at = time.monotonic()
     while not has_caught_up(new_position := position()):
         if new_position != last_position:
-            last_position, advanced_at = new_position, time.monotonic()
+            last_position = new_position
+            advanced_at = time.monotonic()
         elif time.monotonic() - advanced_at > STALL_SECONDS:
             cause = f"its replica has made no progress for {STALL_SECONDS:.0f} s"
             raise errors.StoreUnavailable("switch", name, cause, "Check the replica's server log, then run this again.")

@@ -69,7 +69,9 @@ class PostgresStore(ScaledStore):
         Unsupported: no operator is configured and the server is not part of an embedded stack on this machine.
     """
 
-    name, noun, samples_while_blocked = "PostgreSQL", "replica", True
+    name = "PostgreSQL"
+    noun = "replica"
+    samples_while_blocked = True
     nodes: EmbeddedReplicas | OperatedReplicas
 
     def __init__(self, settings: Settings) -> None:
@@ -78,13 +80,15 @@ class PostgresStore(ScaledStore):
             self.nodes = OperatedReplicas(open_postgres_operator(settings.hot_pg_operator), settings.warm_pg_url)
         else:
             self.nodes = EmbeddedReplicas(settings.hot_pg_url)
-            nodes_min, nodes_max = min(policy.nodes_min, REPLICAS_MAX), min(policy.nodes_max, REPLICAS_MAX)
+            nodes_min = min(policy.nodes_min, REPLICAS_MAX)
+            nodes_max = min(policy.nodes_max, REPLICAS_MAX)
             policy = replace(policy, nodes_min=nodes_min, nodes_max=nodes_max)
         self.policy, self.nodes_min = policy, policy.nodes_min if self._is_automatic else 0
 
     @override
     def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
-        count, history = self.nodes.count(), ScalingHistory.from_json(self.nodes.load(), now)
+        count = self.nodes.count()
+        history = ScalingHistory.from_json(self.nodes.load(), now)
         use, used = self.nodes.measure(now)
         if used is not None:
             history = history.with_sample(Sample(now, used, count))
@@ -162,7 +166,8 @@ class EmbeddedReplicas(NodeScaler):
             or not MEASURE_SECONDS <= self._reading.clock - earlier.clock <= GAP_MAX.total_seconds()
         ):
             time.sleep(MEASURE_SECONDS)
-            earlier, self._reading = self._reading, self._read_cpu()
+            earlier = self._reading
+            self._reading = self._read_cpu()
         use = tuple(cpu_use(earlier, self._reading, os.cpu_count() or 1))
         return use, sum(reader.used for reader in use)
 
@@ -186,7 +191,8 @@ class OperatedReplicas(OperatedNodes):
 
     def __init__(self, operator: PostgresOperator, ledger_url: SecretStr) -> None:
         super().__init__(operator)
-        self._measure_readers, self._ledger = operator.measure_readers, Postgres(ledger_url, "warm")
+        self._measure_readers = operator.measure_readers
+        self._ledger = Postgres(ledger_url, "warm")
 
     def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
         """Return each reader's CPU use, and the mean (None without metrics): each reader has its own CPUs."""

@@ -48,21 +48,26 @@ class RedisStore(ScaledStore):
         Unsupported: no operator is configured and the server is not part of an embedded stack on this machine.
     """
 
-    name, noun, samples_while_blocked = "Redis", "node", False
+    name = "Redis"
+    noun = "node"
+    samples_while_blocked = False
 
     def __init__(self, settings: Settings) -> None:
         if settings.redis_url is None:
             raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "not set", "There is no Redis to scale.")
-        self._url, operator = settings.redis_url, settings.redis_operator
+        self._url = settings.redis_url
+        operator = settings.redis_operator
         self.nodes = OperatedNodes(open_redis_operator(operator)) if operator else EmbeddedMasters(self._url)
         self.policy, self._is_automatic = read_policy(settings, Scaled.REDIS)
         self.nodes_min = self.policy.nodes_min
 
     @override
     def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
-        count, use = self.nodes.count(), measure_memory(self._url, read_topology(self._url))
+        count = self.nodes.count()
+        use = measure_memory(self._url, read_topology(self._url))
         limit = sum(node.bytes_max for node in use)
-        used, taken = sum(node.used_bytes for node in use) / limit, sum(node.taken_bytes for node in use) / limit
+        used = sum(node.used_bytes for node in use) / limit
+        taken = sum(node.taken_bytes for node in use) / limit
         history = ScalingHistory.from_json(read_key(self._url, HISTORY_KEY), now).with_sample(Sample(now, used, count))
         syncing = [node.master for node in use if node.is_being_copied]
         busy = f"a full sync of {syncing[0]} is running" if syncing else busy_reason(self.nodes)
@@ -80,7 +85,8 @@ class EmbeddedMasters(NodeScaler):
     """The masters of the embedded stack. Scaling in removes the newest ones."""
 
     def __init__(self, url: SecretStr) -> None:
-        self._url, self._stack = url, Stack(find_stack(url), services={"redis"})
+        self._url = url
+        self._stack = Stack(find_stack(url), services={"redis"})
 
     @override
     def lock(self) -> AbstractContextManager[None]:

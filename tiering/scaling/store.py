@@ -123,8 +123,10 @@ class OperatedNodes(NodeScaler):
     """
 
     def __init__(self, operator: Resizer) -> None:
-        self._operator, self.may_scale_in = operator, operator.may_scale_in
-        self._count, self._blocker = operator.node_count(), operator.busy_reason()
+        self._operator = operator
+        self.may_scale_in = operator.may_scale_in
+        self._count = operator.node_count()
+        self._blocker = operator.busy_reason()
 
     @override
     def lock(self) -> AbstractContextManager[None]:

@@ -25,7 +25,10 @@ from tiering.stores.limits import parse_json
 from tiering.stores.ports import ObjectStat
 
 LEASES = "lease/"
-HELD, CLOSED, BEAT, _PROBE = "held", "closed", "beat-", "knock-"
+HELD = "held"
+CLOSED = "closed"
+BEAT = "beat-"
+_PROBE = "knock-"
 
 
 class RecordStore(Protocol):

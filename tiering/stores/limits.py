@@ -19,10 +19,12 @@ STORED_BYTES_MAX = 1 << 30
 PLAIN_BYTES_MAX = 72 << 20
 """Decompressed size that is allowed at any compression ratio."""
 
-RECORD_RATIO_MAX, LOG_RATIO_MAX = 16, 256
+RECORD_RATIO_MAX = 16
+LOG_RATIO_MAX = 256
 """Maximum compression ratios of large data: names and hashes compress badly, logs and columns well."""
 
-JSON_VALUES_MAX, JSON_BYTES_PER_VALUE = 1_000_000, 16
+JSON_VALUES_MAX = 1_000_000
+JSON_BYTES_PER_VALUE = 16
 """A parsed value takes up to 80 bytes. A JSON text may have this many values, or one per this many bytes."""
 
 _CHUNK_BYTES = 16 << 10
@@ -40,7 +42,10 @@ class _BoundedFile:
     """An output file with a size limit."""
 
     def __init__(self, file: IO[bytes], subject: str, limit: int) -> None:
-        self._file, self._subject, self._most, self._size = file, subject, limit, 0
+        self._file = file
+        self._subject = subject
+        self._most = limit
+        self._size = 0
 
     def write(self, data: Any) -> int:
         """Write to the file; CorruptCopy if that would exceed the limit."""
@@ -97,7 +102,8 @@ def gunzip(data: bytes, limit: int, subject: str, hint: str = "") -> bytes:
     Raises:
         CorruptCopy: the data is not valid gzip, or expands to more than `limit` bytes.
     """
-    decompressor, output = zlib.decompressobj(16 + zlib.MAX_WBITS), io.BytesIO()
+    decompressor = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    output = io.BytesIO()
     for begin in range(0, len(data), _CHUNK_BYTES):
         try:
             output.write(decompressor.decompress(data[begin : begin + _CHUNK_BYTES]))

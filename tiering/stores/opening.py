@@ -167,7 +167,8 @@ def _open_mirrors(
     settings: Settings, policies: Policies, guard: BeforeWrite | None, *, needs_database: bool = True
 ) -> dict[str, S3Objects]:
     """Return the lake's mirrors; with `needs_database`, only those in regions that can take over."""
-    regions, mirrors = policies.regions, {}
+    regions = policies.regions
+    mirrors = {}
     for name in regions.names if regions else ():
         is_own = regions is not None and name == (settings.region or regions.primary)
         region = None if is_own else load_region_settings(settings, name, is_own=False)

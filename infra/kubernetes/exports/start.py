@@ -31,7 +31,8 @@ def read_template() -> dict[str, Any]:
 
 def describe_pool(found: dict[str, Any]) -> dict[str, Any]:
     """Convert the pod template to a work pool's base job template, in which each run is a Job."""
-    namespace, pod = found["metadata"]["namespace"], found["template"]
+    namespace = found["metadata"]["namespace"]
+    pod = found["template"]
     # Prefect requires these fields on the pod. Kubernetes defines them only for Jobs and ignores them here.
     pod["spec"] |= {"parallelism": 1, "completions": 1}
     job = {
@@ -59,7 +60,8 @@ def main() -> None:
     """Create or update the pool and start the worker. If Prefect is not up yet, this fails and the pod restarts."""
     file = Path("/tmp/exports.json")
     file.write_text(json.dumps(describe_pool(read_template())))
-    pools, template = ["prefect", "--no-prompt", "work-pool"], ["--base-job-template", str(file)]
+    pools = ["prefect", "--no-prompt", "work-pool"]
+    template = ["--base-job-template", str(file)]
     # Not `create --overwrite`: that would reset a pause or concurrency limit set in the UI.
     if subprocess.run([*pools, "update", POOL, *template], check=False).returncode:
         subprocess.run([*pools, "create", POOL, "--type", "kubernetes", *template], check=True)

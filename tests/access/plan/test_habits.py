@@ -7,7 +7,8 @@ import pytest
 
 from tiering.access.preload.plan.habits import FEATURES, SLOTS, Floats, ReadHabits
 
-KEYS, READERS = 30, 5
+KEYS = 30
+READERS = 5
 LIFE = np.array([0, 1, 3, 48, 1] * 6)
 
 
@@ -17,9 +18,11 @@ def live(habits: ReadHabits, seed: int, days: int, slots: int = SLOTS) -> None:
     for day in range(days):
         for slot in range(SLOTS if day < days - 1 else slots):
             count = dice.integers(6) if 54 <= slot < 90 else 0
-            key, reader = dice.integers(2, KEYS, count), dice.integers(READERS, size=count)
+            key = dice.integers(2, KEYS, count)
+            reader = dice.integers(READERS, size=count)
             if slot == 60:
-                key, reader = np.append(key, [0, 1]), np.append(reader, [0, 0])
+                key = np.append(key, [0, 1])
+                reader = np.append(reader, [0, 0])
             habits.record_slot(slot, key, reader)
         if day < days - 1:
             habits.end_day(True)

@@ -35,7 +35,8 @@ def test_malformed_report_parses_to_none(text, value):
 
 
 def test_reports_of_two_clients_are_aggregated():
-    slow, fast = bucket_of(1.5), bucket_of(0.01)
+    slow = bucket_of(1.5)
+    fast = bucket_of(0.01)
     one = ClientReport({"hit": 60, "database": 20}, {}, {"warm": {fast: 10}, "database hot PostgreSQL": {fast: 30}})
     two = ClientReport(
         {"cache": 10, "timeout": 10}, {"warm": 5}, {"warm": {slow: 10}, "database hot PostgreSQL": {slow: 12}}

@@ -74,14 +74,17 @@ def test_peak_load_never_increases(seed: int) -> None:
             found[place] += load
         return found
 
-    before, now = totals(homes), list(homes)
+    before = totals(homes)
+    now = list(homes)
     for shift in plan_rebalance(homes, loads, others):
         assert homes[shift.number] == shift.source != shift.target
         now[shift.number] = shift.target
-    after, mean = totals(now), sum(before.values()) / 3
+    after = totals(now)
+    mean = sum(before.values()) / 3
     assert max(after.values()) <= max(before.values()) + 1e-6
     # If a master is still over the limit, no single move would help.
-    busiest, idlest = max(after, key=after.__getitem__), min(after, key=after.__getitem__)
+    busiest = max(after, key=after.__getitem__)
+    idlest = min(after, key=after.__getitem__)
     if after[busiest] > mean * 1.1 + 1e-6:
         gap = after[busiest] - after[idlest]
         assert not any(now[n] == busiest and 1e-6 < loads[n] < gap - 1e-6 for n in range(RANGES))

@@ -78,7 +78,8 @@ def test_mode_follows_the_exchanges_local_time(market: str, utc: str, mode: Mode
 
 
 def test_a_calendar_that_has_ended_is_reported_and_no_trading_day_is_guessed() -> None:
-    monday, known = at("2127-01-06T08:00+08:00"), at("2024-06-17T08:00+08:00")
+    monday = at("2127-01-06T08:00+08:00")
+    known = at("2024-06-17T08:00+08:00")
     sessions = sessions_for("CN", monday)
     assert "calendar of CN does not cover 2127-01-06" in sessions.coverage_warning(monday)
     assert days_to_warm(Mode.PRE_MARKET, "CN", sessions, monday) == (date(2127, 1, 6),)
@@ -87,7 +88,8 @@ def test_a_calendar_that_has_ended_is_reported_and_no_trading_day_is_guessed() -
 
 
 def test_previous_day_is_a_trading_day() -> None:
-    monday, after_week = at("2024-06-17T08:00+08:00"), at("2024-10-08T08:00+08:00")
+    monday = at("2024-06-17T08:00+08:00")
+    after_week = at("2024-10-08T08:00+08:00")
     assert days_to_warm(Mode.PRE_MARKET, "CN", sessions_for("CN", monday), monday) == (
         date(2024, 6, 14),
         date(2024, 6, 17),
@@ -209,7 +211,8 @@ def test_budget_holds_and_no_better_key_is_skipped_despite_wrong_estimates() -> 
                 del todo[one.candidate.key]
                 size = truth[one.candidate.kind]
                 measured.setdefault(one.candidate.kind, []).append(size)
-                left, capacity[one.candidate.server] = left - size, capacity[one.candidate.server] - size
+                left = left - size
+                capacity[one.candidate.server] = capacity[one.candidate.server] - size
                 loaded.append(one.candidate)
         # The first entry of an unmeasured kind may exceed its estimate, but only one entry per kind.
         assert left >= -sum(truth.values())

@@ -192,7 +192,8 @@ def contents(database):
     """Read a database: options, indexes, and documents byte for byte."""
     collections = {}
     for listed in database.list_collections():
-        name, options = listed["name"], _said(listed["options"])
+        name = listed["name"]
+        options = _said(listed["options"])
         if listed["type"] == "view":
             collections[name] = options
         elif name != "system.views":

@@ -9,7 +9,8 @@ from tiering.model.backup import StoreName
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition
 
-MONGODB, ORDERS = StoreName.MONGODB, "trading.orders"
+MONGODB = StoreName.MONGODB
+ORDERS = "trading.orders"
 
 
 def now():

@@ -48,7 +48,10 @@ class Production:
     """A server with 500 orders and a unique index, and its backups."""
 
     def __init__(self, url, client, catalogue):
-        self.url, self.place, self.client, self.catalogue = url, url.get_secret_value(), client, catalogue
+        self.url = url
+        self.place = url.get_secret_value()
+        self.client = client
+        self.catalogue = catalogue
         self.shop = client.shop
         self.shop.orders.create_index("n", unique=True)
         self.order(range(500))
@@ -203,11 +206,13 @@ def test_document_that_a_capped_collection_loses_fails_the_restore(site):
 
 @slow
 def test_ttl_expiry_is_announced_and_can_be_held(site):
-    admin, sessions = site.client.admin, site.shop.sessions
+    admin = site.client.admin
+    sessions = site.shop.sessions
     admin.command("setParameter", 1, ttlMonitorEnabled=False)
     sessions.create_index("at", expireAfterSeconds=60)
     sessions.insert_many([*({"at": LONG_AGO} for _ in range(200)), {"at": datetime(9000, 1, 1)}])
-    taken, twin = site.back_up(), read_server(site.client)
+    taken = site.back_up()
+    twin = read_server(site.client)
     admin.command("setParameter", 1, ttlMonitorEnabled=True)
     assert "WARNING: TTL expiry deletes 200 documents of shop.sessions" in site.restore(taken.ends)
     wait_until(lambda: sessions.count_documents({}) == 1, "the documents expire")
@@ -288,7 +293,8 @@ def test_restore_that_is_aborted_while_it_runs_replaces_nothing(site):
 
 @slow
 def test_step_that_an_aborted_restore_records_late_is_not_undone_by_the_next(site):
-    taken, before = site.back_up(), read_server(site.client)
+    taken = site.back_up()
+    before = read_server(site.client)
     with MongoServer(site.url) as server, ThreadPoolExecutor() as pool:
         staged = StagedRestore(server, now())
         staged.begin()
@@ -344,11 +350,13 @@ def test_plan_refuses_such_an_entry_in_the_archive_of_an_earlier_release(site):
     site.shop.create_collection("log", capped=True, size=4096)
     taken = site.back_up()
     site.shop.command("emptycapped", "log")
-    at, begins = mark_time(), OplogPosition.parse(taken.ends).following
+    at = mark_time()
+    begins = OplogPosition.parse(taken.ends).following
     site.order([500])
     oplog = site.client.local.get_collection("oplog.rs", codec_options=DEFAULT_RAW_BSON_OPTIONS)
     entries = list(oplog.find({"ts": {"$gte": to_bson_timestamp(begins)}}))
-    ends, data = to_oplog_position(entries[-1]["ts"]).following, b"".join(entry.raw for entry in entries)
+    ends = to_oplog_position(entries[-1]["ts"]).following
+    data = b"".join(entry.raw for entry in entries)
     site.catalogue.put_log(MONGODB, "main", taken.incarnation, 0, str(begins), str(ends), data)
     with pytest.raises(errors.Unsupported, match="emptycapped"):
         site.plan(at.isoformat())

@@ -63,7 +63,9 @@ def assert_restorable_but_for_the_gap(catalogue, into, before, lost):
 
 
 def test_archiver_continues_when_its_url_points_to_a_new_replica_set(fresh_settings, urls, tmp_path, monkeypatch):
-    catalogue, messages, stop = Catalogue(open_vault(fresh_settings)), [], threading.Event()
+    catalogue = Catalogue(open_vault(fresh_settings))
+    messages = []
+    stop = threading.Event()
     with Stack(tmp_path / "old", {"mongo"}) as old, ThreadPoolExecutor() as pool, ExitStack() as until_end:
         url = SecretStr(old.mongo.url("trading"))
         settings = fresh_settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})

@@ -38,7 +38,8 @@ def test_region_reports_the_position_of_its_own_members(regions):
     beat = first_beat("test", datetime(2026, 1, 1, tzinfo=UTC))
     with regions.behind(regions.ports[2:]), closing(MongoDatabase(url_of(regions.ports), NAME)) as documents:
         MongoBeats(NAME, documents).append([beat])
-        east, west = inspect_mongo(NAME, regions.east), inspect_mongo(NAME, regions.west)
+        east = inspect_mongo(NAME, regions.east)
+        west = inspect_mongo(NAME, regions.west)
     assert (east.role, east.beats, west.role, west.beats, west.problem) == (Role.PRIMARY, [beat], Role.COPY, [], "")
     wait_until(lambda: inspect_mongo(NAME, regions.west).beats == [beat])
 
@@ -77,7 +78,8 @@ def test_backup_has_its_whole_oplog_when_the_cursor_stays_on_a_former_primary(re
     regions.client.zulu.command("insert", "last", documents=[{}], writeConcern={"w": 3})
     old = regions.client.primary[1]
     (new,) = set(regions.ports[:2]) - {old}
-    dumped, elected = threading.Event(), threading.Event()
+    dumped = threading.Event()
+    elected = threading.Event()
 
     def await_election(_, what):
         if what == "zulu.last":
@@ -123,7 +125,8 @@ def test_a_fence_holds_until_it_is_lifted(regions):
 
 
 def test_switchover_and_switchback_lose_no_write_acknowledged_by_one_member(regions):
-    acknowledged, stopping = set(), threading.Event()
+    acknowledged = set()
+    stopping = threading.Event()
 
     def write():
         for number in itertools.takewhile(lambda _: not stopping.wait(0.005), itertools.count()):

@@ -88,12 +88,15 @@ def test_every_backup_is_verified_by_a_test_restore(points, catalogue, urls):
 @pytest.mark.slow
 def test_a_transaction_that_was_archived_after_later_entries_is_replayed_in_order(points, catalogue, urls):
     """SecantusDB could log a transaction late; the archiver stored it as a range inside one that it had written."""
-    first, late = catalogue.entries(StoreName.MONGODB)[0].backup, 0
+    first = catalogue.entries(StoreName.MONGODB)[0].backup
+    late = 0
     for span in catalogue.logs(StoreName.MONGODB, "main"):
         entries = merge_entries([catalogue.vault.read(span.stored.name)])
         inner = [at for at, raw in entries if parse_entry(raw).transaction and entries[0][0] < at < entries[-1][0]]
         if inner:
-            at, late, place = inner[0], late + 1, (StoreName.MONGODB, "main", span.incarnation, 0)
+            at = inner[0]
+            late = late + 1
+            place = (StoreName.MONGODB, "main", span.incarnation, 0)
             catalogue.vault.discard([span.stored.name])
             catalogue.put_log(*place, span.begins, span.ends, join_entries([one for one in entries if one[0] != at]))
             catalogue.put_log(

@@ -185,6 +185,7 @@ def test_nothing_is_trimmed_during_a_backup(database, backups, configured, fresh
 def test_archiver_waits_for_a_replica_set(database, url: SecretStr, configured, monkeypatch):
     for tier in ("HOT", "WARM"):
         monkeypatch.setenv(f"TIERING_{tier}_MONGO_URL", url.get_secret_value())
-    said, stop = [], threading.Event()
+    said = []
+    stop = threading.Event()
     OplogArchiveService(lambda text: (said.append(text), stop.set())).run(stop)
     assert said == ["not archiving until MongoDB main is a replica set: it has only full backups"]

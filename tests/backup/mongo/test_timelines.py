@@ -52,7 +52,8 @@ def insert(catalogue, url, identity):
 
 
 def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_current_one(catalogue, servers):
-    (primary, other), backups = servers, MongoBackups(catalogue)
+    (primary, other) = servers
+    backups = MongoBackups(catalogue)
     write(primary, 0)
     first = take_backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
@@ -76,7 +77,8 @@ def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_curre
 
 
 def test_a_side_copy_is_backed_up_only_once_it_is_declared_the_primary(catalogue, servers):
-    (primary, copy), backups = servers, MongoBackups(catalogue)
+    (primary, copy) = servers
+    backups = MongoBackups(catalogue)
     write(primary, 1)
     take_backup(catalogue, primary, "main", now())
     restore(backups, "latest", copy, is_side_copy=True)
@@ -94,7 +96,8 @@ def test_a_side_copy_is_backed_up_only_once_it_is_declared_the_primary(catalogue
 
 
 def test_latest_follows_another_replica_set_only_once_it_is_declared_the_primary(catalogue, servers):
-    (primary, other), backups = servers, MongoBackups(catalogue)
+    (primary, other) = servers
+    backups = MongoBackups(catalogue)
     write(primary, "production")
     first = take_backup(catalogue, primary, "main", now())
     write(other, "staging")
@@ -111,7 +114,8 @@ def test_latest_follows_another_replica_set_only_once_it_is_declared_the_primary
 
 def test_the_oplog_does_not_continue_a_backup_whose_last_writes_the_server_has_lost(catalogue, servers):
     """As after a forced failover to a member that had the archived entries, but not the backed-up ones."""
-    (primary, former), backups = servers, MongoBackups(catalogue)
+    (primary, former) = servers
+    backups = MongoBackups(catalogue)
     take_backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
         insert(catalogue, primary, 1)

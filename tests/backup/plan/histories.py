@@ -27,8 +27,12 @@ from tiering.model.backup import (
 )
 
 EPOCH = datetime(2026, 1, 1, tzinfo=UTC)
-FULL, INCREMENTAL, AOF = BackupKind.FULL, BackupKind.INCREMENTAL, BackupKind.AOF
-PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
+FULL = BackupKind.FULL
+INCREMENTAL = BackupKind.INCREMENTAL
+AOF = BackupKind.AOF
+PG = StoreName.POSTGRESQL
+MONGO = StoreName.MONGODB
+REDIS = StoreName.REDIS
 STATES = (BackupState.UPLOADED, BackupState.VERIFIED, BackupState.PROVEN, BackupState.FAILED)
 
 
@@ -76,14 +80,21 @@ def make_history(seed: int) -> History:
     hours = choice.randrange(24, 24 * 20)
     found = History(strategy, at_hour(hours + choice.choice([0, 0, 0, 1, 5, 10, 23, 30])))
     weights = choice.choice([(1, 1, 1, 1), (1, 1, 6, 1), (0, 0, 1, 0), (2, 4, 4, 1), (1, 0, 3, 0), (9, 9, 2, 9)])
-    full_every, more_every = choice.choice([12, 24, 24, 48]), choice.choice([3, 4, 8])
-    hole, missed, turn = choice.choice([0, 0, 0.02, 0.2]), choice.choice([0, 0.1, 0.5]), choice.choice([0, 0.003, 0.02])
-    name, branch, position, idle = "0001", 1 if strategy.store is PG else 0, 10_000, False
+    full_every = choice.choice([12, 24, 24, 48])
+    more_every = choice.choice([3, 4, 8])
+    hole = choice.choice([0, 0, 0.02, 0.2])
+    missed = choice.choice([0, 0.1, 0.5])
+    turn = choice.choice([0, 0.003, 0.02])
+    name = "0001"
+    branch = 1 if strategy.store is PG else 0
+    position = 10_000
+    idle = False
     for hour in range(hours):
         if choice.random() < turn:
             name, branch, position = _turn(found, choice, name, branch, position)
         idle = idle if choice.random() > 0.05 else not idle
-        before, position = position, position + (0 if idle else choice.randrange(1, 50))
+        before = position
+        position = position + (0 if idle else choice.randrange(1, 50))
         found.moments.append(Moment(hour, name, branch, position))
         if strategy.log_window and position > before and choice.random() >= hole:
             found.logs.append(log_range(strategy.store, name, branch, before, position, hour))
@@ -119,7 +130,8 @@ def log_range(store: StoreName, name: str, branch: int, begins: int, ends: int, 
 def add_backup(
     found: History, choice: random.Random, kind: BackupKind, at: Moment, before: int, weights: Sequence[int]
 ) -> None:
-    store, parent = found.strategy.store, None
+    store = found.strategy.store
+    parent = None
     if kind is INCREMENTAL:
         parents = [e.backup for e in found.entries if e.backup.incarnation == at.incarnation]
         if not parents:
@@ -166,7 +178,8 @@ def restorable(history: History, entries: Sequence[CatalogueEntry], logs: Sequen
     for entry in entries:
         if chain(entry, entries) is not None:
             hours = set(_hours(history, entry.backup, spans))
-            is_proven, is_sure = entry.state is BackupState.PROVEN, not entry.backup.may_lack_blocks
+            is_proven = entry.state is BackupState.PROVEN
+            is_sure = not entry.backup.may_lack_blocks
             for kind, counts in enumerate((True, is_proven, is_sure, is_proven and is_sure)):
                 found[kind].update(hours if counts else ())
     return found
@@ -180,7 +193,8 @@ def _spans(logs: Iterable[LogRange]) -> Spans:
     found: Spans = defaultdict(list)
     for log in sorted(logs, key=lambda one: number(one.begins)):
         here = found[log.incarnation, log.timeline]
-        begins, ends = number(log.begins), number(log.ends)
+        begins = number(log.begins)
+        ends = number(log.ends)
         if here and begins <= here[-1][1]:
             here[-1] = (here[-1][0], max(here[-1][1], ends))
         else:

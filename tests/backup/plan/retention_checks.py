@@ -12,7 +12,8 @@ from tiering.model.backup import CatalogueEntry, LogRange
 def plan_of(
     history: History, entries: Sequence[CatalogueEntry] | None = None, logs: Sequence[LogRange] | None = None
 ) -> RetentionPlan:
-    entries, logs = history.entries if entries is None else entries, history.logs if logs is None else logs
+    entries = history.entries if entries is None else entries
+    logs = history.logs if logs is None else logs
     forks = {key: position_text(history.strategy.store, fork) for key, fork in history.forks.items()}
     return plan_retention(history.strategy, "main", entries, logs, history.now, forks)
 

@@ -148,7 +148,8 @@ def is_missed(
     more_logs: Sequence[LogRange],
 ) -> bool:
     hours = promised(history)
-    fewer, more = restorable(history, entries, logs), restorable(history, more_entries, more_logs)
+    fewer = restorable(history, entries, logs)
+    more = restorable(history, more_entries, more_logs)
     return any((one & hours) - other for one, other in zip(more, fewer, strict=True))
 
 
@@ -216,7 +217,8 @@ def test_the_range_in_which_the_replay_of_the_base_backup_starts_is_kept(store: 
     history = History(StoreStrategy(store, (), {FULL: timedelta(days=6)}, timedelta(days=1)), at_hour(48))
     branch = 1 if store is PG else 0
     for hour in range(48):
-        begins, ends = 10_000 + 10 * hour, 10_010 + 10 * hour
+        begins = 10_000 + 10 * hour
+        ends = 10_010 + 10 * hour
         history.moments.append(Moment(hour, "1", branch, ends))
         history.logs.append(log_range(store, "1", branch, begins, ends, hour))
     add_backup(history, random.Random(0), FULL, Moment(4, "1", branch, 10_046), 10_043, (0, 0, 1, 0))

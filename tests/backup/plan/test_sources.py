@@ -8,7 +8,8 @@ from tiering.errors import SettingsError
 from tiering.model.backup import StoreName
 from tiering.settings import Settings, load_settings
 
-ONE, TWO = ["main"], ["hot", "warm"]
+ONE = ["main"]
+TWO = ["hot", "warm"]
 
 
 def named(store: StoreName, **urls: str | None) -> list[str]:

@@ -27,8 +27,13 @@ def line(name, begins, ends, parent="", forked=None, **flags):
 
 def simulate(choice):
     """Recover to random earlier commits. Return the timelines, each one's commits, and the state after each commit."""
-    timelines, commits, states, now = [], {}, {}, 0
-    owner, state, ancestors = {}, (), {}
+    timelines = []
+    commits = {}
+    states = {}
+    now = 0
+    owner = {}
+    state = ()
+    ancestors = {}
     for name in map(str, range(1, choice.randrange(2, 8))):
         fork = choice.choice(sorted(states)) if states else None
         state = states[fork] if fork is not None else ()

@@ -119,7 +119,8 @@ def test_parent_timeline_that_ends_early_leaves_a_gap_before_the_fork() -> None:
 @given(STRETCHES, st.integers(0, 60))
 def test_coverage_and_gaps_match_the_archived_positions(spans: list[tuple[int, int]], begins: int) -> None:
     pieces = [piece(low, low + size) for low, size in spans]
-    path, there = recovery.parse_history(1, ""), held(pieces)
+    path = recovery.parse_history(1, "")
+    there = held(pieces)
     reach = begins
     while reach in there:
         reach += 1
@@ -202,7 +203,8 @@ def test_refusals_report_what_is_recoverable() -> None:
 
 
 def test_archive_is_evaluated_from_its_newest_full_backup() -> None:
-    entries, whole = [entry("a", 0, 4)], [piece(0, 0x10), piece(0x10, 0x20)]
+    entries = [entry("a", 0, 4)]
+    whole = [piece(0, 0x10), piece(0x10, 0x20)]
     judged = recovery.evaluate_archive(entries, whole, FIRST, "7")
     assert (judged.ends, judged.gaps, judged.needs_full) == (0x20, (), "")
     holed = [piece(0, 0x10), piece(0x18, 0x30)]
@@ -265,7 +267,8 @@ def test_an_incomplete_segment_is_merged_only_when_it_has_many_pieces() -> None:
 
 def _streamed(choice: random.Random) -> list[LogRange]:
     """Return WAL as a receiver stores it: small ranges split at segments, with occasional gaps and duplicates."""
-    pieces, position = [], 0
+    pieces = []
+    position = 0
     while position < 5 * SEGMENT:
         ends = min(position + choice.randrange(1, 9), position - position % SEGMENT + SEGMENT)
         if choice.random() < 0.9:
@@ -300,8 +303,13 @@ def test_evaluating_an_archive_scales_linearly() -> None:
 
 
 def test_small_ranges_are_merged_up_to_a_gap_or_a_large_range() -> None:
-    first, late, second, third = piece(0, 3), piece(1, 2), piece(3, 5), piece(5, 8)
-    long, behind, after_hole = piece(8, 30), piece(30, 31), piece(40, 42)
+    first = piece(0, 3)
+    late = piece(1, 2)
+    second = piece(3, 5)
+    third = piece(5, 8)
+    long = piece(8, 30)
+    behind = piece(30, 31)
+    after_hole = piece(40, 42)
     ranges = [after_hole, behind, long, third, second, late, first]
     assert recovery.choose_merge_run(ranges, 4, 40) == (first, late, second, third)
     assert recovery.choose_merge_run(ranges, 5, 40) == ()

@@ -54,8 +54,11 @@ class Mirror(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/conda-forge"
-        self.packages, self.faults, self.requests = {}, {}, []
-        self.login, self.released = None, threading.Event()
+        self.packages = {}
+        self.faults = {}
+        self.requests = []
+        self.login = None
+        self.released = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def close(self):
@@ -88,7 +91,8 @@ class Mirror(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        mirror, file = self.server, self.path.removeprefix("/conda-forge/")
+        mirror = self.server
+        file = self.path.removeprefix("/conda-forge/")
         offset = int(self.headers.get("Range", "bytes=0-").removeprefix("bytes=").rstrip("-"))
         mirror.requests.append((file, offset))
         fault = mirror.faults[file].pop(0) if mirror.faults.get(file) else None

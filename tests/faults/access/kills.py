@@ -31,7 +31,9 @@ from tiering.access.plan.calendars import sessions_for
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
-WRITER, REDIS, POSTGRES = "writer", "Redis", "PostgreSQL"
+WRITER = "writer"
+REDIS = "Redis"
+POSTGRES = "PostgreSQL"
 WEIGHTS = {WRITER: 5, REDIS: 4, POSTGRES: 1}
 WRITERS = 2
 READ_BACK = 200
@@ -81,7 +83,11 @@ class Campaign:
     """Servers, writers, and what they noted."""
 
     def __init__(self, stack: Stack, redis: OneRedis, settings: Settings, notes: Path, dice: random.Random) -> None:
-        self._stack, self._redis, self._settings, self._notes, self._dice = stack, redis, settings, notes, dice
+        self._stack = stack
+        self._redis = redis
+        self._settings = settings
+        self._notes = notes
+        self._dice = dice
         self._writers: dict[int, BaseProcess] = {}
         self._started = 0
         self.outcome = Outcome()

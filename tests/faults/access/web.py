@@ -72,14 +72,18 @@ class Campaign:
     """The callers, the faults, and the model of what was written."""
 
     def __init__(self, stack: Stack, directory: Path, seed: int) -> None:
-        self.stack, self.directory, self.dice = stack, directory, random.Random(seed)
+        self.stack = stack
+        self.directory = directory
+        self.dice = random.Random(seed)
         self.counts = Counter(dict.fromkeys(PROBLEMS, 0))
-        self.rows, self.sessions = defaultdict(Register), defaultdict(Register)
+        self.rows = defaultdict(Register)
+        self.sessions = defaultdict(Register)
         self.unflushed: dict[str, Write] = {}
         self.last_writer: dict[str, int] = {}
         self.killed_at: dict[int, float] = {}
         self.versions = (f"v{number:07d}" for number in itertools.count())
-        self.think_seconds, self.is_over = 0.0, False
+        self.think_seconds = 0.0
+        self.is_over = False
 
     async def request(self, server: str, line: str):
         """Return the reply; None if the outcome is unknown. A connection per request spreads them over the workers."""
@@ -105,12 +109,14 @@ class Campaign:
                 say(f"{fault}: {kind} of {user} at {began_at}: {reply}, after {list(register.writes.items())[-3:]}")
 
     async def write(self, server: str, mode: str, user: str) -> None:
-        version, write = next(self.versions), Write(time.monotonic())
+        version = next(self.versions)
+        write = Write(time.monotonic())
         (self.sessions if mode == "session" else self.rows)[user].writes[version] = write
         if reply := await self.request(server, f"PUT /{mode}/{user}/{version}"):
             write.worker, write.acknowledged_at = reply["worker"], time.monotonic()
             if mode == "analytical":
-                self.unflushed[version], self.last_writer[server] = write, write.worker
+                self.unflushed[version] = write
+                self.last_writer[server] = write.worker
                 self.counts[f"{server}_journaled"] += 1
                 write.settled_at = self.killed_at.get(write.worker, write.settled_at)
             else:

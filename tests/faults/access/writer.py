@@ -19,7 +19,8 @@ from tiering.access import Access, Budgets, open_access
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
-THROUGH, BEHIND = "through", "behind"
+THROUGH = "through"
+BEHIND = "behind"
 PATIENT = Budgets(hot=5.0, warm=5.0, cold=30.0, write=5.0)
 CALLERS = 4
 ROWS = 10

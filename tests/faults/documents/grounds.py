@@ -48,7 +48,9 @@ PER_DAY = 4
 WRITERS = 2
 WRITES_PER_SECOND = 10.0
 YEARS_EARLIER = timedelta(days=3 * 365)
-YOUNG, OLD, ANCIENT = 10, 300, 1900
+YOUNG = 10
+OLD = 300
+ANCIENT = 1900
 SPARE_UNITS = 4
 WORKS = {
     Transition.HOT_TO_WARM: 24,
@@ -316,7 +318,8 @@ def _seed(ground: DocumentFaultTarget) -> None:
 
 
 def _start_writers(ground: DocumentFaultTarget, name: str, seed: int) -> None:
-    settings, ancient = ground.settings, {ms(day) for day in ground.ancient}
+    settings = ground.settings
+    ancient = {ms(day) for day in ground.ancient}
     for number in range(1, WRITERS + 1):
         log = ground.directory / f"{name}.{number}.log"
         log.touch()

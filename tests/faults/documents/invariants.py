@@ -65,7 +65,8 @@ class Inspector:
 
     def _read(self, units: list[UnitRecord], verdict: Verdict) -> Seen:
         """Hot before warm before cold; warm documents count in the ranges of units that are warm or cold."""
-        hot, warm = self._found("news", 0), self._found("warm_news", 1)
+        hot = self._found("news", 0)
+        warm = self._found("warm_news", 1)
         homes = [u.unit for u in units if u.tier in (Tier.WARM, Tier.COLD)]
         seen = dict(hot)
         for key, raw in warm.items():
@@ -95,7 +96,8 @@ class Inspector:
         return self._objects[unit.location]
 
     def _compare(self, promised: dict[str, int], seen: Seen, units: list[UnitRecord], verdict: Verdict) -> None:
-        ground, tried = self.ground, self.ground.journal.tried
+        ground = self.ground
+        tried = self.ground.journal.tried
         expired = [u.unit for u in units if u.tier is Tier.EXPIRED]
         for key, count in promised.items():
             at = _instant(tried[key][-1])
@@ -106,7 +108,8 @@ class Inspector:
             elif raw is None:
                 verdict.lost.append(f"{key} {tried[key][count - 1]}")
             elif raw not in {written(key, version) for version in tried[key][count - 1 :]}:
-                found, wanted = bson.decode(raw), tried[key][count - 1]
+                found = bson.decode(raw)
+                wanted = tried[key][count - 1]
                 verdict.changed.append(f"{key} is {found['at'], found['version']}; {wanted} was acknowledged")
         known = {bson.encode({"_id": identity(key)}): key for key in tried}
         for name, raw in seen.items():
@@ -158,7 +161,8 @@ class Inspector:
         ]
 
     def _compare_catalogs(self, verdict: Verdict) -> None:
-        stores, name = self.ground.stores, self.ground.dataset.name
+        stores = self.ground.stores
+        name = self.ground.dataset.name
         cold = [unit for unit in self._units() if unit.tier is Tier.COLD]
         verdict.broken += [f"{u.unit} has not the rows it says" for u in cold if len(self._rows_of(u)) != u.row_count]
         said = {unit.location for unit in cold}

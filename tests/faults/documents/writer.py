@@ -21,7 +21,9 @@ from pymongo.errors import PyMongoError
 from tests.faults.documents.journal import Version, document, identity
 
 DAY_MS = 86_400_000
-AGAIN, WANDER, NEW = 0.15, 0.15, 0.25
+AGAIN = 0.15
+WANDER = 0.15
+NEW = 0.25
 
 stopping = False
 
@@ -58,7 +60,8 @@ class Writer:
 
         Now and then a version comes again, byte for byte: whoever compares bytes must not take it for the old one.
         """
-        dice, orders = self.dice, self.orders
+        dice = self.dice
+        orders = self.orders
         self.number += 10
         near = dice.random() < orders["near"]
         day = dice.choice(orders["near_days"] if near else orders["days"])

@@ -41,7 +41,8 @@ DATASET = "chart_images"
 PER_UNIT = 4
 WRITES_PER_SECOND = 10.0
 MONTH = timedelta(days=30)
-DUE_MONTHS, ENDED_MONTHS = 3, 87
+DUE_MONTHS = 3
+ENDED_MONTHS = 87
 WORKS = {Transition.ARCHIVE: 50, Transition.EXPIRE: 26, SWEEP: 22, FINISH: 2}
 
 
@@ -87,7 +88,9 @@ class FileFaultTarget:
 
     def look(self) -> Verdict:
         """Ask for every object and compare with what the writers were promised before."""
-        verdict, s3, bucket = Verdict(), client(*self.store), self.settings.files_bucket
+        verdict = Verdict()
+        s3 = client(*self.store)
+        bucket = self.settings.files_bucket
         self.journal.refresh()
         promised = dict(self.journal.acknowledged)
         ended = self._ended()

@@ -77,7 +77,9 @@ class FilesJournal:
 
 def write(orders: dict[str, Any], log: TextIO, errors: TextIO) -> None:
     """Overwrite mostly a few keys, now and then any other, and add new ones."""
-    s3, dice, number = client(*orders["store"]), random.Random(orders["seed"]), orders["number"]
+    s3 = client(*orders["store"])
+    dice = random.Random(orders["seed"])
+    number = orders["number"]
     keys: list[str] = orders["keys"]
     while not stopping:
         number += 10

@@ -45,13 +45,16 @@ class ComposeCampaign:
     """One Compose project and its Prefect server. `problems` collects what must not happen."""
 
     def __init__(self, compose: Compose) -> None:
-        self.compose, self.site, self.api = compose, ComposeInstallation(compose), PrefectServer(compose.env)
+        self.compose = compose
+        self.site = ComposeInstallation(compose)
+        self.api = PrefectServer(compose.env)
         self.problems: list[str] = []
         self.runs: Counter[str] = Counter()
 
     def configure(self) -> None:
         """Remove the wall clock: no runs for the real time of day, no pauses, and no limit of 1 s for a probe."""
-        services, policy = self.compose.services, self.compose.directory / "policies.yaml"
+        services = self.compose.services
+        policy = self.compose.directory / "policies.yaml"
         services["prefect"]["environment"]["PREFECT_SERVER_SERVICES_SCHEDULER_ENABLED"] = "false"
         services["worker"]["environment"]["PREFECT_WORKER_QUERY_SECONDS"] = "1"
         policy.write_text(SHIPPED.read_text().replace("probe: 1s", "probe: 10min"))
@@ -73,9 +76,11 @@ class ComposeCampaign:
 
     def timetable(self, is_sample: bool) -> list[tuple[datetime, str, dict]]:
         """List the runs that Prefect's scheduler would create, from the schedules on the server."""
-        flows, found = {flow["id"]: flow["name"] for flow in self.api.read_all("flows")}, []
+        flows = {flow["id"]: flow["name"] for flow in self.api.read_all("flows")}
+        found = []
         for deployment in self.api.read_own_deployments():
-            name, runs = f"{flows[deployment['flow_id']]}/{deployment['name']}", []
+            name = f"{flows[deployment['flow_id']]}/{deployment['name']}"
+            runs = []
             for schedule in deployment["schedules"]:
                 times = CronSchedule(**schedule["schedule"])._get_dates_generator(n=1440, start=SUNDAY)
                 for at in times:

@@ -77,7 +77,9 @@ class SharedPrefectCampaign:
     """The user's project directory and the shared server. `problems` collects what must not happen."""
 
     def __init__(self, project: Path, shared: SharedPrefectServer) -> None:
-        self.project, self.shared, self.user = project, shared, Installation(project)
+        self.project = project
+        self.shared = shared
+        self.user = Installation(project)
         self.problems: list[str] = []
         self.runs: Counter[str] = Counter()
         self.stop = threading.Event()
@@ -107,7 +109,8 @@ class SharedPrefectCampaign:
 
     @contextlib.contextmanager
     def background(self, name: str, *arguments: str) -> Iterator[None]:
-        command, log = [sys.executable, "-m", *arguments], self.project / f"{name}.log"
+        command = [sys.executable, "-m", *arguments]
+        log = self.project / f"{name}.log"
         environment = self.shared.environment(PREFECT_WORKER_QUERY_SECONDS="1")
         process = spawn(ServerCommand(name, command, log, environment, self.project))
         try:
@@ -146,7 +149,8 @@ class SharedPrefectCampaign:
 
     def timetable(self) -> list[tuple[datetime, str, dict]]:
         """List the runs that Prefect's scheduler would create for the day, from the schedules on the server."""
-        api, found = self.shared.api, []
+        api = self.shared.api
+        found = []
         flows = {flow["id"]: flow["name"] for flow in api.read_all("flows")}
         for deployment in api.read_own_deployments():
             name = f"{flows[deployment['flow_id']]}/{deployment['name']}"
@@ -180,7 +184,8 @@ class SharedPrefectCampaign:
         self.problems += [f"{name} did not run" for name in OURS - self.runs.keys()]
         self.tiering("fsck", "--deep")
         totals = "SELECT count(*), sum(celsius)::bigint, count(DISTINCT ts) FROM {}"
-        ours, theirs = self.tiering("query", totals.format("readings"))["rows"], self.user.sql(totals.format("twin"))
+        ours = self.tiering("query", totals.format("readings"))["rows"]
+        theirs = self.user.sql(totals.format("twin"))
         self.problems += [f"the query gives {ours}, the twin {theirs}"] if ours != [list(theirs[0])] else []
         counts = [self.user.sql(f"SELECT count(*) FROM {schema}.readings")[0][0] for schema in ("hot", "live")]
         if (away := [theirs[0][0] - count for count in counts]) != [250, 100]:

@@ -57,7 +57,8 @@ WRITER = "writer"
 BARS_SINCE = timedelta(days=12)
 """Some bars are of days that are in the warm tier already, or go there meanwhile."""
 WRITES_PER_SECOND = 20.0
-ALTERED_EVERY, SAMPLE_ALTERED_EVERY = 180.0, 20.0
+ALTERED_EVERY = 180.0
+SAMPLE_ALTERED_EVERY = 20.0
 LOOK_EVERY = 15.0
 SAMPLE = ("backup/postgresql-full", "backup/mongodb-full", "hot-to-warm/market-data", "hot-to-warm/news-data")
 SAMPLE_OTHERS = 2
@@ -98,7 +99,9 @@ class Application(threading.Thread):
 
     def __init__(self, name: str, write: Callable[[random.Random], str], seed: int, stop: threading.Event) -> None:
         super().__init__(name=name, daemon=True)
-        self.write, self.dice, self.stopping = write, random.Random(f"{name} {seed}"), stop
+        self.write = write
+        self.dice = random.Random(f"{name} {seed}")
+        self.stopping = stop
         self.writes: Counter[str] = Counter()
         self.problem = ""
 
@@ -115,7 +118,8 @@ class Bars:
     """Bars in PostgreSQL; `rows` is what was acknowledged: (symbol, time) → price."""
 
     def __init__(self, settings: Settings, altered_every: float) -> None:
-        self.url, self.altered_every = settings.hot_pg_url.get_secret_value(), altered_every
+        self.url = settings.hot_pg_url.get_secret_value()
+        self.altered_every = altered_every
         self.connection = self.connect()
         self.rows: dict[tuple[str, datetime], int] = {}
         self.altered_at = time.monotonic()
@@ -196,7 +200,8 @@ class News:
         kind = dice.choices(("inserted", "updated", "deleted"), (6, 3, 1))[0] if self.todays else "inserted"
         score = dice.randint(-1000, 1000)
         if kind == "inserted":
-            title, is_late = f"{dice.getrandbits(64):x}", dice.random() < 0.3
+            title = f"{dice.getrandbits(64):x}"
+            is_late = dice.random() < 0.3
             now = datetime.now(UTC)
             instant = now - timedelta(days=dice.randint(2, 20)) if is_late else now
             document = {"title": title, "publish_time": instant, "source": WRITER, "sentiment_score": score / 1000}
@@ -245,7 +250,8 @@ class Charts:
     def write(self, dice: random.Random) -> str:
         if dice.random() < 0.9:  # a tenth as often as the others
             return "idle"
-        key, content = f"charts/{WRITER}-{dice.randint(0, 50)}.png", dice.randbytes(dice.randint(1, 50_000))
+        key = f"charts/{WRITER}-{dice.randint(0, 50)}.png"
+        content = dice.randbytes(dice.randint(1, 50_000))
         self.files.delete([key])
         if dice.random() < 0.3:
             return "deleted"
@@ -258,7 +264,9 @@ class Campaign:
     """One platform in a directory of its own. Without `minutes` it runs a sample of the deployments."""
 
     def __init__(self, project: Path, seed: int, minutes: float | None) -> None:
-        self.project, self.seed, self.outcome = project, seed, Outcome()
+        self.project = project
+        self.seed = seed
+        self.outcome = Outcome()
         self.stack = Stack(project / ".stack")
         self.minutes = minutes
         self.stop = threading.Event()
@@ -270,7 +278,8 @@ class Campaign:
         with open_stores(settings, policies) as stores:
             install_history(stores, is_small=not self.minutes)
             old_rows = count_others(stores)
-            bars, news = Bars(settings, ALTERED_EVERY if self.minutes else SAMPLE_ALTERED_EVERY), News(settings)
+            bars = Bars(settings, ALTERED_EVERY if self.minutes else SAMPLE_ALTERED_EVERY)
+            news = News(settings)
             writers = {"PostgreSQL": bars, "MongoDB": news, "Redis": Cache(settings), "files": Charts(stores)}
             applications = [Application(name, one.write, self.seed, self.stop) for name, one in writers.items()]
             watch = threading.Thread(target=self.watch_alerts, daemon=True)
@@ -316,7 +325,8 @@ class Campaign:
 
     def run_sample(self) -> None:
         """Run the sample's deployments and a few drawn by the seed, one after the other."""
-        scheduled, dice = self.list_scheduled(), random.Random(self.seed)
+        scheduled = self.list_scheduled()
+        dice = random.Random(self.seed)
         others = sorted(name for name in scheduled if name not in SAMPLE and not name.startswith(NOT_SAMPLED))
         for name in (*SAMPLE, *dice.sample(others, SAMPLE_OTHERS)):
             self.run(name, scheduled[name], dice)
@@ -328,7 +338,8 @@ class Campaign:
         one, would be no false alarm.
         """
         scheduled = self.list_scheduled()
-        dice, ends_at = random.Random(self.seed), time.monotonic() + 60 * minutes
+        dice = random.Random(self.seed)
+        ends_at = time.monotonic() + 60 * minutes
         round_number = 0
         while time.monotonic() < ends_at:
             round_number += 1

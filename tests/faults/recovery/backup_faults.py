@@ -63,7 +63,11 @@ class Faulty:
     def __init__(
         self, inner: ObjectStore, at: int, effect: Callable[[], object], *, after: bool = False, lasting: bool = False
     ) -> None:
-        self._inner, self._at, self._effect, self._after, self._lasting = inner, at, effect, after, lasting
+        self._inner = inner
+        self._at = at
+        self._effect = effect
+        self._after = after
+        self._lasting = lasting
         self._numbers = itertools.count(1)
         self.calls = 0
 
@@ -118,7 +122,8 @@ class Play:
 
     def call_of_backup(self) -> int:
         """Choose one of the calls to the bucket that a backup makes where all is well; there are never fewer later."""
-        name, counts = self.subject.name, self.ground.calls
+        name = self.subject.name
+        counts = self.ground.calls
         if name not in counts:
             counts[name] = self.calls(lambda objects: self.subject.backup(catalogue_of(objects), now()))
         return self.choice.randrange(1, counts[name] + 1)
@@ -228,7 +233,8 @@ def clock_ahead(play: Play) -> str:
 
 def two_at_once(play: Play) -> str:
     catalogue = Catalogue(Vault(DirectoryObjects(play.ground.bucket), Keyring(KEY)))
-    store, source = play.backup.store, play.backup.source
+    store = play.backup.store
+    source = play.backup.source
     before = {entry.backup.backup_id for entry in catalogue.entries()}
     with catalogue_of(DirectoryObjects(play.ground.bucket)).lease(store, source, "another", now()):
         try:
@@ -438,7 +444,9 @@ def main() -> int:
 
 def play_all(seed: int, only: str, count: int | None) -> tuple[int, int, list[str]]:
     """Play every scenario, or `count` of them; return how many were, could not be, and what was wrong."""
-    played, unfit, wrong = 0, 0, []
+    played = 0
+    unfit = 0
+    wrong = []
     with tempfile.TemporaryDirectory(prefix="tiering-bf-") as temporary:
         directory = Path(temporary)
         directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
@@ -453,9 +461,11 @@ def play_all(seed: int, only: str, count: int | None) -> tuple[int, int, list[st
                     )
                     played += 1
                 except Unfit as exc:
-                    outcome, unfit = f"not played: {exc}", unfit + 1
+                    outcome = f"not played: {exc}"
+                    unfit = unfit + 1
                 except WRONG as exc:
-                    outcome, played = f"WRONG {type(exc).__name__}: {exc}", played + 1
+                    outcome = f"WRONG {type(exc).__name__}: {exc}"
+                    played = played + 1
                     wrong.append(f"{name}: {outcome}")
                 say(f"{played:>4}  {name}: {outcome}")
     return played, unfit, wrong

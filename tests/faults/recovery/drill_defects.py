@@ -126,7 +126,9 @@ def _log(p: Planting, store: StoreName) -> list[str]:
     return [key for key in p.keys(f"log/{store}/") if not key.endswith("history")]
 
 
-PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
+PG = StoreName.POSTGRESQL
+MONGO = StoreName.MONGODB
+REDIS = StoreName.REDIS
 
 
 def _middle(keys: list[str]) -> str:
@@ -182,7 +184,8 @@ def base_cut_short(p: Planting) -> None:
 
 
 def base_exchanged(p: Planting) -> None:
-    base, manifest = _fulls(p, PG, "base.")[0], _fulls(p, PG, "manifest")[0]
+    base = _fulls(p, PG, "base.")[0]
+    manifest = _fulls(p, PG, "manifest")[0]
     p.put(base, p.body(manifest))
 
 

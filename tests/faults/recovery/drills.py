@@ -58,7 +58,8 @@ def run_planted(world: DrillPlatform, defect: Defect, seed: int) -> DrillReport:
 @contextmanager
 def copied_bucket(world: DrillPlatform) -> Iterator[str]:
     """Copy the backup bucket, so that nothing that is planted stays."""
-    client, source = world.stack.s3.client(), world.recovery.backup_bucket
+    client = world.stack.s3.client()
+    source = world.recovery.backup_bucket
     name = f"planted-{next(_numbers)}-{secrets.token_hex(3)}"
     client.create_bucket(Bucket=name)
     done: set[str] = set()
@@ -129,7 +130,8 @@ def draw(items: Sequence[Item], number: int, seed: int) -> list[Item]:
 
 
 def _cases(world: DrillPlatform, cases: Sequence[tuple[int, Incident]], seed: int, say: Say) -> dict[str, object]:
-    failed, seconds = [], []
+    failed = []
+    seconds = []
     for tier, incident in cases:
         report = run_case(world, tier, incident, seed)
         took = (report.ended_at - report.began_at).total_seconds()

@@ -22,7 +22,9 @@ def read_server(client):
     state = {}
     for database in set(client.list_database_names()) - {"local", "config"}:
         for listed in client[database].list_collections():
-            name, indexes, documents = listed["name"], {}, []
+            name = listed["name"]
+            indexes = {}
+            documents = []
             collection = client[database].get_collection(name, codec_options=DEFAULT_RAW_BSON_OPTIONS)
             if (name.startswith("system.") and name != "system.js") or name == "incarnation":
                 continue
@@ -64,8 +66,12 @@ class DdlLoad:
     KINDS = (*DURING_DUMP, "rename", "index", "drop", "convert", "write")
 
     def __init__(self, client, dice: random.Random) -> None:
-        self.client, self.shop, self.dice = client, client.shop, dice
-        self.numbers, self.kinds, self.crm = itertools.count(), [], client["Crm"]
+        self.client = client
+        self.shop = client.shop
+        self.dice = dice
+        self.numbers = itertools.count()
+        self.kinds = []
+        self.crm = client["Crm"]
 
     def step(self) -> None:
         self.kinds = self.kinds or self.dice.sample(self.KINDS, len(self.KINDS))

@@ -44,7 +44,8 @@ from tiering.cli.commands import run
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import MongoServer
 
-RECOVERIES_PER_ROUND, STEPS = 10, 24
+RECOVERIES_PER_ROUND = 10
+STEPS = 24
 WRITES = {
     "insert",
     "update",
@@ -62,7 +63,8 @@ class KillSwitch(monitoring.CommandListener):
     """Kills this process before a write. It counts from the first command that has the text `since`."""
 
     def __init__(self, since: str, writes: int) -> None:
-        self.since, self.writes = since, writes
+        self.since = since
+        self.writes = writes
 
     def started(self, event) -> None:
         if self.since and self.since not in str(event.command):
@@ -114,7 +116,8 @@ def record_history(client, url, catalogue, dice):
 
 
 def run_round(client, url, catalogue, dice, recoveries: int, counts: Counter[str]) -> None:
-    moments, backups = record_history(client, url, catalogue, dice), MongoBackups(catalogue)
+    moments = record_history(client, url, catalogue, dice)
+    backups = MongoBackups(catalogue)
     state = read_server(client)
     for number, (at, target) in enumerate([moments[0], *dice.sample(moments[1:], recoveries - 1)]):
         plan = plan_recovery([backups], at.isoformat(), {"mongodb": url.get_secret_value()})
@@ -149,7 +152,9 @@ def main() -> int:
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}", flush=True)
     logging.disable(logging.WARNING)
-    began, dice, counts = time.monotonic(), random.Random(arguments.seed), Counter[str]()
+    began = time.monotonic()
+    dice = random.Random(arguments.seed)
+    counts = Counter[str]()
     keys = Keyring(SecretStr(b64encode(bytes(32)).decode()))
     with (
         tempfile.TemporaryDirectory(prefix="tiering-in-place-") as directory,

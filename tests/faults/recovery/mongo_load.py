@@ -160,7 +160,9 @@ def state_of(client: MongoClient[dict[str, Any]]) -> State:
         for listed in client[database].list_collections():
             if listed["name"] == "system.views":
                 continue
-            name, documents, indexes = str(listed["name"]), [], ()
+            name = str(listed["name"])
+            documents = []
+            indexes = ()
             if listed["type"] == "collection":
                 source = client[database][name]
                 with closing(source.with_options(codec_options=_RAW).find()) as cursor:
@@ -174,7 +176,8 @@ def differences(expected: State, found: State, *, with_indexes: bool = True) -> 
     """Say what is not as expected, a line for each collection."""
     wrong = []
     for namespace in sorted({*expected, *found}):
-        left, right = expected.get(namespace), found.get(namespace)
+        left = expected.get(namespace)
+        right = found.get(namespace)
         if left is None or right is None:
             wrong.append(f"{namespace} is {'missing' if right is None else 'there, and must not be'}")
         elif left[0] != right[0]:

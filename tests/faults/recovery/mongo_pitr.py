@@ -111,12 +111,14 @@ def record(catalogue: Catalogue, stack: Stack, seed: int, changes: int) -> tuple
         while thread.is_alive():
             load.step()
         load.renames = True
-        before, since = state_of(client), _newest(client)
+        before = state_of(client)
+        since = _newest(client)
         while len(moments) < changes:
             load.step()
             after = state_of(client)
             moments += _moments(client, since, before, after)
-            before, since = after, moments[-1].last if moments else since
+            before = after
+            since = moments[-1].last if moments else since
         wait_until(lambda: archiver.has(moments[-1].last), what="the archiver is behind")
         client.close()
     assert not archiver.gaps, archiver.gaps
@@ -139,7 +141,8 @@ def check(
     catalogue: Catalogue, backup: Backup, moments: list[Moment], into: Stack, seed: int, targets: int, full: int
 ) -> Outcome:
     """Restore to both sides of `targets` changes, `full` of them from scratch, and compare."""
-    dice, outcome = random.Random(seed), Outcome()
+    dice = random.Random(seed)
+    outcome = Outcome()
     chosen = sorted(dice.sample(moments, min(targets, len(moments))), key=lambda moment: moment.last)
     url = SecretStr(into.mongo.url("admin"))
     client: Client = MongoClient(url.get_secret_value())

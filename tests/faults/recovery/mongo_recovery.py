@@ -25,7 +25,9 @@ from tiering.embedded import Stack
 from tiering.embedded.s3 import BUCKETS, REGION
 from tiering.stores.objects.s3 import S3Objects
 
-CHANGES_PER_ROUND, TARGETS_PER_ROUND, FULL_PER_ROUND = 200, 100, 3
+CHANGES_PER_ROUND = 200
+TARGETS_PER_ROUND = 100
+FULL_PER_ROUND = 3
 RPO_SECONDS_MAX = 5.0
 
 
@@ -53,7 +55,10 @@ def main() -> int:
 
 def pitr(directory: Path, seed: int, targets: int) -> dict[str, object]:
     """Restore to random positions, in rounds, each with a server and a backup of its own."""
-    began, done, full, wrong = time.monotonic(), 0, 0, []
+    began = time.monotonic()
+    done = 0
+    full = 0
+    wrong = []
     while done < targets:
         place = directory / f"pitr{done}"
         place.mkdir()
@@ -66,7 +71,8 @@ def pitr(directory: Path, seed: int, targets: int) -> dict[str, object]:
             backup, moments = mongo_pitr.record(catalogue, a, seed + done, CHANGES_PER_ROUND)
             count = min(TARGETS_PER_ROUND, targets - done)
             outcome = mongo_pitr.check(catalogue, backup, moments, b, seed + done, count, FULL_PER_ROUND)
-        done, full = done + outcome.targets, full + outcome.full_restores
+        done = done + outcome.targets
+        full = full + outcome.full_restores
         wrong += outcome.wrong
         print(f"{done} of {targets} positions, {full} restores from scratch, {len(wrong)} wrong", flush=True)
     for problem in wrong[:20]:

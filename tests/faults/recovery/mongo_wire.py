@@ -63,7 +63,8 @@ class MongoRelay:
     """Listens for one server; ends with the process."""
 
     def __init__(self, host: str, port: int, wire: Tripwire) -> None:
-        self._target, self._wire = (host, port), wire
+        self._target = (host, port)
+        self._wire = wire
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -84,7 +85,9 @@ class _Session:
     """One connection: whole messages in both directions, and which calls wait for an answer."""
 
     def __init__(self, client: socket.socket, server: socket.socket, wire: Tripwire) -> None:
-        self._client, self._server, self._wire = client, server, wire
+        self._client = client
+        self._server = server
+        self._wire = wire
         self._waiting: dict[int, Callable[[], None]] = {}
 
     def run(self) -> None:

@@ -43,12 +43,15 @@ from tiering.model.backup import BackupKind, lsn_text
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.restore_settings import configure_recovery
 
-ROWS_PER_ROUND, TARGETS_PER_ROUND = 600, 60
-LIVES_PER_FULL, LIVES_PER_FULL_SYNC = 10, 3
+ROWS_PER_ROUND = 600
+TARGETS_PER_ROUND = 60
+LIVES_PER_FULL = 10
+LIVES_PER_FULL_SYNC = 3
 WRITERS = 4
 # Mostly longer than the RPO targets, so that a server that archived nothing fails them.
 LOAD_SECONDS = 1.0, 7.0
-RPO_P99_MAX, RPO_MAX = 1.0, 5.0
+RPO_P99_MAX = 1.0
+RPO_MAX = 5.0
 LATEST = RecoveryTarget(TargetKind.LATEST)
 
 
@@ -88,7 +91,10 @@ def ground() -> Iterator[Path]:
 
 def pitr(seed: int, targets: int) -> dict[str, object]:
     """Restore to random targets in rounds, each with its own server, backups and concurrent writer."""
-    began, outcome, kinds, done = time.monotonic(), Exactness(), Counter[str](), 0
+    began = time.monotonic()
+    outcome = Exactness()
+    kinds = Counter[str]()
+    done = 0
     while done < targets:
         choice = random.Random(seed + done)
         with ground() as directory:
@@ -190,7 +196,8 @@ def choose_moment(
 ) -> tuple[str, RecoveryTarget, int]:
     """Choose a recovery target, and return it with the last row that it includes."""
     row = choice.randrange(first + 1, len(entries) - 1)
-    entry, following = entries[row], entries[row + 1]
+    entry = entries[row]
+    following = entries[row + 1]
     kind = choice.choice(["time", "time between", "time exclusive", "xid", "xid exclusive", "lsn", "name"])
     if kind == "time":
         return kind, parse_target(entry.at.isoformat()), row
@@ -256,7 +263,9 @@ class Losses:
 
 def rpo(name: str, seed: int, kills: int, *, is_synchronous: bool) -> dict[str, object]:
     """Kill and delete servers under load; bring each back from the bucket, in its place, and go on with it."""
-    began, losses, choice = time.monotonic(), Losses(), random.Random(seed)
+    began = time.monotonic()
+    losses = Losses()
+    choice = random.Random(seed)
     with ground() as directory, Stack(directory / "s3", {"s3"}) as bucket:
         access, secret = (SecretStr(word) for word in bucket.s3.credentials)
         objects = CutOff(bucket.s3.url, BUCKETS[1], access, secret, REGION)

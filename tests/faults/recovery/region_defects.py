@@ -40,7 +40,8 @@ def lease_of(world: TwoRegions) -> RegionLease:
 @contextmanager
 def guarded(world: TwoRegions) -> Iterator[None]:
     """Renew the lease as a guard does, and mirror as the primary does: all is well."""
-    lease, stop = lease_of(world), threading.Event()
+    lease = lease_of(world)
+    stop = threading.Event()
     tenure = lease.take(EAST, datetime.now(UTC))
 
     def renew() -> None:

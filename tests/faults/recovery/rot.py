@@ -110,7 +110,8 @@ def _part(store: str, file: str) -> str:
 
 def flip_steps(world: BackedUpServers, steps: Sequence[Step], choice: random.Random, flips: int, say: Say) -> Found:
     """Flip bytes, one kind of object after another, and have each read as a restore does."""
-    found, readers = Found(), dict[str, list[Step]]()
+    found = Found()
+    readers = dict[str, list[Step]]()
     for step in steps:
         for name in step.reads:
             if step.judges(name):
@@ -150,7 +151,8 @@ def grouped(names: Sequence[str]) -> dict[str, list[str]]:
 @contextmanager
 def flipped(world: BackedUpServers, name: str, choice: random.Random) -> Iterator[str]:
     """Replace an object by itself with one byte changed, for a while; a third of them near its ends."""
-    client, bucket = world.stack.s3.client(), world.objects.bucket
+    client = world.stack.s3.client()
+    bucket = world.objects.bucket
     whole: bytes = client.get_object(Bucket=bucket, Key=name)["Body"].read()
     edge = min(EDGE, len(whole))
     begin = choice.choice([choice.randrange(len(whole)), choice.randrange(len(whole)), choice.randrange(-edge, edge)])
@@ -242,7 +244,8 @@ def flip_whole(world: BackedUpServers, choice: random.Random, count: int, found:
             # A spoiled record of the catalogue leaves an older backup, which is restored rightly.
             groups = grouped(sorted(name for name in read[whole.name] if not name.startswith("catalogue/")))
             kind = choice.choice(sorted(groups))
-            before, starts.count = _servers(), 0
+            before = _servers()
+            starts.count = 0
             with flipped(world, choice.choice(groups[kind]), choice) as where:
                 problem = trouble(whole.run)
             left = len(_servers() - before)
@@ -274,7 +277,8 @@ def _wholes(world: BackedUpServers, starts: Starts, until_end: ExitStack) -> lis
     client: MongoClient[dict[str, object]] = until_end.enter_context(MongoClient(url.get_secret_value()))
     found.append(Whole("MongoDB", lambda: _mongo(world, url), lambda: not _databases(client), lambda: _drop(client)))
     if world.lake is not None:
-        lake, access = world.lake.stores, until_end.enter_context(scratch_s3()).s3
+        lake = world.lake.stores
+        access = until_end.enter_context(scratch_s3()).s3
         login = (SecretStr(word) for word in access.credentials)
         target = S3Objects(access.url, lake.objects.bucket, *login, REGION)
         found.append(
@@ -325,7 +329,8 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=OUT, help="where the numbers go")
     arguments = parser.parse_args()
     seed = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
-    began, choice = time.monotonic(), random.Random(seed)
+    began = time.monotonic()
+    choice = random.Random(seed)
     say(f"rot: {arguments.flips} flips, seed {seed}")
     with tempfile.TemporaryDirectory(prefix="tiering-rot-") as temporary:
         directory = Path(temporary)

@@ -57,7 +57,9 @@ from tiering.stores.objects.s3 import S3Objects
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
 SIGNER = evidence.EvidenceSigner.from_secret(bytes(range(32)))
 RECORDS = "catalogue: "
-KEYS, DOCUMENTS, FILES = 300, 400, 12
+KEYS = 300
+DOCUMENTS = 400
+FILES = 12
 
 
 @dataclass(frozen=True)
@@ -323,7 +325,8 @@ def _fill_lake(world: BackedUpServers, lake: InstalledTable) -> None:
 
 def _fill_records(world: BackedUpServers) -> None:
     """Write checks of every backup, evidence of two drills, and what the primary looked like."""
-    catalogue, vault = world.catalogue(), world.vault
+    catalogue = world.catalogue()
+    vault = world.vault
     for backup in world.backups:
         for state in (BackupState.VERIFIED, BackupState.FAILED, BackupState.PROVEN):
             catalogue.mark_state(backup, state, datetime.now(UTC), {"bytes": backup.size_bytes}, "of the past")

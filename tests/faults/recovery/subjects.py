@@ -264,7 +264,8 @@ def open_ground(directory: Path, seed: int, key: SecretStr) -> Iterator[BackedUp
         archiver = until_end.enter_context(Archiver(catalogue, mongo, SOURCE))
         _fill(pg, mongo, SecretStr(stack.redis.url), directory, random.Random(seed))
         wait_until(lambda: archiver.told, what="the archiver has begun")
-        backups, expected = {}, {}
+        backups = {}
+        expected = {}
         for subject in subjects:
             backups[subject.name] = subject.backup(catalogue, datetime.now(UTC))
         for number in range(1, 5):  # a log in several objects, behind the backups
@@ -281,8 +282,10 @@ def open_ground(directory: Path, seed: int, key: SecretStr) -> Iterator[BackedUp
 
 
 def _subjects(stack: Stack, directory: Path, into: SecretStr) -> Iterator[Subject]:
-    pg, mongo = SecretStr(stack.postgres.url(DATABASE)), SecretStr(stack.mongo.url("admin"))
-    redis, programs = SecretStr(stack.redis.url), stack.postgres.bin
+    pg = SecretStr(stack.postgres.url(DATABASE))
+    mongo = SecretStr(stack.mongo.url("admin"))
+    redis = SecretStr(stack.redis.url)
+    programs = stack.postgres.bin
     yield PostgresSubject("PostgreSQL full", pg, directory, programs)
     yield PostgresSubject("PostgreSQL incremental", pg, directory, programs, BackupKind.INCREMENTAL)
     yield PostgresLogSubject("PostgreSQL log", pg, directory, programs)

@@ -83,7 +83,9 @@ def families(pids: Iterable[int]) -> Iterator[int]:
 
 class Campaign:
     def __init__(self, pair: AlternatingRegions, seed: int, life: timedelta) -> None:
-        self.pair, self.dice, self.life = pair, random.Random(seed), life
+        self.pair = pair
+        self.dice = random.Random(seed)
+        self.life = life
         self.counts = Counter(dict.fromkeys(("doubled", "lost", "misreported"), 0))
         self.context = multiprocessing.get_context("forkserver")
         self.context.set_forkserver_preload(["tests.faults.regions.pair", "tiering.regions.failover", "pytest"])
@@ -114,11 +116,13 @@ class Campaign:
 
     def play(self, fault: str, *, is_synchronous: bool, fails_over: bool) -> None:
         """One fault, and the return from it."""
-        old, new = self.pair.stacks[self.pair.leader], self.pair.stacks[self.pair.follower]
+        old = self.pair.stacks[self.pair.leader]
+        new = self.pair.stacks[self.pair.follower]
         if not self.guard:
             self.start_guard()
         self.set_mode(old, is_synchronous)
-        here, there = Writer(Rows(old)), Writer(Rows(new), 0.05)
+        here = Writer(Rows(old))
+        there = Writer(Rows(new), 0.05)
         here.await_writes(self.dice.randint(2, 8))
         with self.struck(old, fault):
             if fails_over:
@@ -175,7 +179,8 @@ class Campaign:
 
     def fail_over(self) -> int:
         """Fail over as an operator who can reach only the replica region and the witness."""
-        settings, to = self.pair.settings, self.pair.follower
+        settings = self.pair.settings
+        to = self.pair.follower
         with open_probes(settings, POLICY) as places:
             failover = open_failover(settings, POLICY, to, lambda _: None, self.life)
             failover = replace(failover, status=lambda _: poll_regions(POLICY, {to: places[to]}, datetime.now(UTC)))
@@ -183,7 +188,8 @@ class Campaign:
             return run_switch(settings, failover, plan, "the campaign", plan.phrase).epoch
 
     def judge_failover(self, here: Writer, there: Writer, epoch: int, is_synchronous: bool) -> None:
-        old, new = self.pair.stacks[self.pair.leader], self.pair.stacks[self.pair.follower]
+        old = self.pair.stacks[self.pair.leader]
+        new = self.pair.stacks[self.pair.follower]
         if self.pair.leader == EAST:
             with pytest.raises(errors.HeldError, match="has replaced it"):
                 require_primary(old, self.pair.env)
@@ -191,7 +197,8 @@ class Campaign:
         here.stopping.set()
         self.counts["lost"] += len(there.lost_in(new))
         self.pair.turn()
-        missed, opened_at = len(here.lost_in(new)), min(there.journal.values())
+        missed = len(here.lost_in(new))
+        opened_at = min(there.journal.values())
         kept = old.directory / f"postgres.before-epoch-{epoch}"
         reported = sum(
             one.inserted for one in count_lost_rows(PgTools(find_postgres_bin()), kept, [new.settings().hot_pg_url])
@@ -228,9 +235,11 @@ def main() -> int:
     with open_campaign(arguments.seed) as campaign:
         for number in range(arguments.events // 2):
             fault = campaign.dice.choice(FAULTS)
-            is_synchronous, fails_over = fault == PAUSE or campaign.dice.random() < 0.3, campaign.dice.random() < 0.5
+            is_synchronous = fault == PAUSE or campaign.dice.random() < 0.3
+            fails_over = campaign.dice.random() < 0.5
             if number < 2:  # a failover in each commit mode, so that the shortest campaign checks every invariant
-                is_synchronous, fails_over = number == 0, True
+                is_synchronous = number == 0
+                fails_over = True
                 fault = CUT if fault == PAUSE and not is_synchronous else fault
             campaign.play(fault, is_synchronous=is_synchronous, fails_over=fails_over)
             print(f"{fault}{', failover' * fails_over}: {dict(campaign.counts)}", flush=True)

@@ -38,7 +38,8 @@ class AlternatingRegions:
     """`leader` takes writes, and `follower` has copies; both are names of `stacks`."""
 
     def __init__(self, directory: Path, east: Stack, services: Collection[str]) -> None:
-        self.env, file = directory / ".env", directory / "policies.yaml"
+        self.env = directory / ".env"
+        file = directory / "policies.yaml"
         file.write_text(f"{RULES}\nregions: {{primary: {EAST}, backups: [{WEST}], witness: {POLICY.witness}}}\n")
         east.write_env(self.env, {"TIERING_REGIONS_DIR": str(directory), "TIERING_POLICIES": str(file)})
         execute(east, "CREATE TABLE public.orders (n int PRIMARY KEY)")
@@ -48,7 +49,8 @@ class AlternatingRegions:
         ):
             start_embedded_regions(east, POLICY, self.env)
         self.stacks = {EAST: east, WEST: Stack(east.directory / REGIONS / WEST, services)}
-        self.leader, self.follower = EAST, WEST
+        self.leader = EAST
+        self.follower = WEST
         self._await_copies()
 
     def turn(self) -> None:
@@ -93,7 +95,8 @@ class Rows:
     """Orders in one region's PostgreSQL."""
 
     def __init__(self, stack: Stack) -> None:
-        self.url, self.connection = stack.postgres.url("trading"), None
+        self.url = stack.postgres.url("trading")
+        self.connection = None
         self.unanswered = set[int]()
         """Sent, and neither acknowledged nor refused: they may have been committed."""
 
@@ -132,7 +135,8 @@ class Documents:
 
     def __init__(self, stack: Stack) -> None:
         client = MongoClient(stack.mongo.url("admin"), serverSelectionTimeoutMS=2000)
-        self.orders, self.close = client["trading"]["orders"], client.close
+        self.orders = client["trading"]["orders"]
+        self.close = client.close
 
     def write(self, number: int) -> None:
         self.orders.insert_one({"_id": number})
@@ -164,14 +168,17 @@ class Writer(threading.Thread):
 
     def __init__(self, store: Rows | Documents | Keys, pause_seconds: float = 0.01) -> None:
         super().__init__(daemon=True)
-        self.store, self.journal, self.stopping = store, dict[int, float](), threading.Event()
+        self.store = store
+        self.journal = dict[int, float]()
+        self.stopping = threading.Event()
         self.pause_seconds = pause_seconds
         self.start()
 
     def run(self) -> None:
         with closing(self.store):
             while not self.stopping.wait(self.pause_seconds):
-                number, sent_at = next(_numbers), time.monotonic()
+                number = next(_numbers)
+                sent_at = time.monotonic()
                 with suppress(psycopg2.Error, PyMongoError, RedisError, RedisClusterException):
                     self.store.write(number)
                     self.journal[number] = sent_at

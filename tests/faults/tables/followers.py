@@ -204,7 +204,8 @@ class FollowedFaultTarget:
 
     def _compare_subscriber(self, verdict: Verdict) -> None:
         """The subscriber keeps what it got: every bar that ever was, as it was written last."""
-        name, copy = self.followers.name, self.followers.copy_url
+        name = self.followers.name
+        copy = self.followers.copy_url
         ((end,),) = ask(self.followers.hot_url, "SELECT pg_current_wal_flush_lsn()::text")
 
         def has_everything() -> bool:

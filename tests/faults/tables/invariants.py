@@ -42,7 +42,8 @@ class Inspector:
 
     def look(self) -> Verdict:
         """Read every row that a reader sees now, and compare with the writes acknowledged before."""
-        ground, verdict = self.ground, Verdict()
+        ground = self.ground
+        verdict = Verdict()
         ground.journal.refresh()
         promised = dict(ground.journal.acknowledged)
         for attempt in range(3):
@@ -59,7 +60,8 @@ class Inspector:
 
     def _read(self, verdict: Verdict) -> tuple[dict[Key, tuple[Any, ...]], set[datetime]]:
         """Hot first, then warm, ledger and cold in one snapshot: a row under way is seen twice, never missed."""
-        stores, shape = self.ground.stores, self.shape
+        stores = self.ground.stores
+        shape = self.shape
         select = f"SELECT {shape.selected} FROM live.{shape.dataset}"
         layers: list[Rows] = []
         if not stores.is_one_database:
@@ -87,7 +89,8 @@ class Inspector:
         expired: set[datetime],
         verdict: Verdict,
     ) -> None:
-        tried, version_of = self.ground.journal.tried, self.shape.version_of
+        tried = self.ground.journal.tried
+        version_of = self.shape.version_of
         for key, version in promised.items():
             day = datetime.fromtimestamp(key[1] // 86400 * 86400, UTC)
             if day in expired:
@@ -161,7 +164,8 @@ class Inspector:
             verdict.broken += [f"{late} rows still late"] if late else []
 
     def _compare_catalogs(self, verdict: Verdict) -> None:
-        stores, name = self.ground.stores, self.ground.dataset.name
+        stores = self.ground.stores
+        name = self.ground.dataset.name
         units = {unit.location: unit for unit in stores.ledger.units(name) if unit.tier == "cold"}
         said = set(units)
         listed = {stores.location(found.key): found.storage_class for found in stores.objects.list("lake/")}

@@ -66,13 +66,15 @@ def _details(version: int) -> str:
 
 
 def _activity(key: Key, version: int) -> Row:
-    who, what = key[0], f"view {version}"
+    who = key[0]
+    what = f"view {version}"
     session = None if version % 3 else f"s{version}"
     return who, _uuid(key), _at(key), what, f"S{version % 11}", _details(version), f"10.0.0.{version % 250}/32", session
 
 
 def _event(key: Key, version: int) -> Row:
-    who, actor = None if version % 5 == 0 else f"u{version}", key[0]
+    who = None if version % 5 == 0 else f"u{version}"
+    actor = key[0]
     failure = None if version % 2 else f"broke {version}"
     said = ("login", f"try {version}", _details(version), failure is None, failure, version)
     return _uuid(key), _at(key), who, actor, *said, f"fe80::{version % 9000 + 1:x}/128", f"agent/{version}"

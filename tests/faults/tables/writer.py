@@ -48,7 +48,8 @@ def connect(url: str) -> Connection:
 def write(orders: dict[str, Any], log: TextIO, errors: TextIO) -> None:
     dice = random.Random(orders["seed"])
     connection: Connection | None = None
-    version, shape = orders["number"], SHAPES[orders["dataset"]]
+    version = orders["number"]
+    shape = SHAPES[orders["dataset"]]
     statement = shape.insert.format("(" + ", ".join(["%s"] * len(shape.columns)) + ")")
     for key in keys(orders, dice):
         if stopping:

@@ -35,7 +35,9 @@ from tiering.settings import Settings, load_settings
 
 pytestmark = pytest.mark.slow
 
-EAST, WEST, WITNESS = "us-east-1", "us-west-2", "eu-west-1"
+EAST = "us-east-1"
+WEST = "us-west-2"
+WITNESS = "eu-west-1"
 REGIONS = f"regions: {{primary: {EAST}, backups: [{WEST}], witness: {WITNESS}}}"
 
 

@@ -132,7 +132,9 @@ def test_text_into_a_collection(site):
 
 @pytest.mark.slow
 def test_documents_are_typed_and_compared_with_every_tier(site):
-    header, old, new = "_id,at,counts.likes,seen", days_ago(400), days_ago(0)
+    header = "_id,at,counts.likes,seen"
+    old = days_ago(400)
+    new = days_ago(0)
     site.write(header, f"a,{old},1,true", f"b,{new},2,perhaps")
     assert "line 3: seen 'perhaps'" in site.refusal("--dataset events")
     site.write(header, f"a,{old},1,true", f"a,{new},2,")

@@ -75,7 +75,8 @@ def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp
 
 
 def test_partition_creation_reports_progress(world: InstalledTable, tmp_path: Path) -> None:
-    path, reported = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
+    path = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03"))
+    reported = []
     ready = validate_file(path, describe_target(world.stores, "market_bars"), ColumnOptions({}), Notation())
     for _ in range(2):
         load(world.stores, ready, on_partition=reported.append)

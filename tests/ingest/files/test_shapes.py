@@ -34,7 +34,8 @@ def chance():
 
 def walk(chance, count):
     """Draw bars, each of which opens near the previous close."""
-    bars, close = [], 50_000
+    bars = []
+    close = 50_000
     for day in range(count):
         opened = close + chance.randrange(-20, 21)
         close = opened + chance.choice([-1, 1]) * chance.randrange(100, 300)

@@ -127,7 +127,8 @@ def test_century_is_decided_by_the_whole_file(times):
 def test_times_as_numbers_are_read_right_or_refused(chance):
     read_right = 0
     for _ in range(300):
-        width, step = chance.choice([4, 6, 9]), chance.choice([1, 5, 30, 60])
+        width = chance.choice([4, 6, 9])
+        step = chance.choice([1, 5, 30, 60])
         first = chance.choice([0, chance.randrange(0, 1440, step)])
         minutes = [(first + n * step) % 1440 for n in range(chance.randrange(2, 30))]
         numbers = [str(int(f"{minute // 60:02}{minute % 60:02}00000"[:width])) for minute in minutes]
@@ -188,7 +189,8 @@ def test_repeated_hour_follows_the_order_of_each_series(tmp_path, chance, rounds
         "Australia/Lord_Howe": datetime(2024, 4, 6, 15, tzinfo=UTC),  # by half an hour
     }
     for _ in range(rounds):
-        (zone, change), step = chance.choice(list(changes.items())), chance.choice([5, 15, 30])
+        (zone, change) = chance.choice(list(changes.items()))
+        step = chance.choice([5, 15, 30])
         bars = [
             (symbol, change + timedelta(minutes=minute))
             for symbol in "ABC"

@@ -40,7 +40,9 @@ def test_batches_are_bounded_in_bytes(tmp_path, form, sizes):
     path = tmp_path / f"reports.{form}"
     WRITERS[form](pa.table({"ts": ["2024-03-04"] * len(bodies), "body": bodies}), path)
     (table,) = validate_file(path, TARGET, ColumnOptions({}), Notation())
-    row_count, before, bytes_max = 0, pa.total_allocated_bytes(), BATCH_BYTES + max(map(len, bodies))
+    row_count = 0
+    before = pa.total_allocated_bytes()
+    bytes_max = BATCH_BYTES + max(map(len, bodies))
     for batch in table.reader.batches(ParseProblems()):
         assert batch.nbytes < 1.1 * bytes_max
         assert pa.total_allocated_bytes() - before < 6 * bytes_max

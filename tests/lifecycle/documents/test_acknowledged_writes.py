@@ -177,7 +177,8 @@ def test_writes_between_the_comparison_and_the_removal_stay(application: Applica
 @pytest.mark.parametrize("application", ["replica set", "standalone"], indirect=True)
 def test_interrupted_removal_tells_its_own_deletes_from_the_applications(application: Application) -> None:
     move_id, ids = application.begin_move("hot to warm", 620)
-    world, proxy = application.world, application.proxy
+    world = application.world
+    proxy = application.proxy
     application.commit_and_stop(move_id)
     is_cut = threading.Event()
     with ExitStack() as outage:

@@ -33,7 +33,8 @@ BROKEN = {
 
 @pytest.mark.parametrize(("suite", "name"), BROKEN)
 def test_sql_and_arrow_evaluate_shipped_numeric_rules_alike(settings: Settings, suite: str, name: str) -> None:
-    of, column = dataset(suite=suite), Column(name, "double precision", Kind.FLOAT8)
+    of = dataset(suite=suite)
+    column = Column(name, "double precision", Kind.FLOAT8)
     (expectation,) = [one for one in load_suite(of).expectations if one.columns == (name,)]
     check = compile_expectation(expectation, {name: column})
     assert check

@@ -28,7 +28,9 @@ sweep: {undo_window: 1d, grace: 1d}
 datasets:
   posts: {class: web, collection: posts, time_column: at, unit: 1mo, fields: {author: text, views: long}, key: [_id]}
 """
-COLD, WARM, HOT = 0, 10, 20
+COLD = 0
+WARM = 10
+HOT = 20
 """The first of the three `_id`s in each tier."""
 TIMES = {COLD: days_ago(600), WARM: days_ago(200), HOT: NOW}
 REMEDY = "tiering conflicts posts"

@@ -145,7 +145,8 @@ def test_next_run_retires_the_source_after_a_crash(world: InstalledCollection) -
 def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_window(
     world: InstalledCollection,
 ) -> None:
-    old, older = world.news(days_ago(5 * 365 + 10), 50), world.news(days_ago(5 * 365 + 11), 50)
+    old = world.news(days_ago(5 * 365 + 10), 50)
+    older = world.news(days_ago(5 * 365 + 11), 50)
     world.insert([*old, *older])
     world.run(Transition.HOT_TO_WARM)
     world.stores.ledger.place_hold("news", days_ago(5 * 365 + 11), "lawsuit", "counsel")

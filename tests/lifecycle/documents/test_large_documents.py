@@ -19,7 +19,8 @@ web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}
 datasets:
   pages: {class: web, collection: pages, time_column: at, key: [_id], unit: 1mo, fields: {who: text}, subject: who}
 """
-OLD, LARGEST = days_ago(600), 30_011
+OLD = days_ago(600)
+LARGEST = 30_011
 
 
 def page(number, size=100):

@@ -46,7 +46,8 @@ def writing(work: MoveContext) -> Callable[[RawBatch], RawBatch]:
 
 
 def test_source_is_prefetched_by_exactly_one_batch() -> None:
-    taken, third = [], threading.Event()
+    taken = []
+    third = threading.Event()
 
     def source() -> Iterator[RawBatch]:
         for number in range(4):
@@ -74,7 +75,8 @@ def test_two_sources_are_read_concurrently_and_completely() -> None:
 
 
 def test_lanes_run_concurrently_keep_the_order_and_stop_after_an_error() -> None:
-    together, started = threading.Barrier(3, timeout=60), []
+    together = threading.Barrier(3, timeout=60)
+    started = []
 
     def process(number: int) -> int:
         started.append(number)

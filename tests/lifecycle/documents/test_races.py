@@ -131,7 +131,8 @@ class Stalled:
     """A collection whose reader is overtaken by other runs after the first batch."""
 
     def __init__(self, inner: Any, meanwhile: Any) -> None:
-        self._inner, self._meanwhile = inner, meanwhile
+        self._inner = inner
+        self._meanwhile = meanwhile
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
@@ -185,7 +186,8 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
 
 
 def test_document_that_left_for_another_unit_does_not_block_the_first(world: InstalledCollection) -> None:
-    here, there = world.news(days_ago(20), 3), world.news(days_ago(19), 3)
+    here = world.news(days_ago(20), 3)
+    there = world.news(days_ago(19), 3)
     world.insert([*here, *there])
     first, second = world.begin(Transition.HOT_TO_WARM)
     for step in STEPS[:3]:
@@ -203,8 +205,10 @@ def test_document_that_left_for_another_unit_does_not_block_the_first(world: Ins
 @pytest.mark.slow
 def test_document_that_moved_to_another_unit_is_visible_only_there(world: InstalledCollection) -> None:
     """The old version goes cold while the new one is hot. In the end both are cold, and lake readers see one."""
-    first, second = world.news(days_ago(300), 40), world.news(days_ago(290), 10)
-    moved, alone = first[3], world.news(days_ago(310), 1)[0]
+    first = world.news(days_ago(300), 40)
+    second = world.news(days_ago(290), 10)
+    moved = first[3]
+    alone = world.news(days_ago(310), 1)[0]
     world.insert([*first, *second, alone])
     world.run(Transition.HOT_TO_WARM)
     for article in (moved, alone):  # the date is corrected by a new write while the old version is warm

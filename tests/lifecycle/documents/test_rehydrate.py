@@ -29,7 +29,8 @@ from tiering.stores.warm.rehydrate import list_copies
 
 pytestmark = pytest.mark.slow
 
-OLD, OLDER = 300, 301
+OLD = 300
+OLDER = 301
 WEEK: Span = parse_span("7d")
 
 
@@ -83,8 +84,10 @@ def test_rehydrated_documents_are_unchanged_and_not_duplicated(world: InstalledC
     assert [brought.state for brought in bring(world)] == ["copied", "copied"]
     assert set(there(world).values()) == {60}
     assert set(there(world)) == recorded(world)
-    place, field = world.stores.warm_documents, time_field(world.dataset)
-    begin, end = days_ago(OLDER), days_ago(OLD - 1)
+    place = world.stores.warm_documents
+    field = time_field(world.dataset)
+    begin = days_ago(OLDER)
+    end = days_ago(OLD - 1)
     found = [bytes(d) for name in recorded(world) for b in place.read(name, field, begin, end) for d in b.documents()]
     assert sorted(found) == sorted(row for rows in seen.values() for row in rows)
     assert world.seen() == seen, "a read copy does not duplicate documents"
@@ -112,7 +115,8 @@ def test_manually_dropped_read_copy_is_recreated(world: InstalledCollection) -> 
 
 def test_damaged_object_leaves_no_read_copy(world: InstalledCollection) -> None:
     [record, _] = world.stores.ledger.units("news")
-    client, key = world.stores.objects._client, world.stores.key(record.location)
+    client = world.stores.objects._client
+    key = world.stores.key(record.location)
     body = bytearray(client.get_object(Bucket=world.stores.lake_bucket, Key=key)["Body"].read())
     body[len(body) // 2] ^= 1
     damaged = client.put_object(Bucket=world.stores.lake_bucket, Key=key, Body=bytes(body))

@@ -156,7 +156,8 @@ def test_values_that_mongod_rejects_survive_a_lake_file(
     bodies = torture(KEPT | RAW_ONLY, AT_MS)
     rows, untyped = to_lake_batch(RawBatch.from_bytes(b"".join(bodies)), world.dataset)
     assert untyped, "some values match no declared type"
-    columns, file = document_columns(world.dataset), tmp_path / "torture.parquet"
+    columns = document_columns(world.dataset)
+    file = tmp_path / "torture.parquet"
     written = write_parquet([rows], columns, world.dataset.sort or world.dataset.key, file)
     assert written.row_count == len(bodies)
     back = [body for batch in read_parquet_batches(file, columns) for body in as_raw_batch(batch["_raw"]).documents()]

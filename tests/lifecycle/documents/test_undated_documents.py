@@ -16,7 +16,8 @@ from tiering.errors import PolicyError
 
 EASY = Budgets(hot=5.0, warm=10.0, cold=60.0, write=10.0)
 SHANGHAI = timezone(timedelta(hours=8))
-NEWS, POSTS = "    suite: news\n", "    suite: social_posts\n"
+NEWS = "    suite: news\n"
+POSTS = "    suite: social_posts\n"
 WRITERS = {
     "epoch_seconds": datetime.timestamp,
     "epoch_millis": lambda at: int(at.timestamp() * 1000),
@@ -129,7 +130,8 @@ def test_declared_times_move_return_and_expire_with_their_bytes_unchanged(site, 
 
 @pytest.mark.slow
 def test_a_format_can_be_declared_late_but_not_withdrawn_from_moved_documents(site):
-    cold, warm = days_ago(400), days_ago(40)
+    cold = days_ago(400)
+    warm = days_ago(40)
     add(site, new=NOW, cold=cold, warm=warm, cold_text=cold.isoformat(), local=f"{warm:%F %R}")
     declare(site, ["time_format: epoch_millis"])  # dates none of them, so it can still be changed
     site.move("news", "hot-to-warm", "warm-to-cold")
@@ -207,7 +209,8 @@ def test_the_client_reads_hours_and_invalidates_days_by_declared_times(site):
     formats = [(key, key + "    time_format: epoch_millis\n") for key in (NEWS, "    suite: social_sentiment\n")]
     site.set_policy(*formats)
     at = days_ago(2).replace(hour=3)
-    millis, day = WRITERS["epoch_millis"](at + timedelta(minutes=5)), NEWS_OF_DAY.key("600519", f"{at:%F}")
+    millis = WRITERS["epoch_millis"](at + timedelta(minutes=5))
+    day = NEWS_OF_DAY.key("600519", f"{at:%F}")
     with site.entered(), open_sync_access(budgets=EASY) as access:
         access.write("social_sentiment", [{"_id": 1, "symbol": "600519", "ts": millis, "score": 0.5}])
         assert [(one["hour"], one["score"]) for one in access.sentiment_by_hour(["600519"], at, NOW)] == [(at, 0.5)]

@@ -17,7 +17,8 @@ from tiering.model import Span, State, Tier, Transition
 from tiering.query.api import query
 from tiering.stores.ledger.move_details import MoveDetails
 
-DAY, LATER = days_ago(300), NOW + timedelta(days=30)
+DAY = days_ago(300)
+LATER = NOW + timedelta(days=30)
 slow = pytest.mark.slow
 
 

@@ -87,7 +87,8 @@ def test_partitions_of_local_months_go_to_the_lake_and_back(owner, kind):
     owner.create(kind, **UNTIL_JANUARY)
     owner.own("""CREATE INDEX by_who ON "P2025-01" (who) WHERE n > 1; GRANT SELECT ON "P2025-01" TO PUBLIC;
                  ALTER TABLE "P2025-01" ADD UNIQUE (id), ADD CONSTRAINT own FOREIGN KEY (page) REFERENCES pages""")
-    before, january = owner.partitions(), owner.own(JANUARY)
+    before = owner.partitions()
+    january = owner.own(JANUARY)
     owner.ok("install")
     owner.ok("run", "hot-to-warm", "--at", NOW)
     assert owner.partitions() == before

@@ -37,7 +37,8 @@ def test_changed_row_is_reported_first(contents: list[str], data: st.DataObject)
 def test_swapped_rows_are_detected(contents: list[str], data: st.DataObject) -> None:
     links = chain(*contents)
     at = data.draw(st.integers(0, len(links) - 2))
-    one, two = links[at], links[at + 1]
+    one = links[at]
+    two = links[at + 1]
     links[at], links[at + 1] = replace(one, content=two.content), replace(two, content=one.content)
     assert next(find_breaks(links, [])).subject == f"audit row {101 + at}"
 

@@ -13,7 +13,8 @@ from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.model import State, Tier, Transition
 
 NOW = datetime(2026, 6, 20, 12, tzinfo=UTC)
-BARS, DAY = dataset(), unit("2020-01-02")
+BARS = dataset()
+DAY = unit("2020-01-02")
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,7 @@ def test_compacted_file_is_named_by_its_range_and_hash() -> None:
 
 def test_files_without_a_default_are_rewritten_alone_or_again() -> None:
     parts = days(3)
-    first, together = parts[0].location, [[part.location for part in parts]]
+    first = parts[0].location
+    together = [[part.location for part in parts]]
     assert [group.parts for group in plan_groups(parts, "month", [], {first}, small_bytes=1)] == [(parts[0],)]
     assert [len(group.parts) for group in plan_groups(parts, "month", together, {first})] == [3]

@@ -15,7 +15,8 @@ from tiering.lifecycle.plan.expiry import (
 from tiering.model import Policy, Unit
 from tiering.policy.spans import parse_span
 
-NOW, WEEKS = datetime(2026, 6, 15, tzinfo=UTC), timedelta(weeks=2)
+NOW = datetime(2026, 6, 15, tzinfo=UTC)
+WEEKS = timedelta(weeks=2)
 
 
 def runs(*units, every=1.0):

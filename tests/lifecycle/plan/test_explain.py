@@ -91,7 +91,8 @@ def pin(days: int, step: Transition, until: datetime, begin: datetime | None = N
 
 
 def test_pin_shifts_the_date_and_is_reported() -> None:
-    home, week = residence("2026-06-23"), NOW + timedelta(days=7)
+    home = residence("2026-06-23")
+    week = NOW + timedelta(days=7)
     pins = index_active_pins([pin(3, Transition.HOT_TO_WARM, week)], Placement(), NOW)
     (stay,) = plan_moves(BARS, [home], NOW, NOW, pins=pins).stays
     assert [(reason.code, reason.until) for reason in stay.reasons] == [

@@ -69,7 +69,8 @@ def test_stay_has_a_reason_and_a_date(day: str, home: dict[str, object], code: s
 
 def test_age_counts_from_the_end_of_the_unit() -> None:
     home = residence("2026-06-23")
-    early, exact = datetime(2026, 6, 30, 23, 59, tzinfo=UTC), datetime(2026, 7, 1, tzinfo=UTC)
+    early = datetime(2026, 6, 30, 23, 59, tzinfo=UTC)
+    exact = datetime(2026, 7, 1, tzinfo=UTC)
     assert isinstance(plan_one(home, early, early), Stay)
     assert isinstance(plan_one(home, exact, exact), Move)
 
@@ -240,7 +241,8 @@ def test_repeated_planning_at_one_instant_converges(ledger: tuple[Dataset, list[
     of, homes = ledger
     rounds = 0
     while (plan := plan_moves(of, homes, now, now)).moves:
-        before, homes = far_along(homes), apply(plan, homes)
+        before = far_along(homes)
+        homes = apply(plan, homes)
         assert all(far_along(homes)[name] >= place for name, place in before.items())
         rounds += 1
         assert rounds <= 6, "the longest path is open move, hot-to-warm, merge, compress or cold, expire"

@@ -50,7 +50,8 @@ from tiering.policy.spans import LATEST, add_span, due_time, subtract_span
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
 LONG_AGO = NOW - timedelta(days=30)
-HOT, COLD = Transition.HOT_TO_WARM, Transition.WARM_TO_COLD
+HOT = Transition.HOT_TO_WARM
+COLD = Transition.WARM_TO_COLD
 UNIT = builders.unit("2026-06-25")
 DAY = timedelta(days=1)
 
@@ -248,7 +249,8 @@ def test_hot_symbols_are_listed_hottest_first() -> None:
 
 
 def test_pin_is_renewed_before_it_expires_without_changing_a_date() -> None:
-    heat, homes = Heat(LONG_AGO, 500, {UNIT.begin: 500}), [builders.residence(UNIT)]
+    heat = Heat(LONG_AGO, 500, {UNIT.begin: 500})
+    homes = [builders.residence(UNIT)]
     (first,) = place(heat, homes).changes
     assert first.pin
     hours = [timedelta(hours=hour) for hour in range(1, 30)]
@@ -307,7 +309,8 @@ def test_bounds_retention_and_order_hold_for_any_pin(
             # February can be shorter than a fraction of a month counted in days, so the original age is in bounds.
             assert min(at(earliest), at(age)) <= at(moved) <= max(at(latest), at(age))
     if policy.hot_to_warm and found.hot_to_warm and share:
-        was_at, is_at = due_time(unit.end, policy.hot_to_warm), due_time(unit.end, found.hot_to_warm)
+        was_at = due_time(unit.end, policy.hot_to_warm)
+        is_at = due_time(unit.end, found.hot_to_warm)
         assert (
             is_at >= min(was_at, due_time(unit.end, policy.retention or Span(months=9999)))
             if hot > 0
@@ -361,7 +364,9 @@ def test_a_noisy_trace_changes_a_date_at_most_once_per_residency(
     dataset = builders.dataset(importance=importance)
     begin = builders.unit("2025-03-01").begin if by_unit else None
     home = builders.residence(builders.unit("2025-03-01"), Tier.WARM)
-    now, stored, log = NOW, {}, [(NOW, 0)]
+    now = NOW
+    stored = {}
+    log = [(NOW, 0)]
     for hours, rate in trace:
         now += timedelta(hours=hours)
         if (standing := stored.get(begin)) and standing.until <= now and log[-1][1]:

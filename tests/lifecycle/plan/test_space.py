@@ -21,7 +21,8 @@ def parse(sweep):
 
 
 def test_sizes_are_exact_and_void_no_saved_plan():
-    rng, default = random.Random(choose_seed()), parse("")
+    rng = random.Random(choose_seed())
+    default = parse("")
     assert default.budget.disk_bytes is None
     for unit, factor in (("kB", 10**3), ("MB", 10**6), (" GiB", 2**30), ("TB", 10**12)) * 5:
         tenths = rng.randrange(1, 10**6)

@@ -12,7 +12,9 @@ from tiering.lifecycle.plan import storage_class as storage
 from tiering.model import Span, StorageClass, Tier
 from tiering.policy.spans import add_span, subtract_span
 
-IA, IR, DEEP = StorageClass.STANDARD_IA, StorageClass.GLACIER_IR, StorageClass.DEEP_ARCHIVE
+IA = StorageClass.STANDARD_IA
+IR = StorageClass.GLACIER_IR
+DEEP = StorageClass.DEEP_ARCHIVE
 LADDER = ((IA, Span(months=1)), (IR, Span(months=6)), (DEEP, Span(months=24)))
 END = datetime(2024, 1, 1, tzinfo=UTC)
 

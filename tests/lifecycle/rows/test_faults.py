@@ -58,7 +58,8 @@ def test_acknowledged_triggers_and_publications_let_rows_move(open_shop):
 @slow
 def test_a_role_needs_four_rights_and_every_row_but_not_ownership(open_shop, caplog):
     shop = open_shop(PARENT_AND_CHILD)
-    role, url = f"mover_{secrets.token_hex(4)}", urlsplit(shop.setting("hot_pg_url"))
+    role = f"mover_{secrets.token_hex(4)}"
+    url = urlsplit(shop.setting("hot_pg_url"))
     shop.sql(f"""CREATE ROLE {role} LOGIN PASSWORD 'secret'; GRANT CREATE ON DATABASE {url.path[1:]} TO {role};
                  DROP SCHEMA hot, warm, live, tiering, tiering_stage, tier_trash CASCADE;
                  GRANT USAGE ON SCHEMA "Shop" TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA "Shop" TO {role};

@@ -53,7 +53,8 @@ def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(open_shop):
     shop = open_shop(EVENTS)
     shop.both(BACKLOG)
     limit(shop, "disk_budget: 2MB")
-    plan, first_file = shop.ok("plan", "--dataset", "events", "--at", NOW, "--json"), shop.own(FILE)
+    plan = shop.ok("plan", "--dataset", "events", "--at", NOW, "--json")
+    first_file = shop.own(FILE)
     first = run(shop)
     assert waiting(plan) == waiting(first) == (0, 1)
     assert "sweep.disk_budget" in first.err

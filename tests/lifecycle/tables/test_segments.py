@@ -44,7 +44,8 @@ def test_arrays_give_the_rows_of_the_plain_table(fresh_settings, series, copies)
         f"""CREATE TABLE plain AS SELECT timestamptz '2024-01-01Z' + row_number() OVER () * interval '1 s' AS ts,
             {listed} FROM torture, generate_series(1, {copies})""",
     )
-    columns, unit = describe(url, "plain"), Unit("t", days_ago(1), days_ago(0))
+    columns = describe(url, "plain")
+    unit = Unit("t", days_ago(1), days_ago(0))
     dataset = replace(own_policies().dataset("market_bars"), name="t", key=(*series.split(), "ts"))
 
     def read(relation, arrays=None):
@@ -59,7 +60,8 @@ def test_arrays_give_the_rows_of_the_plain_table(fresh_settings, series, copies)
         segments.write_segments(connection, dataset, unit, "plain", "packed", columns)
         assert fetch(connection, "SELECT max(row_count) FROM packed")[0][0] <= segments.SEGMENT_ROWS
         packed = segments.Segments("packed", dataset, columns)
-        expected, unnested = read("plain"), read(packed)
+        expected = read("plain")
+        unnested = read(packed)
         as_arrays = read(packed.stored_relation(columns), segments.array_columns(dataset, columns))
     assert bits(as_arrays) == bits(unnested) == bits(expected)
     assert expected["_exact"].null_count < expected.num_rows == 19 * copies
@@ -139,7 +141,8 @@ CHANGES = [
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_wrong_segments_are_not_committed(world, change):
-    rows, move = world.rows(), run_until_copied(world, Transition.COMPRESS, EARLIER)
+    rows = world.rows()
+    move = run_until_copied(world, Transition.COMPRESS, EARLIER)
     tamper(world, move.target, change)
     with pytest.raises(errors.VerificationError):
         lifecycle.run_move(world.stores, move.move_id, world.now, "test")

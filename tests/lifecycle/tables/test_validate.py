@@ -173,9 +173,11 @@ def stored(world: InstalledTable) -> list[str]:
 
 
 def test_check_step_writes_the_object_that_is_committed(world: InstalledTable) -> None:
-    rows, move_id = world.rows(), seal(world)
+    rows = world.rows()
+    move_id = seal(world)
     (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
-    record, report = checked.record, checked.report
+    record = checked.record
+    report = checked.report
     assert report is not None
     assert report.passed
     assert (record.state, record.row_count) == (State.SEALED, 60)
@@ -193,9 +195,11 @@ def test_check_step_writes_the_object_that_is_committed(world: InstalledTable) -
 @pytest.mark.parametrize("change", ["low = high + 1", "low = -low"])
 def test_bad_unit_is_not_uploaded_until_it_is_forced(world: InstalledTable, change: str) -> None:
     spoil(world, change)
-    rows, move_id = world.rows(), seal(world)
+    rows = world.rows()
+    move_id = seal(world)
     (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.CHECK])
-    record, report = checked.record, checked.report
+    record = checked.record
+    report = checked.report
     assert record.state is State.QUARANTINED
     assert report is not None
     assert "symbol=S1" in report.failures[0].samples[0]
@@ -226,7 +230,8 @@ def test_source_change_after_the_check_fails_verification(world: InstalledTable,
 @pytest.mark.slow
 def test_move_checked_without_a_copy_is_resumed(world: InstalledTable) -> None:
     """Earlier versions, whose check step made no copy, left moves in this state."""
-    rows, move_id = world.rows(), seal(world)
+    rows = world.rows()
+    move_id = seal(world)
     with world.stores.warm.transaction("note", "a check") as connection:
         assert execute(
             connection,

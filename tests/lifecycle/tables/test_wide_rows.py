@@ -144,7 +144,8 @@ def test_a_transaction_moves_few_long_rows(fresh_settings, tmp_path):
 
 
 def test_rows_for_pandas_come_in_batches_of_bytes(fresh_settings):
-    url, sizes = fresh_settings.hot_pg_url.get_secret_value(), [0, 4095, 4096, 262_144, *[300_000] * 9]
+    url = fresh_settings.hot_pg_url.get_secret_value()
+    sizes = [0, 4095, 4096, 262_144, *[300_000] * 9]
     run(url, f"CREATE TABLE plain AS SELECT nullif(repeat('x', n), '') AS body FROM unnest(ARRAY{sizes}) n")
     with closing(connect(url)) as connection:
         batches = read_rows(connection, identifier("public.plain"), None, 1000, MIB)

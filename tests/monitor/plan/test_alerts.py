@@ -19,7 +19,8 @@ KEY = ("ConnectionPoolFills", "postgresql/main")
 
 def polls(*values, every=15.0, series=POOL):
     """Evaluate a series of polls (None: no response); return whether an alert fires after each."""
-    states, found = {}, []
+    states = {}
+    found = []
     for number, value in enumerate(values):
         states = evaluate_rules(states, {} if value is None else {series: value}, number * every)
         found.append(any(one.is_firing for one in states.values()))
@@ -81,7 +82,8 @@ def test_remedies_name_their_subject_and_repeat_nothing():
 
 
 def test_notifications_are_grouped_repeated_and_resolved():
-    sent, notices = SentNotifications(), []
+    sent = SentNotifications()
+    notices = []
     states = {}
     other = Series("silence", "redis")
     for number in range(4000):
@@ -103,7 +105,8 @@ def test_notifications_are_grouped_repeated_and_resolved():
 def test_silenced_alert_is_notified_only_after_the_silence():
     states = evaluate_rules({}, {Series("silence", "redis"): 400.0}, 0.0)
     until = 1000.0
-    notification, sent = None, SentNotifications()
+    notification = None
+    sent = SentNotifications()
     for now in range(0, 2000, 15):
         notification, sent = choose_notification(states, sent, {"StoreSilent": until}, float(now))
         if notification:

@@ -27,7 +27,9 @@ from tiering.monitor.plan.data_map import DatasetMap, to_units
 from tiering.monitor.plan.history import PollHistory, quantile_of
 from tiering.monitor.plan.metrics import METRICS, format_metric
 
-NOW, DAY, PG = datetime(2024, 1, 31, tzinfo=UTC), timedelta(days=1), StoreName.POSTGRESQL
+NOW = datetime(2024, 1, 31, tzinfo=UTC)
+DAY = timedelta(days=1)
+PG = StoreName.POSTGRESQL
 POLICY = Policy("class", Span(days=7), Span(months=2), None, Span(months=5))
 DATASET = Dataset("d", POLICY, "postgresql", "postgresql", "ts", ("ts",), Span(days=1))
 PRICES = Prices((("hot", 10.0), ("warm", 4.0), ("STANDARD", 1.0), ("DEEP_ARCHIVE", 0.1)))
@@ -164,7 +166,8 @@ def test_line_is_interrupted_where_nothing_was_reported():
 
 def test_history_drops_the_oldest_polls_and_keeps_gaps():
     history = PollHistory(polls_max=100)
-    one, two = Series("a"), Series("b")
+    one = Series("a")
+    two = Series("b")
     for number in range(250):
         history.add(float(number), {one: float(number)} if number % 2 else {two: 1.0})
     assert len(history) <= 100

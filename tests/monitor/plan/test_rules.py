@@ -17,7 +17,10 @@ from tiering.monitor.plan.rules import write_rules
 
 INFRA = Path(__file__).parents[3] / "infra"
 FILE = INFRA / "prometheus" / "alerts.yaml"
-SEED, HISTORIES, POLLS, EVERY = 20261221, 200, 120, 15
+SEED = 20261221
+HISTORIES = 200
+POLLS = 120
+EVERY = 15
 
 
 def test_rules_file_is_up_to_date():
@@ -39,7 +42,9 @@ def test_dashboard_has_every_metric_once():
 
 def draw(dice, alert):
     """Draw a history that crosses the limit now and then, with gaps; None: no sample."""
-    values, value, gap = [], alert.limit, 0
+    values = []
+    value = alert.limit
+    gap = 0
     for _ in range(POLLS):
         if gap:
             gap -= 1
@@ -59,7 +64,9 @@ def written(values):
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)")
 def test_prometheus_and_the_monitor_agree(tmp_path):
     print(f"seed {SEED}")
-    dice, tests, compared = random.Random(SEED), [], 0
+    dice = random.Random(SEED)
+    tests = []
+    compared = 0
     for _ in range(HISTORIES):
         alert = dice.choice(ALERTS)
         values = draw(dice, alert)
@@ -69,7 +76,9 @@ def test_prometheus_and_the_monitor_agree(tmp_path):
         series = [{"series": f"tiering_{alert.metric}{labels}", "values": written(values)}]
         if alert.traffic:
             series.append({"series": f"tiering_{alert.traffic[0]}", "values": written(traffic)})
-        checks, states, seen_at = [], {}, None
+        checks = []
+        states = {}
+        seen_at = None
         for number, value in enumerate(values):
             now = number * EVERY
             polled = {} if value is None else {Series(alert.metric, of): value}

@@ -12,8 +12,12 @@ NOW = datetime(2024, 1, 31, tzinfo=UTC)
 DAY = timedelta(days=1)
 POLICY = Policy("class", Span(days=7), Span(days=60), None, Span(days=150))
 DATASET = Dataset("d", POLICY, "postgresql", "postgresql", "ts", ("ts",), Span(days=1))
-TO_WARM, TO_COLD, EXPIRE = Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE
-HOT, WARM, COLD = Tier.HOT, Tier.WARM, Tier.COLD
+TO_WARM = Transition.HOT_TO_WARM
+TO_COLD = Transition.WARM_TO_COLD
+EXPIRE = Transition.EXPIRE
+HOT = Tier.HOT
+WARM = Tier.WARM
+COLD = Tier.COLD
 
 
 def unit(age, tier, **facts):

@@ -13,7 +13,8 @@ def day(number):
 def choose(first_day, is_owners_table):
     """Days 1 to 3 have an attached partition, although day 1 has moved and day 2 is sealed."""
     attached = [PartitionRange(f"p{number}", day(number), day(number + 1)) for number in (1, 2, 3)]
-    sealed, moved = [PartitionRange("s2", day(2), day(3))], [Unit("bars", day(1), day(2))]
+    sealed = [PartitionRange("s2", day(2), day(3))]
+    moved = [Unit("bars", day(1), day(2))]
     return choose_partitions(
         attached, sealed, moved, lambda _, end: end > day(first_day), is_owners_table=is_owners_table
     )

@@ -164,7 +164,8 @@ def test_results_keep_their_values_in_every_format(site, tmp_path):
 
 @slow
 def test_the_live_views_are_used_while_the_lake_service_answers(fresh_settings, tmp_path):
-    service, count = SiteLakeService(), "SELECT count(*) FROM events"
+    service = SiteLakeService()
+    count = "SELECT count(*) FROM events"
     settings = service.configure(fresh_settings)
     with ReportingInstallation.open(settings, tmp_path, DASHBOARD, dataset_keys="cold_rows: read") as site:
         assert count_loads(site, count) == (2, 4000)

@@ -10,7 +10,8 @@ from tiering.model.recovery import Incident, Recovery
 from tiering.policy.recovery import RECOVERIES
 from tiering.recovery.plan.destinations import STOP_WRITERS, SourceHealth, SourceStatus, choose_destinations
 
-EMPTY, DOWN = SourceHealth.EMPTY, SourceHealth.UNREACHABLE
+EMPTY = SourceHealth.EMPTY
+DOWN = SourceHealth.UNREACHABLE
 NEW = {f"{store}/main": f"/new/{store}-main" for store in ("postgresql", "application_data", "configuration")}
 POSTGRESQL = {"postgresql/main": "/new/postgresql-main"}
 

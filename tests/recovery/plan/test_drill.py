@@ -150,6 +150,7 @@ def test_corruption_search_prefers_postgresql() -> None:
 
 
 def test_a_backup_is_stale_when_the_next_one_is_overdue() -> None:
-    day, hour = timedelta(days=1), timedelta(hours=1)
+    day = timedelta(days=1)
+    hour = timedelta(hours=1)
     assert drills.overdue_duration(NOON - day, day, NOON, hour) is None
     assert drills.overdue_duration(NOON - day - 3 * hour, day, NOON, hour) == 2 * hour

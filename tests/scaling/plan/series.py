@@ -25,9 +25,12 @@ def violation(seed: int) -> str:
     """Simulate four hours. Return the violated invariant, or an empty string."""
     dice = random.Random(seed)
     policy = random_policy(dice)
-    nodes, changed_at, last = dice.randint(policy.nodes_min, policy.nodes_max), None, Action.STAY
+    nodes = dice.randint(policy.nodes_min, policy.nodes_max)
+    changed_at = None
+    last = Action.STAY
     load = dice.uniform(0, policy.nodes_max)
-    drift, samples = 0.0, list[Sample]()
+    drift = 0.0
+    samples = list[Sample]()
     now = BEGIN
     for _ in range(MINUTES):
         now += MINUTE + timedelta(seconds=dice.uniform(-10, 10))
@@ -52,7 +55,9 @@ def violation(seed: int) -> str:
             return f"seed {seed}: {result} {now - changed_at} after a step {last}"
         if result.action is Action.IN and samples[-1].use * nodes / result.nodes >= policy.scale_out:
             return f"seed {seed}: {result} forces one out again"
-        nodes, changed_at, last = result.nodes, now, result.action
+        nodes = result.nodes
+        changed_at = now
+        last = result.action
     return ""
 
 

@@ -16,7 +16,8 @@ from tiering.policy.scaling import DEFAULTS, parse_scaling
 from tiering.scaling.plan.decide import MINUTE, decide_scaling
 from tiering.scaling.plan.slots import plan_slots
 
-SEED, SERIES = 20261221, 150
+SEED = 20261221
+SERIES = 150
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 REDIS = DEFAULTS[Scaled.REDIS]
 

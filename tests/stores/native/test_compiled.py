@@ -12,7 +12,9 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-PR_CAPBSET_DROP, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH = 24, 1, 2
+PR_CAPBSET_DROP = 24
+CAP_DAC_OVERRIDE = 1
+CAP_DAC_READ_SEARCH = 2
 SOURCE = """
 from tiering.stores.native.compiled import compiled
 
@@ -42,7 +44,8 @@ def run(directory: Path, **more: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(("place", "has_home"), [("beside the source", False), ("NUMBA_CACHE_DIR", True)])
 def test_read_only_cache_is_loaded(tmp_path: Path, place: str, has_home: bool) -> None:
-    code, home = tmp_path / "code", tmp_path / "home"
+    code = tmp_path / "code"
+    home = tmp_path / "home"
     code.mkdir()
     home.mkdir()
     (code / "doubling.py").write_text(SOURCE)

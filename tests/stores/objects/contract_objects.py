@@ -58,7 +58,8 @@ class ObjectStoreContract:
         assert fetched(store, f"{prefix}x") == b"first"
 
     def test_one_concurrent_writer_wins(self, store: ObjectStore, prefix: str) -> None:
-        start, won = threading.Barrier(8), []
+        start = threading.Barrier(8)
+        won = []
 
         def write(number: int) -> None:
             start.wait()
@@ -123,7 +124,8 @@ class ObjectStoreContract:
         put(store, f"{prefix}x", data)
         with store.open(f"{prefix}x") as file:
             for _ in range(30):
-                begin, length = dice.randrange(len(data) + 10), dice.randrange(1, 400_000)
+                begin = dice.randrange(len(data) + 10)
+                length = dice.randrange(1, 400_000)
                 assert file.seek(begin) == begin
                 assert file.read(length) == data[begin : begin + length]
             assert file.seek(-5, io.SEEK_END) == len(data) - 5

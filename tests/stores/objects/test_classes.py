@@ -176,7 +176,8 @@ def test_unreadable_lock_is_not_lost(moto: Moto) -> None:
 
 def test_multipart_copy_is_completed_with_part_checksums(moto: Moto) -> None:
     """For a locked object AWS returns part checksums and requires them on completion; moto does neither."""
-    store, completed = dataclasses.replace(made(on_moto(moto)), whole_copy_max=0, timeout_seconds=31), []
+    store = dataclasses.replace(made(on_moto(moto)), whole_copy_max=0, timeout_seconds=31)
+    completed = []
     events = store._client.meta.events  # the unusual timeout gives this store its own client
     events.register(
         "after-call.s3.UploadPartCopy", lambda parsed, **_: parsed["CopyPartResult"].update(ChecksumSHA256="c2hh")
@@ -227,7 +228,8 @@ def test_duplicate_copy_is_deleted_with_its_source(server: S3Objects) -> None:
     """This happens when the response is lost and the client retries."""
     store = made(server, versioned=True)
     put(store, "x", b"data")
-    etag, head = store.stat("x").etag, store._head("x")
+    etag = store.stat("x").etag
+    head = store._head("x")
     for _ in range(2):
         store._copy_whole("x", head, "STANDARD_IA")
     assert len(list(store.versions("x"))) == 3
@@ -258,7 +260,8 @@ def test_concurrent_overwrite_wins(settings: Settings) -> None:
     store = made(on_seaweed(settings), versioned=True)
     outcomes: list[str] = []
     for number in range(60):
-        key, new = f"k{number}", b"new%d" % number
+        key = f"k{number}"
+        new = b"new%d" % number
         put(store, key, b"old" * 1000)
         etag, start = store.stat(key).etag, threading.Barrier(2)
 

@@ -72,7 +72,8 @@ def test_retry_after_is_seconds_or_a_date():
     [(429, "0", 3, errors.Throttled), (503, "600", 1, errors.Throttled), (501, "0", 1, errors.Unsupported)],
 )
 def test_request_is_repeated_only_as_the_store_says(settings, status, seconds, attempts, family):
-    requests, answer = [], error(status, "Busy", "its own reason", **{"Retry-After": seconds})
+    requests = []
+    answer = error(status, "Busy", "its own reason", **{"Retry-After": seconds})
     with (
         http_proxy(settings.s3_url, lambda request: requests.append(request) or answer) as url,
         pytest.raises(family, match=f"its own reason .Retry-After: {seconds}"),
@@ -95,7 +96,8 @@ def test_endpoint_with_a_path(fresh_settings, tmp_path):
 @pytest.fixture
 def expiring_url(settings, tmp_path, monkeypatch):
     """A store whose keys expire after 12 requests, and a profile that gets a new one after 6."""
-    file, uses = tmp_path / "credentials.json", {}
+    file = tmp_path / "credentials.json"
+    uses = {}
 
     def issue():
         key, expires_at = secrets.token_hex(8), datetime.now(UTC) + timedelta(minutes=9)  # due for renewal at once
@@ -126,7 +128,9 @@ def chain_keys():
 
 @pytest.mark.slow
 def test_one_statement_outlives_its_credentials(settings, expiring_url):
-    bucket, file, count = made(on_seaweed(settings)), io.BytesIO(), 400_000
+    bucket = made(on_seaweed(settings))
+    file = io.BytesIO()
+    count = 400_000
     pq.write_table(pa.table({"n": range(count)}), file, row_group_size=10_000)
     put(bucket, "rows.parquet", file.getvalue())
     files = [bucket.location("rows.parquet"), bucket.location("gone.parquet")]

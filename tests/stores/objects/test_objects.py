@@ -130,7 +130,8 @@ ANSWER_500 = {"answer": http_answer("500 Internal Server Error", "InternalError"
 def test_broken_upload_leaves_nothing_and_can_be_retried(
     bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy, fault: dict[str, int], size: int
 ) -> None:
-    key, data = f"{uuid.uuid4().hex}/x", random.Random(1).randbytes(size)
+    key = f"{uuid.uuid4().hex}/x"
+    data = random.Random(1).randbytes(size)
     with proxy.fault(Fault("up", **fault)) as happened, pytest.raises(errors.StoreUnavailable, match=key) as caught:
         put(shaky, key, data)
     assert happened.struck
@@ -147,7 +148,8 @@ def test_broken_upload_leaves_nothing_and_can_be_retried(
 def test_broken_download_raises_and_can_be_retried(
     bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy, fault: dict[str, int]
 ) -> None:
-    key, data = f"{uuid.uuid4().hex}/x", random.Random(2).randbytes(8_000_000)
+    key = f"{uuid.uuid4().hex}/x"
+    data = random.Random(2).randbytes(8_000_000)
     direction = "down" if fault is CUT else "up"
     put(bucket, key, data)
     with proxy.fault(Fault(direction, **fault)), pytest.raises(errors.StoreUnavailable, match=key):
@@ -161,7 +163,8 @@ def test_broken_download_raises_and_can_be_retried(
 
 
 def test_one_broken_response_is_retried(bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy) -> None:
-    key, data = f"{uuid.uuid4().hex}/x", random.Random(3).randbytes(8_000_000)
+    key = f"{uuid.uuid4().hex}/x"
+    data = random.Random(3).randbytes(8_000_000)
     put(bucket, key, data)
     with proxy.fault(Fault("down", after_bytes=3_000_000, times=1)) as happened:
         assert fetched(shaky, key) == data
@@ -294,7 +297,8 @@ def test_listing_matches_botocore_with_fewer_calls(bucket: S3Objects) -> None:
     prefix = uuid.uuid4().hex
     for name in ("a b", "a+b", "a%2Fb", "a%252Fb", "<Contents>&amp;", "行情/é", *map(str, range(60))):
         put(bucket, f"{prefix}/{name}", name.encode())
-    key, secret = bucket.access_key.get_secret_value(), bucket.secret_key.get_secret_value()
+    key = bucket.access_key.get_secret_value()
+    secret = bucket.secret_key.get_secret_value()
     plain = botocore.session.get_session().create_client(
         "s3", bucket.region, endpoint_url=bucket.endpoint_url, aws_access_key_id=key, aws_secret_access_key=secret
     )

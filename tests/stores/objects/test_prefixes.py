@@ -33,7 +33,9 @@ class TestUnderPrefix(ObjectStoreContract):
 
 
 def test_neighbours_are_neither_seen_nor_changed(company):
-    ours, neighbours, keys = inside(company, "data"), ["a", "data2/a"], ["a", "b +%2F 行", "data/a"]
+    ours = inside(company, "data")
+    neighbours = ["a", "data2/a"]
+    keys = ["a", "b +%2F 行", "data/a"]
     for key in neighbours:
         put(company, key, b"theirs")
     for key in keys:
@@ -69,7 +71,8 @@ def test_folder_objects_uploads_and_configuration_of_a_shared_bucket_stay(settin
 
 @pytest.mark.slow
 def test_two_installations_share_a_bucket(fresh_settings, fresh_two_database_settings, company, tmp_path):
-    root, requests = f"{company.bucket}/shared", []
+    root = f"{company.bucket}/shared"
+    requests = []
     first = Tutorial(fresh_settings, tmp_path / "first", **under(f"{root}/data2"))
     first.tier()
     before = list(company.versions("shared/data2/"))
@@ -100,7 +103,8 @@ def test_lake_moves_between_prefixes_and_is_repaired_there(fresh_settings, compa
     site.tier()
     source = replace(company, bucket=fresh_settings.lake_bucket)
     for prefix in ("moving/lake/iceberg", "moving"):
-        target, keys = inside(company, prefix), [stat.key for stat in source.list()]
+        target = inside(company, prefix)
+        keys = [stat.key for stat in source.list()]
         for key in keys:
             source.copy_to(target, key, io.BytesIO())
         source.delete(key for key in keys if not source.locked_until(key))
@@ -117,7 +121,8 @@ def test_lake_moves_between_prefixes_and_is_repaired_there(fresh_settings, compa
 
 @pytest.mark.slow
 def test_lake_is_restored_under_its_prefix_at_a_store_in_another_region(fresh_settings, company, tmp_path):
-    site, requests = Tutorial(fresh_settings, tmp_path, LAKE_BACKUPS, **under(f"{company.bucket}/restored")), []
+    site = Tutorial(fresh_settings, tmp_path, LAKE_BACKUPS, **under(f"{company.bucket}/restored"))
+    requests = []
     site.tier()
     site.ok("backup", "lake")
     lake = inside(company, "restored/lake")

@@ -153,7 +153,8 @@ def test_probe_names_the_missing_capability(location, capability, word, answer):
 @pytest.mark.parametrize("has_retention", [False, True])
 def test_probe_leaves_no_version_under_object_lock(fresh_settings, tmp_path, has_retention):
     site = Tutorial(fresh_settings, tmp_path)
-    s3, address = site.s3(), {"Bucket": fresh_settings.lake_bucket}
+    s3 = site.s3()
+    address = {"Bucket": fresh_settings.lake_bucket}
     if has_retention:
         lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}
         s3.put_object_lock_configuration(**address, ObjectLockConfiguration=lock)
@@ -167,7 +168,8 @@ def test_probe_leaves_no_version_under_object_lock(fresh_settings, tmp_path, has
 
 def test_one_database_claims_a_bucket_without_create_only_writes(location):
     holder = BucketClaims(LAKE, replace(location, endpoint_url=f"{location.endpoint_url}?create_only=none"))
-    unclaimed, start = holder.read(is_needed=True), Barrier(4)
+    unclaimed = holder.read(is_needed=True)
+    start = Barrier(4)
 
     def claim(name):
         own_claim = OwnerClaim(name, 1, name, DatabaseIdentity(name, 1, "", ("here",), ""))

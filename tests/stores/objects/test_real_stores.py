@@ -32,10 +32,12 @@ from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.client import TEMPORARY
 from tiering.stores.objects.s3 import S3Objects
 
-MINIO, GARAGE = shutil.which("minio"), shutil.which("garage")
+MINIO = shutil.which("minio")
+GARAGE = shutil.which("garage")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (MINIO and GARAGE), reason="run `make engines`")]
 
-ACCESS_KEY, SECRET_KEY = f"GK{secrets.token_hex(12)}", secrets.token_hex(32)
+ACCESS_KEY = f"GK{secrets.token_hex(12)}"
+SECRET_KEY = secrets.token_hex(32)
 SECTIONS = f"""{LAKE_BACKUPS}  postgresql: {{full: daily 02:00 UTC, log: continuous, retention: 7d}}
 disaster_recovery:
   tiers:
@@ -122,7 +124,8 @@ def tutorial_on(bucket):
 
 
 def back_up_and_drill(site):
-    variables, log = Shell(site.directory, prepared=False).variables, site.directory / "postgresql-log.log"
+    variables = Shell(site.directory, prepared=False).variables
+    log = site.directory / "postgresql-log.log"
     with subprocess.Popen([sys.executable, "-c", SERVICES], cwd=site.directory, env=variables) as services:
         try:
             wait_until(lambda: log.exists() and "took full backup" in log.read_text(), "the archiver's backup")

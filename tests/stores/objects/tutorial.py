@@ -6,7 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 from tests.support.setups.installation import Installation
 
-ROWS, HOT_ROWS = 250, 190
+ROWS = 250
+HOT_ROWS = 190
 LAKE_BACKUPS = "backup_strategy:\n  lake: {full: every 1h, retention: 30d}\n"
 _SUMMARY = "SELECT count(*), sum(id)::bigint, max(path) FROM page_views"
 

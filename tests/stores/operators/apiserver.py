@@ -19,7 +19,8 @@ from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import chown_to_nobody
 
-APISERVER, NAMESPACE = shutil.which("kube-apiserver"), "tiering-stores"
+APISERVER = shutil.which("kube-apiserver")
+NAMESPACE = "tiering-stores"
 USERS = {"admin": "admin,1,system:masters", "east": "system:serviceaccount:tiering:operators,2", "stranger": "nobody,3"}
 """For each context, its line in the server's token file."""
 
@@ -30,7 +31,8 @@ class ApiServer:
     """An administrator client; `kubeconfig` has a context for each of `USERS`."""
 
     def __init__(self, client, kubeconfig):
-        self.client, self.kubeconfig = client, kubeconfig
+        self.client = client
+        self.kubeconfig = kubeconfig
 
     def has(self, path):
         with suppress(httpx.HTTPError):
@@ -76,7 +78,8 @@ def open_apiserver():
         for name, text in zip(("crt", "key"), make_certificate("kubernetes"), strict=True):
             (home / name).write_text(text)
         chown_to_nobody([home, *home.iterdir()])
-        etcd, port = start_etcd(until_end, home), choose_port(set())
+        etcd = start_etcd(until_end, home)
+        port = choose_port(set())
         url = f"https://127.0.0.1:{port}"
         options = f"""--etcd-servers={etcd} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
             --endpoint-reconciler-type=none --tls-cert-file=crt --tls-private-key-file=key --token-auth-file=tokens
@@ -90,7 +93,8 @@ def open_apiserver():
             "current-context": "admin",
         }
         (home / "kubeconfig").write_text(yaml.safe_dump(kubeconfig))
-        trust, login = ssl.create_default_context(cafile=home / "crt"), {"Authorization": f"Bearer {tokens['admin']}"}
+        trust = ssl.create_default_context(cafile=home / "crt")
+        login = {"Authorization": f"Bearer {tokens['admin']}"}
         client = until_end.enter_context(httpx.Client(base_url=url, verify=trust, headers=login, timeout=120))
         server = ApiServer(client, home / "kubeconfig")
         wait_until(lambda: server.has("/readyz"), "the API server is ready")

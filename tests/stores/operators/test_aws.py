@@ -19,7 +19,9 @@ from tiering import errors
 from tiering.stores.operators import aurora, elasticache
 from tiering.stores.operators.opening import open_postgres_operator, open_redis_operator
 
-EAST, WEST, ENGINE = "us-east-1", "us-west-2", "aurora-postgresql"
+EAST = "us-east-1"
+WEST = "us-west-2"
+ENGINE = "aurora-postgresql"
 NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
 _numbers = itertools.count()
 
@@ -168,7 +170,8 @@ def create_secondary(aws):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_the_same_change", [False, True])
 def test_fence_waits_for_a_busy_parameter_group(aws, is_the_same_change):
-    (name, arn), requests = create_cluster(aws.client("rds")), []
+    (name, arn) = create_cluster(aws.client("rds"))
+    requests = []
 
     def modify(request):
         requests.append(request)
@@ -184,7 +187,8 @@ def test_fence_waits_for_a_busy_parameter_group(aws, is_the_same_change):
 
 @pytest.mark.slow
 def test_promotion_waits_for_a_busy_database_and_a_denial_is_final(aws):
-    arn, answers = create_secondary(aws), [refusal("AccessDenied", 403), refusal("InvalidGlobalClusterStateFault")]
+    arn = create_secondary(aws)
+    answers = [refusal("AccessDenied", 403), refusal("InvalidGlobalClusterStateFault")]
     with answering(FailoverGlobalCluster=lambda _: answers.pop()), pytest.raises(errors.HeldError, match="Denied"):
         open_postgres_operator(arn).promote()
 

@@ -37,8 +37,10 @@ pytestmark = [
     pytest.mark.skipif(not (APISERVER and ETCD), reason="needs kube-apiserver and etcd on PATH"),
 ]
 
-NOW, MINUTE = datetime(2026, 12, 22, 9, tzinfo=UTC), timedelta(minutes=1)
-POSTGRES, REDIS = f"cnpg:{NAMESPACE}/postgres@east", f"opstree:{NAMESPACE}/redis@east"
+NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
+MINUTE = timedelta(minutes=1)
+POSTGRES = f"cnpg:{NAMESPACE}/postgres@east"
+REDIS = f"opstree:{NAMESPACE}/redis@east"
 METRICS = {"apiVersion": "metrics.k8s.io/v1beta1", "kind": "PodMetrics"}
 REDIS_CLUSTER = {"apiVersion": "redis.redis.opstreelabs.in/v1beta2", "kind": "RedisCluster"}
 
@@ -78,7 +80,8 @@ def servers(stack_directory):
 @pytest.fixture
 def settings(servers, tmp_path):
     (file := tmp_path / "policies.yaml").write_text("auto_scaling: {postgresql_replicas: {}, redis_cluster: {}}")
-    url, names = servers.postgres.url("trading"), {"hot_pg_operator": POSTGRES, "redis_operator": REDIS}
+    url = servers.postgres.url("trading")
+    names = {"hot_pg_operator": POSTGRES, "redis_operator": REDIS}
     stores = {"hot_pg_url": url, "warm_pg_url": url, "redis_url": servers.redis.url, "s3_url": ""}
     return Settings(_env_file=None, policies=file, **stores, **names)
 
@@ -126,7 +129,8 @@ def test_new_master_gets_as_many_replicas_as_the_others(api, settings, before, a
     ],
 )
 def test_a_replica_cluster_is_promoted_in_its_own_notation(api, cluster, following, leading):
-    promoter, source = open_promoter(RegionSettings(hot_pg_operator=POSTGRES), "main"), {"source": "west"}
+    promoter = open_promoter(RegionSettings(hot_pg_operator=POSTGRES), "main")
+    source = {"source": "west"}
     assert "is not a replica cluster" in promoter.promotion_obstacle()
     api.patch(cluster, spec={"replica": following | source})
     assert promoter.promotion_obstacle() == ""

@@ -81,7 +81,8 @@ class PageViews(Installation):
         return self.beside(name, hot_pg_url=f"{url}_{name}", warm_pg_url=f"{url}_{name}", **settings)
 
     def new_bucket(self, suffix, *, is_copy=False, prefix=""):
-        s3, source = self.s3(), self.setting("lake_bucket")
+        s3 = self.s3()
+        source = self.setting("lake_bucket")
         s3.create_bucket(Bucket=f"{source}-{suffix}")
         for key in self.lake_keys(prefix) if is_copy else ():
             s3.put_object(
@@ -121,9 +122,11 @@ def production(empty):
 
 
 def test_a_copy_reads_but_cannot_destroy_the_cold_rows(production):
-    staging, before = production.other_database("staging", is_copy=True), production.shared_state()
+    staging = production.other_database("staging", is_copy=True)
+    before = production.shared_state()
 
-    untiered, swept = staging.tiering("untier", "page_views"), staging.sweep_at_once()
+    untiered = staging.tiering("untier", "page_views")
+    swept = staging.sweep_at_once()
 
     production.assert_whole()
     staging.assert_whole()
@@ -135,7 +138,8 @@ def test_a_copy_reads_but_cannot_destroy_the_cold_rows(production):
 def test_no_command_of_a_copy_changes_a_shared_store(production):
     production.ok("backup", "configuration")
     production.ok("hold", "place", "page_views/2024-01-01", "--reason", "a case")
-    staging, before = production.other_database("staging", is_copy=True), production.shared_state()
+    staging = production.other_database("staging", is_copy=True)
+    before = production.shared_state()
     staging.set_policy(("6mo", "1mo"))
     for words in (
         ("install",),
@@ -183,7 +187,8 @@ def test_following_the_hints_on_a_copy_does_not_replace_the_original_rows(produc
 def test_another_installation_is_refused_before_anything_is_created(production, has_claims):
     if not has_claims:
         forget_claims(production)
-    other, before = production.other_database("other", is_copy=False), production.shared_state()
+    other = production.other_database("other", is_copy=False)
+    before = production.shared_state()
     other.sql(TABLE, ("other-",))
 
     installed = other.tiering("install")
@@ -241,7 +246,8 @@ def test_a_take_over_fences_the_original_and_can_be_reversed(production):
 def test_a_copy_with_stores_of_its_own_is_independent(production):
     own = {"lake_bucket": production.new_bucket("staging", is_copy=True), "hot_mongo_url": "", "warm_mongo_url": ""}
     own |= {f"{kind}_bucket": production.new_bucket(kind) for kind in ("files", "backup")}
-    staging, before = production.other_database("staging", is_copy=True, **own), production.shared_state()
+    staging = production.other_database("staging", is_copy=True, **own)
+    before = production.shared_state()
     assert {store["is_shared"] for store in staging.ok("take-over", "--json").json["stores"]} == {False}
 
     staging.take_over()
@@ -289,7 +295,8 @@ def test_reconcile_does_not_adopt_a_file_of_another_installation(production):
     other.set_policy(("6mo", "3mo"))
     other.ok("install")
     other.ok(*MOVE)
-    key, s3 = other.lake_keys()[-1], other.s3()
+    key = other.lake_keys()[-1]
+    s3 = other.s3()
     body = s3.get_object(Bucket=own["lake_bucket"], Key=key)["Body"].read()
     s3.put_object(Bucket=production.setting("lake_bucket"), Key=key, Body=body)
 
@@ -313,7 +320,8 @@ def forget_claims(site):
 @slow
 def test_a_copy_of_an_earlier_release_that_upgrades_first_is_still_a_copy(production):
     forget_claims(production)
-    staging, before = production.other_database("staging", is_copy=True), production.shared_state()
+    staging = production.other_database("staging", is_copy=True)
+    before = production.shared_state()
     for words in (("install",), ("sweep",), ("backup", "configuration")):
         assert "is a copy of" in staging.refusal(*words)
     assert production.shared_state() == before
@@ -411,7 +419,8 @@ def test_a_role_without_privileges_at_a_second_address_is_the_owner(empty):
     empty.sql("REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC")
     with closing(FaultyProxy(f"http://127.0.0.1:{url['port']}")) as proxy:
         login = f"postgresql://{role}:secret@localhost:{{}}/{url['dbname']}"
-        direct, proxied = login.format(url["port"]), login.format(proxy.url.rpartition(":")[2])
+        direct = login.format(url["port"])
+        proxied = login.format(proxy.url.rpartition(":")[2])
         empty.configure(hot_pg_url=direct, warm_pg_url=direct)
         empty.tier()
         container = empty.beside("container", hot_pg_url=proxied, warm_pg_url=proxied)
@@ -428,7 +437,8 @@ def test_physical_copies_are_refused_but_not_a_restart_a_new_port_or_a_recovery(
         with server.streaming():
             production.tier()
             server.ok("backup", "postgresql", "--no-prove")
-            at, _ = server.insert(1), server.insert(2)
+            at = server.insert(1)
+            _ = server.insert(2)
         before = contents(production)
         with server.side_copy(at) as side_copy:
             PageViews(side_copy.directory).set_policy()

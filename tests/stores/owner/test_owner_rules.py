@@ -16,7 +16,8 @@ ELSEWHERE = {"addresses": ("other:5432",)}
 
 
 def refusal_kind(database=OWNER, stored=CLAIM, own=CLAIM, location="s3/lake"):
-    ledger, stores = LedgerFacts(database, own, True, False), [StoreFacts(LAKE, location, stored)]
+    ledger = LedgerFacts(database, own, True, False)
+    stores = [StoreFacts(LAKE, location, stored)]
     refusal = plan.find_refusal(ledger, plan.find_own_claim(ledger, stores), stores)
     return refusal and refusal.kind
 

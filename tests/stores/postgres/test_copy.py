@@ -67,7 +67,8 @@ def test_stream_table_preserves_every_value(pg_url: str, second_url: str) -> Non
     columns = make_torture(pg_url)
     make_torture(second_url, "copy")
     run(second_url, "DELETE FROM copy")
-    source, target = connect(pg_url), connect(second_url)
+    source = connect(pg_url)
+    target = connect(second_url)
     rows, size = stream_table(source, "torture", target, "copy", columns)
     target.commit()
     assert rows == int(str(run(pg_url, "SELECT count(*) FROM torture")[0][0]))
@@ -121,7 +122,8 @@ def test_the_server_never_buffers_all_long_rows(pg_url: str, is_streamed: bool) 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_a_late_rejected_row_takes_the_earlier_statements_with_it(pg_url: str, is_streamed: bool) -> None:
-    columns, target = make_long_rows(pg_url), connect(pg_url)
+    columns = make_long_rows(pg_url)
+    target = connect(pg_url)
     run(pg_url, "ALTER TABLE back ADD CONSTRAINT not_thirty CHECK (id <> 30)")
     with pytest.raises(PermanentError, match="not_thirty"):
         copy_long_rows(pg_url, columns, target, is_streamed)
@@ -132,7 +134,8 @@ def test_a_late_rejected_row_takes_the_earlier_statements_with_it(pg_url: str, i
 @pytest.mark.slow
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_a_row_longer_than_a_statement_is_copied_but_only_in_a_transaction(pg_url: str, is_streamed: bool) -> None:
-    columns, target = make_long_rows(pg_url), connect(pg_url)
+    columns = make_long_rows(pg_url)
+    target = connect(pg_url)
     run(pg_url, "DELETE FROM long WHERE id > 1; UPDATE long SET body = repeat(body, 17)")
     assert copy_long_rows(pg_url, columns, target, is_streamed) == 1
     target.commit()
@@ -197,7 +200,8 @@ def test_a_backend_killed_while_writing_leaves_nothing(pg_url: str) -> None:
 def test_stream_table_commits_nothing_if_one_side_fails(pg_url: str, second_url: str, victim: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=100, minutes=3000)
     make_bars(second_url, "bars", symbols=0, minutes=0)
-    source, target = connect(pg_url), connect(second_url)
+    source = connect(pg_url)
+    target = connect(second_url)
     pid = (source if victim == "source" else target).info.backend_pid
     url = pg_url if victim == "source" else second_url
     began = f"SELECT count(*) FROM pg_stat_progress_copy WHERE pid = {pid} AND tuples_processed > 1000"

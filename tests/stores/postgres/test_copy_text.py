@@ -124,6 +124,7 @@ def test_lines_are_decoded_and_split_between_rows(
     lines = encode_rows(rows, ("text", "text"))
     assert list(zip(*decode_columns(lines), strict=True)) == rows
     count = data.draw(st.integers(1, len(rows)))
-    first, rest = select_lines(lines, range(count)), select_lines(lines, range(count, len(rows)))
+    first = select_lines(lines, range(count))
+    rest = select_lines(lines, range(count, len(rows)))
     assert first + rest == lines
     assert first == encode_rows(rows[:count], ("text", "text"))

@@ -180,7 +180,10 @@ PLANTED = {
 def test_hash_sums_distinguish_all_values(pg_url, kind):
     """Compare every pair of source and copy values, including NULL, with and without expecting negative ones."""
     run(pg_url, f"CREATE TABLE one (k integer PRIMARY KEY, v {kind})", "INSERT INTO one VALUES (1), (2)")
-    columns, copies, sources, unsigned = describe(pg_url, "one"), {}, {}, {}
+    columns = describe(pg_url, "one")
+    copies = {}
+    sources = {}
+    unsigned = {}
     for value in ("NULL", *(f"'{text}'" for text in PLANTED[kind])):
         run(pg_url, f"UPDATE one SET v = {value} WHERE k = 2")
         with closing(connect(pg_url)) as connection:
@@ -214,7 +217,8 @@ def test_changed_key_lost_row_and_duplicate_row_are_detected(pg_url: str) -> Non
     batches = list(read_batches(connect(pg_url), "bars", columns))
     before = fingerprint_of_table(pg_url, "bars", columns, BARS_KEY)
     assert before.differences(fingerprint_batches(batches, columns, BARS_KEY)) == []
-    lost, doubled = [batches[0].slice(1)], [*batches, batches[0].slice(0, 1)]
+    lost = [batches[0].slice(1)]
+    doubled = [*batches, batches[0].slice(0, 1)]
     assert "rows 200 != 199" in before.differences(fingerprint_batches(lost, columns, BARS_KEY))
     assert "rows 200 != 201" in before.differences(fingerprint_batches(doubled, columns, BARS_KEY))
     run(pg_url, "UPDATE bars SET market = 'XX' WHERE symbol = '605.SH' AND volume = 507")

@@ -120,11 +120,14 @@ WEAK_IN_VERSION_1 = ("numeric(18,8)", "bigint", "timestamptz", "bpchar")
 
 def draw_case(chance, draw):
     """Return the cells (a and b of one row, then of the other) before and after two changes."""
-    mine, other = [*draw(chance), None], [*draw(chance), None]
+    mine = [*draw(chance), None]
+    other = [*draw(chance), None]
     first, second = chance.choice(((0, 2), (0, 2), (0, 2), (0, 1), (0, 3)))  # mostly in one column, where sums cancel
     before = [chance.choice(mine) for _ in range(4)]
-    old, new = chance.choice((0, chance.randrange(len(mine)))), chance.randrange(len(mine))
-    at_old, at_new = min(old, len(other) - 1), min(new, len(other) - 1)
+    old = chance.choice((0, chance.randrange(len(mine))))
+    new = chance.randrange(len(mine))
+    at_old = min(old, len(other) - 1)
+    at_new = min(new, len(other) - 1)
     olds, news = chance.choice(
         (
             ((mine[old], mine[new]), (mine[new], mine[old])),  # swapped
@@ -183,7 +186,8 @@ def find_unseen(url, kind, count, chance, version=2):
                      ORDER BY number LIMIT %s"""
         numbers = [number for (number,) in fetch(connection, changed, (count,))]
         assert len(numbers) == count, kind
-        columns, unseen = describe(url, "before"), []
+        columns = describe(url, "before")
+        unseen = []
         # Every fourth case has a changed column in its key, since key columns are hashed in a chain.
         for key, part in ((("number", "k"), numbers[count // 4 :]), (("number", "k", "a"), numbers[: count // 4])):
             before, after = (

@@ -35,7 +35,8 @@ def test_settings_of_an_earlier_release_are_removed_once_recovery_has_run(tmp_pa
 
 
 def test_only_a_side_copy_gets_lasting_settings(tmp_path):
-    file, include = tmp_path / "postgresql.auto.conf", "include_if_exists = 'recovery.signal'\n"
+    file = tmp_path / "postgresql.auto.conf"
+    include = "include_if_exists = 'recovery.signal'\n"
     file.write_text(OWN + "primary_conninfo = 'host=former'\n" + RELEASED)
     configure_recovery(tmp_path, "0/4000000", 3, is_side_copy=False)
     assert file.read_text() == OWN + include
@@ -46,7 +47,8 @@ def test_only_a_side_copy_gets_lasting_settings(tmp_path):
 
 
 def test_the_same_values_are_kept_where_no_restore_wrote_them(tmp_path):
-    file, text = tmp_path / "postgresql.auto.conf", "archive_mode = 'off'\nrecovery_target_name = 'mine'\n"
+    file = tmp_path / "postgresql.auto.conf"
+    text = "archive_mode = 'off'\nrecovery_target_name = 'mine'\n"
     file.write_text(text)
     remove_restore_settings(tmp_path)
     assert file.read_text() == text

@@ -46,7 +46,8 @@ def test_an_old_connection_is_not_reused(database):
 
 
 def test_a_copy_that_its_reader_abandons_does_not_return_to_the_pool(database):
-    first, numbers = read(database), sql.SQL("generate_series(1, 200000) AS n")
+    first = read(database)
+    numbers = sql.SQL("generate_series(1, 200000) AS n")
     with pytest.raises(TimeoutError), database.snapshot("query", "t") as connection:  # noqa: PT012
         next(batches := read_batches(connection, numbers, [Column("n", "integer", Kind.INT4)]))
         raise TimeoutError

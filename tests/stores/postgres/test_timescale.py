@@ -176,10 +176,8 @@ def test_a_taken_unit_can_be_put_back_compressed_and_taken_again(connection: Con
     record = put(connection, rows=500)
     if compressed:
         compress(connection, record)
-    trash, again = (
-        WARM.take(connection, BARS, record, partitions.trash_table(DAY, 1, "warm")),
-        unit("2024-01-05", generation=2),
-    )
+    trash = WARM.take(connection, BARS, record, partitions.trash_table(DAY, 1, "warm"))
+    again = unit("2024-01-05", generation=2)
     connection.commit()
     partitions.copy_not_null(connection, trash, "warm.market_bars")
     record = UnitRecord(again, Tier.WARM, WARM.put(connection, BARS, again, trash), False, 500, 0)
@@ -390,7 +388,8 @@ def test_the_server_leaves_nothing_behind(tmp_path: Path) -> None:
 
 def test_compressed_chunks_give_a_bounded_sample_and_are_not_rewritten(connection: Connection) -> None:
     install(connection)
-    compressed, plain = put(connection), put(connection, unit("2024-01-06"), 100)
+    compressed = put(connection)
+    plain = put(connection, unit("2024-01-06"), 100)
     row_bytes = table_space.sample_table(connection, compressed.location).table_bytes
     compress(connection, compressed)
     hypertable = partitions.warm_parent(BARS.name)

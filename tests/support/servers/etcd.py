@@ -20,7 +20,8 @@ def run_server(until_end, home, *words, ended_by=signal.SIGTERM):
 def start_etcd(until_end, home):
     """Start one member; return its URL."""
     port = choose_port(set())
-    url, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{choose_port({port})}"
+    url = f"http://127.0.0.1:{port}"
+    peers = f"http://127.0.0.1:{choose_port({port})}"
     options = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peers}"]
     options += [f"--initial-advertise-peer-urls={peers}", f"--initial-cluster=default={peers}"]
     run_server(until_end, home, ETCD, *options)

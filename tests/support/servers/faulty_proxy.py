@@ -50,7 +50,8 @@ class FaultyProxy:
         """Inject the fault while the body runs. Existing connections are closed first."""
         self._cut_all()
         with self._lock:
-            self._fault, self._passed = fault, {"up": 0, "down": 0}
+            self._fault = fault
+            self._passed = {"up": 0, "down": 0}
         try:
             yield fault
         finally:

@@ -18,7 +18,8 @@ from tiering.embedded.processes import ServerCommand, bare_environment, spawn, s
 
 STOP_SECONDS = 5.0
 ATTEMPTS = 3
-ACCESS_KEY, SECRET_KEY = "tiering", "any-will-do"
+ACCESS_KEY = "tiering"
+SECRET_KEY = "any-will-do"
 
 
 class Moto:

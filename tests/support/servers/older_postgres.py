@@ -33,7 +33,10 @@ def older_postgres(
     with contextlib.ExitStack() as closing:
         closing.callback(shutil.rmtree, directory, ignore_errors=True)
         chown_to_nobody([directory])
-        data, log, port, home = directory / "data", directory / "log", choose_port(set()), bare_environment(directory)
+        data = directory / "data"
+        log = directory / "log"
+        port = choose_port(set())
+        home = bare_environment(directory)
         run_tool(ServerCommand("initdb", [programs / "initdb", "-D", data, *OPTIONS], log, home, directory, True))
         settings = [f"port={port}", f"unix_socket_directories={directory}", "track_commit_timestamp=on", "fsync=off"]
         words = [programs / "postgres", "-D", data, *(word for setting in settings for word in ("-c", setting))]

@@ -16,7 +16,8 @@ from tiering.embedded.state import write_private
 @contextmanager
 def run_pgbouncer(program, stack, **configuration):
     """Yield a function that returns the pooled URL of a database."""
-    server, port = urlsplit(stack.postgres.url("postgres")), choose_port(set())
+    server = urlsplit(stack.postgres.url("postgres"))
+    port = choose_port(set())
     login = f"host=127.0.0.1 port={server.port} user={server.username} password={unquote(server.password)}"
     configuration |= {"listen_addr": "127.0.0.1", "listen_port": port, "auth_type": "any", "unix_socket_dir": ""}
     lines = [

@@ -29,7 +29,9 @@ class ReplicaSet:
     """Two members in the east, and one in the west that is never elected automatically."""
 
     def __init__(self, mongod, directory, until_end):
-        self.mongod, self.directory, self.until_end = mongod, directory, until_end
+        self.mongod = mongod
+        self.directory = directory
+        self.until_end = until_end
         self.processes = {}
         write_private(directory / "key", "ofatest")
         for _ in range(3):

@@ -11,7 +11,9 @@ class SiteLakeService:
     """Give the installation `address` as TIERING_LAKE_SERVICE_LISTEN. `counts` are those of the running service."""
 
     def __init__(self):
-        self.address, self.counts, self._running = f"127.0.0.1:{choose_port(set())}", None, ExitStack()
+        self.address = f"127.0.0.1:{choose_port(set())}"
+        self.counts = None
+        self._running = ExitStack()
 
     def configure(self, settings):
         return settings.model_copy(update={"lake_service_listen": self.address})

@@ -72,7 +72,9 @@ class OneRedis:
     """A standalone redis-server with AOF that can be paused, killed and restarted."""
 
     def __init__(self, directory: Path, *options: str | Path, program: str = "") -> None:
-        self._directory, self._options, self._program = directory, options, program or find_redis_server()
+        self._directory = directory
+        self._options = options
+        self._program = program or find_redis_server()
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             self.port = free.getsockname()[1]

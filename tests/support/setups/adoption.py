@@ -67,7 +67,8 @@ def open_adoption(fresh_settings: Settings, staying: str = STAYING) -> Iterator[
 
 def assert_migrated(adoption: Adoption) -> None:
     """Assert that the datasets contain exactly the expected values."""
-    stores, expected = adoption.stores, adoption.expected
+    stores = adoption.stores
+    expected = adoption.expected
     bars = query(stores, "SELECT symbol, timeframe, ts, source, close, volume, amount FROM index_bars").to_pylist()
     found = {
         (bar["symbol"], bar["timeframe"], f"{bar['ts']:%Y-%m-%d}", bar["source"]): tuple(

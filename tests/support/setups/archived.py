@@ -33,7 +33,8 @@ class ArchivedInstallation(Installation):
 
     def __init__(self, stack):
         super().__init__(stack.directory.parent)
-        self.stack, self.data = stack, stack.directory / "postgres"
+        self.stack = stack
+        self.data = stack.directory / "postgres"
         stack.write_env(self.directory / ".env")
         self.set_policy()
         self.sql("CREATE TABLE entries (id int PRIMARY KEY)")
@@ -76,9 +77,11 @@ class ArchivedInstallation(Installation):
         """Start a server on a data directory, as an operator would. It listens only on a socket in that directory."""
         hand_over(data)
         options = ["-D", data, "-k", data, "-p", "5432", "-c", "listen_addresses=", "-c", "shared_buffers=16MB"]
-        words, log = [self.stack.postgres.bin / "postgres", *options], data.parent / "log"
+        words = [self.stack.postgres.bin / "postgres", *options]
+        log = data.parent / "log"
         server = spawn(ServerCommand("copy", words, log, bare_environment(data), data, unprivileged=True))
-        copy, url = Installation(data.parent), self.setting("hot_pg_url")
+        copy = Installation(data.parent)
+        url = self.setting("hot_pg_url")
         there = f"{url.rpartition('@')[0]}@/trading?host={data}"
         (copy.directory / ".env").write_text((self.directory / ".env").read_text().replace(url, there))
         copy.set_policy()

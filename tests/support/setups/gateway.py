@@ -36,8 +36,13 @@ from tiering.tradingagents.gateway.service import Gateway
 POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
 NOW = datetime(2025, 1, 1, tzinfo=UTC)
 """The time of every trim. It is in the past, so recalled documents count as used until `trim` ages them."""
-APP, TWIN, STATE = "tradingagents", "twin", "tiering_gateway"
-BARS, NEWS, POSTS, REPORTS = "stock_daily_quotes", "stock_news", "social_media_messages", "analysis_reports"
+APP = "tradingagents"
+TWIN = "twin"
+STATE = "tiering_gateway"
+BARS = "stock_daily_quotes"
+NEWS = "stock_news"
+POSTS = "social_media_messages"
+REPORTS = "analysis_reports"
 FAIL_POINTS = "--setParameter=enableTestCommands=1"
 
 Db = Database[dict[str, Any]]
@@ -192,13 +197,15 @@ class GatewayWithTwin(ExitStack):
     def same(self, call: Call) -> int:
         """Assert that a call gives what it gives on the twin; return how many documents it recalled."""
         before = self.trimmed()
-        ours, expected = outcome(call, self.through), outcome(call, self.twin)
+        ours = outcome(call, self.through)
+        expected = outcome(call, self.twin)
         assert ours == expected, f"{str(ours)[:1000]} instead of {str(expected)[:1000]}"
         return before - self.trimmed()
 
     def count_examined(self, work: Callable[[], object]) -> Counter[str]:
         """Count the documents that the server examines during some work, by collection."""
-        databases, counts = (self.direct, self.server[STATE]), Counter[str]()
+        databases = (self.direct, self.server[STATE])
+        counts = Counter[str]()
         for database in databases:
             database.create_collection("system.profile", capped=True, size=64 << 20)
             database.command("profile", 2)

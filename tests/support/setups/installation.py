@@ -77,7 +77,8 @@ class Installation:
     def tiering(self, *words):
         """Run a command in this process, which saves the seconds that its imports take."""
         words = [word.isoformat() if isinstance(word, datetime) else str(word) for word in words]
-        out, err = io.StringIO(), io.StringIO()
+        out = io.StringIO()
+        err = io.StringIO()
         with self.entered(), redirect_stdout(out), redirect_stderr(err):
             code = run(words)
         return CommandResult(code, out.getvalue(), err.getvalue())
@@ -138,7 +139,8 @@ class Installation:
 
     def destroy_object(self, key):
         """Delete every version of a lake object. A plain delete leaves one, from which it can be repaired."""
-        s3, bucket = self.s3(), self.setting("lake_bucket")
+        s3 = self.s3()
+        bucket = self.setting("lake_bucket")
         listing = s3.list_object_versions(Bucket=bucket, Prefix=key)
         for version in [*listing.get("Versions", []), *listing.get("DeleteMarkers", [])]:
             if version["Key"] == key:

@@ -17,7 +17,8 @@ from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute, fetch
 
-PERSON, NEIGHBOUR = "user-0012", "user-00123"
+PERSON = "user-0012"
+NEIGHBOUR = "user-00123"
 """The first name is a prefix of the second."""
 
 ACTIVITY = """

@@ -11,7 +11,8 @@ from pymongo import MongoClient
 
 from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE
 
-EARLY, LATE = datetime(2025, 9, 1, tzinfo=UTC), datetime(2025, 12, 1, tzinfo=UTC)
+EARLY = datetime(2025, 9, 1, tzinfo=UTC)
+LATE = datetime(2025, 12, 1, tzinfo=UTC)
 PASSWORD = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8"
 HOURS = timedelta(hours=8)
 """The offset of Shanghai time from UTC."""
@@ -63,8 +64,10 @@ class PlatformDatabase:
     """Fills the platform's collections and records the expected result in `expected`."""
 
     def __init__(self, client: MongoClient[dict[str, Any]], other: str) -> None:
-        self.expected, self._number = Expected(), 0
-        self._home, self._other = client[MAIN_DATABASE], client[other]
+        self.expected = Expected()
+        self._number = 0
+        self._home = client[MAIN_DATABASE]
+        self._other = client[other]
 
     def fill(self, staying: str = STAYING) -> Expected:
         """Fill the migrated collections and those named in `staying`. Each one adds to the cost of every pass."""
@@ -159,7 +162,8 @@ class PlatformDatabase:
 
     def _older_writers(self) -> None:
         """Add documents from other vendors, earlier versions, repairs and imports."""
-        at, bars = datetime(2025, 12, 4, 6, tzinfo=UTC), self.expected.bars
+        at = datetime(2025, 12, 4, 6, tzinfo=UTC)
+        bars = self.expected.bars
         self.add_bar("920001", "2025-06-06", "baostock", LATE, period="weekly", volume=200)  # Beijing, labelled .SZ
         self.add_bar("600519", "2025-06-30", "baostock", LATE, period="monthly")
         self.add_bar("000002", "2025-06-09", "baostock", LATE, volume=None, amount=None, tradestatus=0.0)
@@ -191,7 +195,8 @@ class PlatformDatabase:
 
     def _users(self) -> None:
         """Add two users: one in the format of old versions, and one in the current format."""
-        at, today = datetime(2025, 9, 5, 1, tzinfo=UTC), datetime(2025, 12, 5, 1, 30, 0, 250_000, tzinfo=UTC)
+        at = datetime(2025, 9, 5, 1, tzinfo=UTC)
+        today = datetime(2025, 12, 5, 1, 30, 0, 250_000, tzinfo=UTC)
         old = {"username": "admin", "email": "admin@example.org", "hashed_password": PASSWORD, "is_admin": True}
         listed = [{"stock_code": "1", "stock_name": "平安银行", "market": "A股", "added_at": at}]
         admin = str(self._add(self._other, "users", at, **old, created_at=at, favorite_stocks=listed))
@@ -237,7 +242,8 @@ class PlatformDatabase:
 
     def trade(self, code: str, at: datetime, *, is_sale: bool = False) -> None:
         """Buy 100 shares for a user, or sell them all, in which case the platform deletes the position."""
-        mine, changed = {"user_id": self.trader}, {"updated_at": f"{at.replace(tzinfo=None).isoformat()}"}
+        mine = {"user_id": self.trader}
+        changed = {"updated_at": f"{at.replace(tzinfo=None).isoformat()}"}
         self._other["paper_accounts"].update_one(mine, {"$set": changed})
         if is_sale:
             self._other["paper_positions"].delete_one(mine | {"code": code})

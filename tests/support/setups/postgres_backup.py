@@ -110,7 +110,8 @@ class ArchivedPostgres:
     @contextmanager
     def streaming(self) -> Iterator[WalReceiver]:
         """Stream WAL while the body runs. All received WAL is stored on exit."""
-        receiver, stop = WalReceiver(self.catalogue, self.url, SOURCE, report=self.told.append), threading.Event()
+        receiver = WalReceiver(self.catalogue, self.url, SOURCE, report=self.told.append)
+        stop = threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:

@@ -23,7 +23,8 @@ from tiering.regions.status import collect_status
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import open_stores
 
-EAST, WEST = "us-east-1", "us-west-2"
+EAST = "us-east-1"
+WEST = "us-west-2"
 POLICY = RegionPolicy(EAST, (WEST,), "eu-west-1", lag=timedelta(seconds=3))
 RULES = "market_data: 7d/2y/7d/10y"
 LIFE = timedelta(seconds=2)

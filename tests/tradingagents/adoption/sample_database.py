@@ -22,7 +22,8 @@ def source(stack, fresh_settings, monkeypatch, tmp_path):
     """A platform's database with the samples' documents, and its `.env` file."""
     for name, value in environment(fresh_settings).items():
         monkeypatch.setenv(name, value)
-    url, file = fresh_settings.hot_mongo_url.get_secret_value(), tmp_path / "platform.env"
+    url = fresh_settings.hot_mongo_url.get_secret_value()
+    file = tmp_path / "platform.env"
     file.write_text(f"MONGODB_CONNECTION_STRING={url}\n")
     with closing(MongoClient(url)) as client:
         client.drop_database(MAIN_DATABASE)

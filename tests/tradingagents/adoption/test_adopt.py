@@ -47,7 +47,8 @@ def test_survey_reports_the_source_and_writes_nothing(adoption: Adoption) -> Non
 
 
 def test_copy_converts_every_collection_exactly_once(adoption: Adoption) -> None:
-    stores, platform = adoption.stores, adoption.platform
+    stores = adoption.stores
+    platform = adoption.platform
     copied, _ = ops.copy(stores, platform, quiet)
     kept = {"originals": sum(one.documents for one in platform.collections())}
     assert {one.dataset: one.written for one in copied} == adoption.expected.counts | adoption.expected.states | kept
@@ -118,5 +119,6 @@ def test_survey_command_reads_the_env_file_and_prints_json(
 
 
 def test_estimate_grows_with_the_source() -> None:
-    small, large = estimate_copy(1_000_000, 10), estimate_copy(2_000_000, 30)
+    small = estimate_copy(1_000_000, 10)
+    large = estimate_copy(2_000_000, 30)
     assert (large.size_bytes, large.seconds) == (2 * small.size_bytes, 3 * small.seconds)

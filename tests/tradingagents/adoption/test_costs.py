@@ -96,7 +96,8 @@ def site(fresh_settings, url, tmp_path):
 def test_an_idle_round_examines_each_document_once_and_a_comparison_reads_no_trimmed_one(site):
     site.copy()
     site.trim(BARS)
-    rounds, hot_count = [], 40 - site.trimmed()
+    rounds = []
+    hot_count = 40 - site.trimmed()
     assert site.count_examined(lambda: rounds.append(site.follow()))[BARS] == hot_count == 22
     assert rounds[0].originals.documents == 0
 
@@ -125,7 +126,8 @@ def test_slices_find_every_change_while_trims_and_deletions_go_on(site):
 
 
 def test_what_the_slices_of_a_killed_round_saved_is_converted(site):
-    statements, fields = site.direct.stock_financial_data, {"report_period": "20240630", "data_source": "akshare"}
+    statements = site.direct.stock_financial_data
+    fields = {"report_period": "20240630", "data_source": "akshare"}
     codes = ["600000", "600000", "600001", "600002"]
     statements.insert_many(fields | {"code": code} | written(number) for number, code in enumerate(codes))
     site.direct[BARS].drop()
@@ -162,7 +164,8 @@ def test_a_trim_waits_for_a_round(site):
 def test_superseded_versions_expire_unless_a_stub_or_backup_may_name_them(site):
     site.copy()
     site.trim(BARS)
-    store, before = Originals(site.stores), server_time(site.stores.warm)
+    store = Originals(site.stores)
+    before = server_time(site.stores.warm)
     for close in (10.25, 10.5):
         for day in (OLD_DAYS[0], HOT_DAYS[0]):
             site.update("600000", day, close=close, updated_at=NOW + timedelta(days=50))
@@ -176,7 +179,8 @@ def test_superseded_versions_expire_unless_a_stub_or_backup_may_name_them(site):
         return expire_superseded(store, site.platform.server, ALL_TIME, now + timedelta(days=days))
 
     assert expire(29) == 0
-    catalogue, kind = Catalogue(store.confidential.vault), BackupKind.FULL
+    catalogue = Catalogue(store.confidential.vault)
+    kind = BackupKind.FULL
     backup = Backup(
         new_backup_id(kind, before), StoreName.MONGODB, PLATFORM, kind, None, "1", before, before, "", "", ()
     )

@@ -18,8 +18,10 @@ ERASED_AT = LATE + timedelta(days=10)
 
 
 def test_copy_follow_and_verify_skip_erased_people(adoption: Adoption) -> None:
-    stores, platform = adoption.stores, adoption.platform
-    trader, author = DataSubject(adoption.database.trader), DataSubject("u1")
+    stores = adoption.stores
+    platform = adoption.platform
+    trader = DataSubject(adoption.database.trader)
+    author = DataSubject("u1")
     ops.follow_once(stores, platform, quiet)
 
     def datasets_with(person: DataSubject) -> set[str]:

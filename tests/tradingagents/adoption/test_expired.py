@@ -20,7 +20,9 @@ NOW = datetime(2025, 7, 1, tzinfo=UTC)
 
 
 def test_expired_rows_are_neither_expected_nor_copied_again(adoption: Adoption) -> None:
-    stores, platform, home = adoption.stores, adoption.platform, adoption.client[MAIN_DATABASE]
+    stores = adoption.stores
+    platform = adoption.platform
+    home = adoption.client[MAIN_DATABASE]
     post = home.social_media_messages.find_one({}, {"_id": 0})
     old_posts = [post | {"message_id": f"old {n}", "publish_time": NOW.replace(year=2020)} for n in range(3)]
     home.social_media_messages.insert_many(old_posts)

@@ -45,7 +45,8 @@ def test_export_loads_like_its_database(
     for name, value in environment(adoption.settings).items():
         monkeypatch.setenv(name, value)
     found = every_collection(adoption)
-    file, compressed = tmp_path / "export_20261221.json", tmp_path / "backup.json.gz"
+    file = tmp_path / "export_20261221.json"
+    compressed = tmp_path / "backup.json.gz"
     info = {"created_at": "2026-12-21T02:00:00", "collections": sorted(found), "format": "json"}
     file.write_text(json.dumps({"export_info": info, "data": as_text(found)}, ensure_ascii=False, indent=2))
 

@@ -56,7 +56,9 @@ def assert_in_sync(adoption: Adoption) -> None:
 
 def write_more(adoption: Adoption) -> None:
     """Simulate platform activity: a new bar, an updated bar, a duplicated article, a task update and two trades."""
-    database, home, other = adoption.database, adoption.client[MAIN_DATABASE], adoption.client[adoption.other]
+    database = adoption.database
+    home = adoption.client[MAIN_DATABASE]
+    other = adoption.client[adoption.other]
     database.add_bar("600519", "2025-12-21", "baostock", NOW)
     adoption.expected.bars["600519", "1d", "2025-12-21", "baostock"] = ("10.50000000", "2000", "21000.00")
     home["stock_daily_quotes"].update_one(
@@ -100,7 +102,8 @@ def test_each_round_copies_the_new_writes(adoption: Adoption) -> None:
 
 
 def test_deleted_documents_are_marked_until_they_return(adoption: Adoption) -> None:
-    stores, other = adoption.stores, adoption.client[adoption.other]
+    stores = adoption.stores
+    other = adoption.client[adoption.other]
 
     def marked() -> list[int]:
         orders = "user_activity WHERE details::VARCHAR LIKE '%source_deleted_at%'"
@@ -121,7 +124,8 @@ def test_deleted_documents_are_marked_until_they_return(adoption: Adoption) -> N
 
 
 def test_a_policy_without_originals_is_followed_as_before(adoption: Adoption, caplog: pytest.LogCaptureFixture) -> None:
-    stores, policies = adoption.stores, adoption.stores.policies
+    stores = adoption.stores
+    policies = adoption.stores.policies
     older = replace(policies, datasets=tuple(one for one in policies.datasets if one.name != "originals"))
     adoption.stores = replace(stores, policies=older)
     assert written(adoption) == adoption.expected.counts | adoption.expected.states
@@ -167,7 +171,8 @@ def test_a_change_reaches_units_that_have_left_the_hot_tier(adoption: Adoption) 
 
 
 def test_full_comparison_finds_a_change_without_a_timestamp(adoption: Adoption) -> None:
-    stores, address = adoption.stores, adoption.platform.address
+    stores = adoption.stores
+    address = adoption.platform.address
     follow_once(stores, adoption.platform, quiet)
     write_more(adoption)  # advances the watermarks past the document inserted below
     follow_once(stores, adoption.platform, quiet)

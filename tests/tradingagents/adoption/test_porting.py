@@ -22,7 +22,8 @@ from tiering.tradingagents.adoption.stores.mongo import MAIN_DATABASE
 
 PAGE = (Path(__file__).parents[3] / "docs/tradingagents/porting.md").read_text()
 AT = datetime(2025, 12, 3, 2, 15, tzinfo=UTC)
-BEGIN, END = datetime(2025, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, tzinfo=UTC)
+BEGIN = datetime(2025, 1, 1, tzinfo=UTC)
+END = datetime(2026, 1, 1, tzinfo=UTC)
 
 pytestmark = pytest.mark.slow
 

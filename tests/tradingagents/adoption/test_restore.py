@@ -31,7 +31,8 @@ from tiering.tradingagents.originals.confidential import PREFIX
 from tiering.tradingagents.originals.retention import discard_unused
 from tiering.tradingagents.originals.store import Originals
 
-OTHER, BARS = "tradingagentscn", "stock_daily_quotes"
+OTHER = "tradingagentscn"
+BARS = "stock_daily_quotes"
 
 
 class RestorablePlatform(GatewayWithTwin):
@@ -186,7 +187,8 @@ def test_either_side_can_go_back_in_time(site):
 def test_an_erasure_outlives_follow_and_restore(site):
     site.follow()
     cool(site.stores)
-    store, name = Originals(site.stores), site.database.trader
+    store = Originals(site.stores)
+    name = site.database.trader
     assert erase_person(site.stores, DataSubject(name), "request 1", "test", NOW)["complete"]
     site.follow()
     assert site.differences() == {}

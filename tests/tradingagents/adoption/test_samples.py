@@ -23,7 +23,8 @@ from tiering.tradingagents.adoption.stores.mongo import platform_of
 
 __all__ = ["source"]
 
-BEGIN, END = datetime(2024, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
+BEGIN = datetime(2024, 1, 1, tzinfo=UTC)
+END = datetime(2027, 1, 1, tzinfo=UTC)
 
 
 def rows(select):
@@ -86,7 +87,8 @@ def test_verify_checks_values_without_the_conversion(source, capsys):
     assert [one["examples"] for one in report["findings"]] == [["twice"]]
 
     # Store what wrong rules would have made of the documents.
-    hot, shift = home.client.get_default_database(), 8 * 3_600_000
+    hot = home.client.get_default_database()
+    shift = 8 * 3_600_000
     hot.news.update_many({}, [{"$set": {"publish_time": {"$add": ["$publish_time", shift]}}}])
     hot.news.update_one({"symbol": "00700"}, {"$set": {"symbol": "000700"}})
     hot.research_reports.update_many({}, [{"$set": {"created_at": {"$subtract": ["$created_at", shift]}}}])

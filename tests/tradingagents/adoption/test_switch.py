@@ -32,7 +32,8 @@ def test_switchover_is_refused_while_the_platform_writes(adoption: Adoption) -> 
 
 
 def test_newer_rows_survive_after_the_switchover(adoption: Adoption) -> None:
-    stores, platform = adoption.stores, adoption.platform
+    stores = adoption.stores
+    platform = adoption.platform
     follow_once(stores, platform, quiet)
     adoption.database.add_bar("600519", "2025-12-21", "baostock", LATE)
     adoption.expected.bars["600519", "1d", "2025-12-21", "baostock"] = ("10.50000000", "2000", "21000.00")

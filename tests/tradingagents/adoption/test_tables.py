@@ -15,7 +15,8 @@ from tiering.tradingagents.adoption.tables import PART_CHARACTERS, load_differen
 pytestmark = pytest.mark.slow
 
 SEED = 7
-DAYS, COMPANIES = 8, 4
+DAYS = 8
+COMPANIES = 4
 NOTES = "x" * (PART_CHARACTERS // 11)
 """Sized so that three days fill a part."""
 

@@ -43,11 +43,14 @@ def market(dice, shares):
     found = []
     for number in range(shares * 3):
         vendor, lot, money, source = dice.choice(WRITERS)
-        symbol, written = f"{600000 + number // 3}", AT + timedelta(days=number % 3)
+        symbol = f"{600000 + number // 3}"
+        written = AT + timedelta(days=number % 3)
         growth = dice.choice((1, 1.05, 1.25)) if source == vendor else 1  # up to a factor of 650
         for step in range(dice.choice((1, 4, 30))):
-            volume, price = dice.randrange(10_000, 10**7), dice.uniform(5, 500)
-            amount, close = round(volume * price * dice.uniform(0.96, 1.04)), round(price / growth**step, 4)
+            volume = dice.randrange(10_000, 10**7)
+            price = dice.uniform(5, 500)
+            amount = round(volume * price * dice.uniform(0.96, 1.04))
+            close = round(price / growth**step, 4)
             stored = volume / 100 * (100 // lot), amount / 1000 * (1000 // money)  # with the noise of floats
             found.append((quote(vendor, 90 * step, close, *stored, symbol, written), (volume, amount, source)))
     dice.shuffle(found)
@@ -56,7 +59,8 @@ def market(dice, shares):
 
 def converted(documents):
     """Return the volume, amount and source of each bar, or None if it is set aside."""
-    batches, found = decide_batches(lambda: bars_in(documents)), []
+    batches = decide_batches(lambda: bars_in(documents))
+    found = []
     for document in documents:
         try:
             row = convert_bar(document, batches).values

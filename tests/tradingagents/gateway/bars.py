@@ -7,8 +7,10 @@ import pytest
 from tests.support.setups.gateway import BARS
 from tests.tradingagents.gateway.shapes import document_of
 
-ONE, ALL = 13, 39
-SHARE, NEWEST = {"symbol": "600001"}, [("trade_date", -1), ("_id", 1)]
+ONE = 13
+ALL = 39
+SHARE = {"symbol": "600001"}
+NEWEST = [("trade_date", -1), ("_id", 1)]
 OLD = document_of(BARS, 1, 2)
 
 OWN_STORES = pytest.mark.parametrize("empty", ["own stores"], indirect=True)

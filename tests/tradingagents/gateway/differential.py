@@ -35,15 +35,19 @@ from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.stubs.plan.comparison import MARKERS
 
 SHARES = 16
-COMMANDS_PER_TRIM, TRIMS_PER_KILL = 150, 5
-COMMANDS_PER_INCIDENT, COMMANDS_DURING_INCIDENT, COMMANDS_ALSO_DIRECT = 625, 40, 200
+COMMANDS_PER_TRIM = 150
+TRIMS_PER_KILL = 5
+COMMANDS_PER_INCIDENT = 625
+COMMANDS_DURING_INCIDENT = 40
+COMMANDS_ALSO_DIRECT = 200
 
 
 class Incidents:
     """Each is a generator of three steps, with commands and trims between them: prepare, happen, remedy."""
 
     def __init__(self, own: RecoverableSite) -> None:
-        self._own, self._world = own, own.world
+        self._own = own
+        self._world = own.world
 
     def draw(self, chance: random.Random) -> Iterator[Generator[None, None, None]]:
         """Yield all kinds in a random order, and then mostly the cheap ones."""
@@ -86,7 +90,8 @@ class Incidents:
 
     def pitr_with_loss(self) -> Generator[None, None, None]:
         """The remedy saves the lost versions again, from the twin."""
-        at, world = self._own.back_up("--no-prove"), self._world
+        at = self._own.back_up("--no-prove")
+        world = self._world
         yield
         assert (ran := self._own.recover(at, knows_platform=False)).code == 0, ran
         yield
@@ -103,7 +108,8 @@ class Incidents:
 
 def compare(world: GatewayWithTwin, commands: int, seed: int, incidents: Incidents | None = None) -> Counter[str]:
     """Run the commands, and count what happened. Incidents bring kills too, and at last recalls from the lake."""
-    chance, counts = random.Random(seed), Counter[str]()
+    chance = random.Random(seed)
+    counts = Counter[str]()
     for database in (world.direct, world.twin):
         fill(database, SHARES)
         database.stock_basic_info.insert_many({"_id": share, "symbol": symbol_of(share)} for share in range(SHARES))
@@ -141,7 +147,8 @@ def compare(world: GatewayWithTwin, commands: int, seed: int, incidents: Inciden
             print(f"{counts['commands']:,} commands, {counts['recalling']:,} recalled; {incident.__name__}", flush=True)
     world.stop()
     world.recall_all()
-    ours, expected = contents(world.direct), contents(world.twin)
+    ours = contents(world.direct)
+    expected = contents(world.twin)
     differing = [bson.decode(one) for name in ours for one in {*ours[name]} ^ {*expected[name]}]
     assert ours == expected, f"seed {seed}: the final contents differ in {differing[:10]}"
     return counts
@@ -169,7 +176,8 @@ def _run(world: GatewayWithTwin, draw: Draw, counts: Counter[str], incident: str
 def _kill(world: GatewayWithTwin, name: str, chance: random.Random) -> bool:
     """Kill the gateway as a trim or a recall changes the collection. Return whether it left that work unfinished."""
     works: list[Callable[[], object]] = [lambda: world.trim(name), lambda: read_count(world.through[name], {})]
-    count, delay = world.direct[name].estimated_document_count, chance.choice([0, 0, 0.003, 0.02])
+    count = world.direct[name].estimated_document_count
+    delay = chance.choice([0, 0, 0.003, 0.02])
     before = count()
     with ThreadPoolExecutor(1) as pool, suppress(ConnectionFailure, errors.StoreUnavailable):
         work = pool.submit(chance.choice(works))

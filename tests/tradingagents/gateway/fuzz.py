@@ -55,7 +55,8 @@ def damaged(chance: random.Random) -> bytes:
     opcode, preamble = (wire.OP_QUERY, b"admin.$cmd\0" + bytes(8)) if chance.random() < 0.1 else (wire.OP_MSG, b"")
     data = bytearray(wire.build(wire.WireMessage(1, 0, opcode, 0, preamble, bson.encode(command), sequences)))
     for _ in range(chance.choice([0, 1, 1, 2, 5])):
-        at, size = chance.randrange(len(data)), chance.choice([1, 1, 4])
+        at = chance.randrange(len(data))
+        size = chance.choice([1, 1, 4])
         data[at : at + size] = chance.choice([chance.randbytes(size), bytes(size), b"\xff" * size, b""])
     if chance.random() < 0.9:
         data[:4] = len(data).to_bytes(4, "little")
@@ -72,7 +73,8 @@ def _odd(value: Any, chance: random.Random) -> Any:
 
 def fuzz(count: int, seed: int) -> dict[str, int]:
     """Take messages through every step that reads a client's bytes, and count the outcomes."""
-    chance, counts = random.Random(seed), Counter[str]()
+    chance = random.Random(seed)
+    counts = Counter[str]()
     for _ in range(count):
         try:
             message = wire.parse(damaged(chance))

@@ -22,7 +22,8 @@ class DatabaseDump:
     """`mongodump --db` and `mongorestore --drop` on the server itself. Without them, the driver does the same."""
 
     def __init__(self, world: GatewayWithTwin, database: Db) -> None:
-        self._database, self._directory = database, Path(world.settings.policies).parent
+        self._database = database
+        self._directory = Path(world.settings.policies).parent
         self._url = world.settings.platform_url.get_secret_value().replace("/tradingagents?", "/?")
         self._archive = self._run("mongodump", f"--db={database.name}") if shutil.which("mongodump") else b""
         names = [] if self._archive else database.list_collection_names(filter={"type": "collection"})
@@ -51,7 +52,9 @@ class RecoverableSite:
     """An installation with the dataset `originals` and its own PostgreSQL, whose WAL is archived."""
 
     def __init__(self, site: ArchivedInstallation, world: GatewayWithTwin) -> None:
-        self.site, self.world, self._commits = site, world, 0
+        self.site = site
+        self.world = world
+        self._commits = 0
         policy = yaml.safe_load(Path(world.settings.policies).read_text())
         policy["backup_strategy"] = yaml.safe_load(POLICIES.read_text())["backup_strategy"]
         (site.directory / "deployments" / "policies.yaml").write_text(yaml.safe_dump(policy))

@@ -22,7 +22,8 @@ UNIQUE = {
     POSTS: ("message_id", "platform"),
     REPORTS: ("analysis_id",),
 }
-SOURCES, WORDS = ("tushare", "akshare"), ("profit", "merger", "dividend", "业绩")
+SOURCES = ("tushare", "akshare")
+WORDS = ("profit", "merger", "dividend", "业绩")
 STEPS = 30
 """Documents per share and collection, fifty days apart, from 2021 to the end of 2024."""
 
@@ -37,7 +38,9 @@ def time_of(name: str, step: int) -> Any:
 
 
 def document_of(name: str, share: int, step: int, score: int = 0) -> Document:
-    symbol, label, word = symbol_of(share), f"{share}-{step}", WORDS[(share + step) % len(WORDS)]
+    symbol = symbol_of(share)
+    label = f"{share}-{step}"
+    word = WORDS[(share + step) % len(WORDS)]
     fields = {
         BARS: {
             "symbol": symbol,
@@ -93,7 +96,8 @@ class Draw:
         self._chance, self._shares, kinds = chance, shares, self.READS | self.WRITES
         (self.kind,) = chance.choices(list(kinds), list(kinds.values()))
         self.name = {"text": NEWS, "view": BARS}.get(self.kind) or chance.choice([BARS, *TIMES])
-        self._time, self._share = TIMES[self.name], chance.randrange(shares)
+        self._time = TIMES[self.name]
+        self._share = chance.randrange(shares)
         self._document = self._any_document()
         self.query = self._query()
         self.call: Call = getattr(self, f"_{self.kind}")()
@@ -105,11 +109,9 @@ class Draw:
         return {field: document[field] for field in UNIQUE[self.name]}
 
     def _query(self) -> Document:
-        pick, symbol, other = (
-            self._chance.choice,
-            symbol_of(self._share),
-            symbol_of(self._chance.randrange(self._shares)),
-        )
+        pick = self._chance.choice
+        symbol = symbol_of(self._share)
+        other = symbol_of(self._chance.randrange(self._shares))
         key = pick(
             {BARS: ["symbol", "code"], NEWS: ["symbol", "symbols"], POSTS: ["symbol"], REPORTS: ["stock_symbol"]}[
                 self.name
@@ -140,13 +142,16 @@ class Draw:
         return whose | ({self._time: when} if when else {}) | pick([{}, other_fields])
 
     def _find(self) -> Call:
-        order, size = [(self._time, self._chance.choice([1, -1])), ("_id", 1)], self._chance.choice([0, 7])
+        order = [(self._time, self._chance.choice([1, -1])), ("_id", 1)]
+        size = self._chance.choice([0, 7])
         return lambda db: list(db[self.name].find(self.query, {"_id": 0}, sort=order, batch_size=size))
 
     def _page(self) -> Call:
         pick = self._chance.choice
         order = [(pick([self._time] * 5 + ["score"]), pick([-1, -1, 1])), ("_id", 1)]
-        skip, limit, fields = pick([0, 0, 5]), pick([1, 1, 5, 20, 200]), pick([None, {"_id": 0}, {"score": 1}])
+        skip = pick([0, 0, 5])
+        limit = pick([1, 1, 5, 20, 200])
+        fields = pick([None, {"_id": 0}, {"score": 1}])
         return lambda db: list(db[self.name].find(self.query, fields, sort=order, skip=skip, limit=limit))
 
     def _by_id(self) -> Call:
@@ -206,7 +211,8 @@ class Draw:
 
     def _rekey(self) -> Call:
         """Give a hot document the key of another, which may be trimmed."""
-        hot, key = document_of(self.name, self._share, STEPS - 1)["_id"], self._key_of(self._document)
+        hot = document_of(self.name, self._share, STEPS - 1)["_id"]
+        key = self._key_of(self._document)
         return lambda db: db[self.name].update_one({"_id": hot}, {"$set": key}).modified_count
 
     def _modify(self) -> Call:

@@ -186,7 +186,8 @@ def test_concurrent_clients_and_trims_lose_no_update(world: GatewayWithTwin) -> 
 
     def work(share: int, stubs_done: int) -> None:
         """Begin when the trim has got that far, so that commands meet stubs in every state."""
-        query, bars = {"symbol": f"60000{share}"}, world.through[BARS]
+        query = {"symbol": f"60000{share}"}
+        bars = world.through[BARS]
         wait_until(lambda: trim.done() or 0 < world.stubs.count_documents({"todo": "trim"}) <= 6 - stubs_done)
         assert len(list(bars.find(query, sort=NEWEST, limit=25))) == 25
         assert bars.update_many(query, {"$inc": {"count": 1}}).modified_count == 30
@@ -222,7 +223,9 @@ def test_a_replica_set_with_transactions(fresh_settings, tmp_path) -> None:
         world.direct.other.insert_one({})
         world.start()
         world.trim(BARS)
-        client, bars, tries = world.through.client, world.through[BARS], []
+        client = world.through.client
+        bars = world.through[BARS]
+        tries = []
 
         def count(session) -> int:
             tries.append(world.through.other.find_one(session=session))  # takes the snapshot

@@ -42,7 +42,8 @@ def draw_filter(chance: random.Random, depth: int = 0) -> dict[str, Any]:
 
 
 def test_no_matching_document_is_ruled_out(fresh_settings: Settings) -> None:
-    chance, ruled_out = random.Random(choose_seed()), 0
+    chance = random.Random(choose_seed())
+    ruled_out = 0
     ids = [*range(60), "a", bson.ObjectId(b"a" * 12)]
     documents = [{"_id": key, "t": chance.choice(TIMES), "k": ODD[n % len(ODD)]} for n, key in enumerate(ids)]
     originals = [Original(locate_document(CollectionLayout(), "", {}, raw), raw) for raw in map(bson.encode, documents)]
@@ -53,7 +54,8 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings) -> None:
         database.documents.insert_many(documents)
         database.stubs.insert_many(stubs)
         for _ in range(FILTERS):
-            query, collation = draw_filter(chance), chance.choice([None] * 4 + [{"locale": "en", "strength": 1}])
+            query = draw_filter(chance)
+            collation = chance.choice([None] * 4 + [{"locale": "en", "strength": 1}])
             try:
                 matched = {one["_id"] for one in database.documents.find(query, collation=collation)}
             except OperationFailure:
@@ -67,7 +69,9 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings) -> None:
 
 @pytest.mark.slow
 def test_a_census_counts_what_mongodb_matches(fresh_settings: Settings) -> None:
-    chance, stubs, outcomes = random.Random(choose_seed()), [], set()
+    chance = random.Random(choose_seed())
+    stubs = []
+    outcomes = set()
     with MongoClient[dict[str, Any]](fresh_settings.hot_mongo_url.get_secret_value()) as client:
         collection = client.get_default_database().documents
         for number, value in enumerate([*ODD, *USUAL["k"] * 4]):

@@ -126,7 +126,8 @@ def test_a_rebuild_can_be_interrupted_and_brings_no_deleted_document_back(world:
 @pytest.mark.slow
 def test_a_dump_without_markers_needs_its_time(world: GatewayWithTwin, site: Installation) -> None:
     world.trim(BARS)
-    documents, dumped_at = list(world.direct[BARS].find()), datetime.now(UTC)
+    documents = list(world.direct[BARS].find())
+    dumped_at = datetime.now(UTC)
     world.through[BARS].update_many(SHARE, {"$inc": {"score": 1}})
     world.trim(BARS)
     lose_server(world)
@@ -203,7 +204,8 @@ def test_the_stubs_of_0_3_0_resolve_and_are_taken_over(world, site, platform, lo
 @pytest.mark.slow
 def test_a_dump_from_before_the_record_began_is_not_taken_for_complete(world, site) -> None:
     world.trim(BARS)
-    documents, dumped_at = list(world.direct[BARS].find()), datetime.now(UTC)
+    documents = list(world.direct[BARS].find())
+    dumped_at = datetime.now(UTC)
     assert world.same(lambda db: list(db[BARS].find(SHARE, sort=NEWEST))) == ONE
     world.stop()
     site.sql("TRUNCATE tiering.stub, tiering.trimmed_collection")  # 0.3.0 has recorded nothing
@@ -256,7 +258,9 @@ def test_the_record_names_no_person_and_does_not_grow(empty: GatewayWithTwin, si
 @pytest.mark.slow
 @ALL_DATASETS
 def test_a_restore_to_a_time_has_versions_that_were_deleted_or_came_again(world, platform) -> None:
-    bars, key, states = world.direct[BARS], {"_id": OLD["_id"]}, {}
+    bars = world.direct[BARS]
+    key = {"_id": OLD["_id"]}
+    states = {}
     first = bars.find_one(key)
     world.direct.users.insert_one({})
     for version in (first, first | {"score": 9}, first, None, first, None):

@@ -60,8 +60,10 @@ def _load_trading_hours(market: str, begin: datetime, end: datetime) -> TradingH
 
 def _trading_intervals(row: Any) -> list[tuple[datetime, datetime]]:
     """Return a day's trading intervals: one, or two around lunch. A half day may close before the break ends."""
-    opens, closes = _to_datetime(row.open), _to_datetime(row.close)
-    break_start, break_end = _to_datetime(row.break_start), _to_datetime(row.break_end)
+    opens = _to_datetime(row.open)
+    closes = _to_datetime(row.close)
+    break_start = _to_datetime(row.break_start)
+    break_end = _to_datetime(row.break_end)
     assert opens is not None
     assert closes is not None
     if break_start is None or break_end is None or break_start >= closes:

@@ -28,7 +28,8 @@ PHASE_SECONDS = {
 """After hours is the rest of a trading day, including lunch. Closed is weekends and holidays, by local date. Unknown is
 a weekday that the calendar does not cover; the exchange may be trading."""
 
-VOLATILE, LIVELY = 0.40, 0.20
+VOLATILE = 0.40
+LIVELY = 0.20
 """The thresholds of annualised realised volatility for high and medium volatility."""
 
 VOLATILITY_SECONDS = ((VOLATILE, 60), (LIVELY, 300), (0.0, 900))

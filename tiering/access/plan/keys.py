@@ -17,7 +17,9 @@ from tiering.access.plan.key_text import escape_part
 from tiering.access.plan.sessions import user_key
 from tiering.errors import PermanentError
 
-_MINUTE, _HOUR, _DAY = 60, 3600, 86400
+_MINUTE = 60
+_HOUR = 3600
+_DAY = 86400
 
 
 @dataclass(frozen=True, slots=True)

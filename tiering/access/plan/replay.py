@@ -13,7 +13,8 @@ from datetime import datetime
 
 from tiering.lifecycle.plan.compliance import keyed_hash
 
-ABSENT, OWN_ROW = 0, -1
+ABSENT = 0
+OWN_ROW = -1
 """Versions: the hot tier had no such row; an earlier record of the same journal has written it since."""
 
 CHANGED = "the row was changed after this write"

@@ -14,10 +14,13 @@ from typing import Any
 from tiering.access.plan.histogram import STEP_MAX, STEP_MIN, count_slower, quantile
 from tiering.model.watched import Series
 
-STREAM, FIELD, LENGTH_MAX = "tiering:calls", "report", 20_000
+STREAM = "tiering:calls"
+FIELD = "report"
+LENGTH_MAX = 20_000
 """The stream holds five minutes of reports from 600 clients."""
 
-RATE_SECONDS, SHARE_SECONDS = 60, 300
+RATE_SECONDS = 60
+SHARE_SECONDS = 300
 """The windows of rates, and of ratios and percentiles, which need more calls to be meaningful."""
 
 CACHED = ("hit", "cache", "stale")
@@ -80,10 +83,8 @@ def _parse_count(raw: Any) -> int:
 def aggregate_reports(reports: Iterable[tuple[float, ClientReport]], now: float) -> dict[Series, float]:
     """Aggregate recent (Unix time, report) pairs into metrics. Ratios and percentiles without data are omitted."""
     recent = [(at, report) for at, report in reports if now - at <= SHARE_SECONDS]
-    last_minute, window = (
-        _sum_reports([report for at, report in recent if now - at <= RATE_SECONDS]),
-        _sum_reports([report for _, report in recent]),
-    )
+    last_minute = _sum_reports([report for at, report in recent if now - at <= RATE_SECONDS])
+    window = _sum_reports([report for _, report in recent])
     calls = _count_calls(last_minute)
     metrics = {
         Series("throughput_requests_per_second"): calls / RATE_SECONDS,
@@ -99,7 +100,8 @@ def aggregate_reports(reports: Iterable[tuple[float, ClientReport]], now: float)
         metrics[Series("cache_hit_ratio")] = sum(window.reads.get(name, 0) for name in CACHED) / total
     for name, steps in window.times.items():
         p95 = quantile(steps, 0.95)
-        is_query, label = name.startswith(DATABASE), name.removeprefix(DATABASE).strip()
+        is_query = name.startswith(DATABASE)
+        label = name.removeprefix(DATABASE).strip()
         if p95 is not None and (not is_query or sum(steps.values()) >= QUERIES_MIN):
             metrics[Series("query_execution_time_p95" if is_query else "response_time_p95", label)] = p95
     return metrics

@@ -23,10 +23,12 @@ _UNLIMITED = Context(prec=MAX_PREC, rounding=ROUND_HALF_UP)
 _EXPONENT_MAX = 131_072
 """PostgreSQL's limit on the digits of a `numeric`."""
 
-_POSTGRES_EPOCH, _MICROSECOND = datetime(2000, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_POSTGRES_EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
 _INFINITIES = {"infinity": datetime.max, "-infinity": datetime.min}
 _UNREADABLE = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
-_INTEGERS, _INSTANT = ("smallint", "integer", "bigint"), "timestamp with time zone"
+_INTEGERS = ("smallint", "integer", "bigint")
+_INSTANT = "timestamp with time zone"
 _UUID = re.compile("([0-9a-f]{8})" + "([0-9a-f]{4})" * 3 + "([0-9a-f]{12})")
 _NANOSECONDS = re.compile(r"\.\d{7,}")
 _SHARED_PART = "\\*"

@@ -72,7 +72,8 @@ def plan_rebalance(
     Ranges are taken from the ends of a master's runs, preferably next to the target's, to keep runs few and long.
     `owners` and `loads` give each range's master and load. `others` gives each master's load from slots that stay.
     """
-    planned, total = list(owners), dict(others)
+    planned = list(owners)
+    total = dict(others)
     for owner, load in zip(owners, loads, strict=True):
         total[owner] += load
     limit = sum(total.values()) / max(len(total), 1) * (1 + tolerance)

@@ -44,7 +44,8 @@ def sentiment_by_hour(rows: Iterable[Mapping[str, Any]]) -> list[SentimentHour]:
     """Aggregate rows of `symbol`, `ts`, `score` and `post_count`. The result is sorted by symbol and hour."""
     sums: dict[tuple[str, datetime], list[float]] = {}
     for row in rows:
-        score, posts = row.get("score"), int(row.get("post_count") or 0)
+        score = row.get("score")
+        posts = int(row.get("post_count") or 0)
         if isinstance(score, int | float) and score == score:
             sums_of_hour = sums.setdefault((str(row["symbol"]), hour_of(row["ts"])), [0.0, 0.0, 0.0])
             weight = max(posts, 1)  # a score without a post count stands for one post
@@ -62,7 +63,8 @@ def price_by_hour(
     sentiment_by_time = {score_hour.hour + lag: score_hour for score_hour in scores}
     hours: list[PriceHour] = []
     for hour, close in sorted(closes.items()):
-        before, sentiment = hours[-1].close if hours else None, sentiment_by_time.get(hour)
+        before = hours[-1].close if hours else None
+        sentiment = sentiment_by_time.get(hour)
         change = float(close / before - 1) if before else None
         score, posts = (sentiment.score, sentiment.posts) if sentiment else (None, 0)
         hours.append(PriceHour(hour, close, change, score, posts))

@@ -64,14 +64,16 @@ USER_KINDS = ("watchlist", "prefs")
 SHARES = {"price": 1.0, "quote": 0.5, "ohlcv": 0.5, "tech": 0.2, "news": 0.2, "sentiment": 0.2, "volume": 0.1}
 """The assumed fraction of a symbol's reads per kind. Heat counts symbols, not kinds."""
 
-WATCHED, HELD = 2.0, 5.0
+WATCHED = 2.0
+HELD = 5.0
 """The assumed daily reads of a symbol per user who watches or holds it."""
 
 SUMMARY_READS = 100.0
 DESK_SECONDS = 8 * 3600.0
 """The working day, in which all reads are assumed to happen."""
 
-SYMBOLS_MAX, USERS_MAX = 1000, 5000
+SYMBOLS_MAX = 1000
+USERS_MAX = 5000
 SENTIMENT_SPAN = "1d"
 
 SIZES = {"ohlcv": 24_000, "news": 20_000, "quote": 400, "tech": 250, "watchlist": 300, "prefs": 600}
@@ -155,7 +157,8 @@ def popular_symbols(interest: MarketInterest, *, is_active_only: bool = False) -
         candidates |= interest.watchers.keys()
     symbols = []
     for symbol in candidates:
-        reads, watchers = interest.reads.get(symbol, 0.0), interest.watchers.get(symbol, 0)
+        reads = interest.reads.get(symbol, 0.0)
+        watchers = interest.watchers.get(symbol, 0)
         holders = interest.holders.get(symbol, 0)
         # max, not sum: the counted reads already include those of watchers and holders.
         expected_reads = max(reads, watchers * WATCHED + holders * HELD)
@@ -270,17 +273,20 @@ def choose_candidates(
         for candidate in candidates
     ]
     choices.sort(key=lambda choice: (-choice.candidate.probability / choice.size_bytes, choice.candidate.key))
-    free, budget_left = dict(capacity), budget
+    free = dict(capacity)
+    budget_left = budget
     to_load: list[WarmingChoice] = []
     skipped: list[WarmingChoice] = []
     for choice in choices:
-        server, adds = choice.candidate.server, choice.adds_bytes
+        server = choice.candidate.server
+        adds = choice.adds_bytes
         if adds > budget_left:
             skipped.append(replace(choice, left_out="the run's budget is used up"))
         elif adds > free.get(server, 0):
             skipped.append(replace(choice, left_out=f"no free memory on {server}"))
         else:
-            budget_left, free[server] = budget_left - adds, free.get(server, 0) - adds
+            budget_left = budget_left - adds
+            free[server] = free.get(server, 0) - adds
             to_load.append(choice)
     return to_load, skipped
 

@@ -39,7 +39,9 @@ DAYS_MIN = LEARNING_DAYS + 2 + 1 + HELD_OUT_DAYS
 ROWS_MAX = 800_000
 """The limit on (key, slot) rows. About half of them pass `may_be_read` and are used for training."""
 
-TREES, LEAVES, DEPTH = 80, 31, 8
+TREES = 80
+LEAVES = 31
+DEPTH = 8
 
 
 class NothingToLearn(errors.PermanentError):
@@ -85,7 +87,9 @@ def fit(habits: ReadHabits, days: Sequence[DayReads], lives: Lives, seed: int) -
         cause = f"the read log covers {plural(len(open_days), 'trading day')}, and {DAYS_MIN} are needed"
         raise NothingToLearn("train", "preload", cause, "Let applications read through tiering.access for some days.")
     rng = np.random.default_rng(seed)
-    begin, calibration, held_out = open_days[LEARNING_DAYS], open_days[-HELD_OUT_DAYS - 1], open_days[-HELD_OUT_DAYS]
+    begin = open_days[LEARNING_DAYS]
+    calibration = open_days[-HELD_OUT_DAYS - 1]
+    held_out = open_days[-HELD_OUT_DAYS]
     training_set: list[tuple[Floats, Flags]] = []
     calibration_set: list[tuple[Floats, Flags]] = []
     test_set: list[tuple[Floats, Flags]] = []
@@ -135,8 +139,11 @@ def export_trees(trees: object) -> PreloadModel:
     width = max(map(len, nodes))
     shape = (len(nodes), width)
     node_ids = np.tile(np.arange(width, dtype=np.int16), (len(nodes), 1))
-    feature, threshold, value = np.zeros(shape, np.int16), np.zeros(shape), np.zeros(shape)
-    left, right = node_ids.copy(), node_ids.copy()
+    feature = np.zeros(shape, np.int16)
+    threshold = np.zeros(shape)
+    value = np.zeros(shape)
+    left = node_ids.copy()
+    right = node_ids.copy()
     for index, tree in enumerate(nodes):
         split = np.flatnonzero(tree["is_leaf"] == 0)
         feature[index, split], threshold[index, split] = tree["feature_idx"][split], tree["num_threshold"][split]
@@ -149,10 +156,12 @@ def export_trees(trees: object) -> PreloadModel:
 
 def score_model(model: PreloadModel, test_set: Sequence[tuple[Floats, Flags]]) -> ModelScores:
     """Score the model against two baselines. In each slot, all three pick the same number of uncached keys."""
-    loads, hits = 0, np.zeros(3)
+    loads = 0
+    hits = np.zeros(3)
     for features, was_read in test_set:
         absent = is_likely_expired(features)
-        features, was_read = features[absent], was_read[absent]
+        features = features[absent]
+        was_read = was_read[absent]
         is_predicted = model.predict(features) > PROBABILITY_MIN
         count = int(is_predicted.sum())
         loads += count

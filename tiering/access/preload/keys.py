@@ -18,7 +18,8 @@ from tiering.access.plan.freshness import JITTER, TradingHours, time_to_live
 from tiering.access.plan.keys import KINDS, SHARED_KINDS, Kind
 from tiering.access.preload.plan.habits import LIVES_MAX, SLOT_SECONDS, Ints
 
-TODAY, BEFORE = "today", "before"
+TODAY = "today"
+BEFORE = "before"
 _KINDS = {kind.name: kind for kind in KINDS if kind.name in SHARED_KINDS}
 
 

@@ -62,7 +62,8 @@ log = logging.getLogger(__name__)
 PREFIX = MODEL_PREFIX
 MARKET = "CN"
 HISTORY = timedelta(days=42)
-HABITS_MAX, READERS_MAX = 20_000, 250
+HABITS_MAX = 20_000
+READERS_MAX = 250
 MODEL_BYTES_MAX = 128 << 20
 """The habits of HABITS_MAX keys and READERS_MAX readers take 87 MB, or 4.3 kB per key."""
 _HINT = "Run `tiering preload train` to create a new one."
@@ -141,7 +142,8 @@ def deploy(
     if not training.refusal:
         model_key, hashes[model_key] = _store_arrays(stores, "model", training.now, model.arrays())
     elif previous and previous.model and previous.sha256 and previous.features == FEATURES:
-        model_key, hashes[previous.model] = previous.model, previous.sha256[previous.model]
+        model_key = previous.model
+        hashes[previous.model] = previous.sha256[previous.model]
     manifest = replace(training, model=model_key, habits=habits_key, sha256=hashes)
     data = json.dumps(asdict(manifest), default=str, sort_keys=True, indent=1).encode()
     key = f"{PREFIX}manifest-{_format_timestamp(training.now)}-{hashlib.sha256(data).hexdigest()[:16]}.json"

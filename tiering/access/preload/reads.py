@@ -30,7 +30,8 @@ from tiering.stores.redis import reads
 log = logging.getLogger(__name__)
 
 PREFIX = reads.LOG_PREFIX
-LOG_BYTES_MAX, ROWS_MAX = 64 << 20, 8_000_000
+LOG_BYTES_MAX = 64 << 20
+ROWS_MAX = 8_000_000
 """The limits of one object, which holds up to 1,000 stream entries of typically 3 kB."""
 _LAST = b"last entry"
 
@@ -132,7 +133,8 @@ def load(stores: Stores, market: str, since: datetime) -> list[DayOfReads]:
     if not len(order):
         return []
     column = table["key"].combine_chunks()
-    keys, key = column.dictionary.to_pylist(), column.indices.to_numpy()[order].astype(np.int64)
+    keys = column.dictionary.to_pylist()
+    key = column.indices.to_numpy()[order].astype(np.int64)
     return list(_split_by_day(market, at[order], keys, key, table["reader"].to_numpy()[order]))
 
 

@@ -53,10 +53,12 @@ from tiering.access.stores.fair_timeout import FairTimeout
 Load = Callable[[], Awaitable[Any]]
 """Queries the database, and returns None if there is no value."""
 
-LEASE_MS, LEASE_OLD_MS = 60_000, 5000
+LEASE_MS = 60_000
+LEASE_OLD_MS = 5000
 """A lease's TTL, which outlasts any load even in a stalled process, and the age at which it may be taken over."""
 
-LEASE_SHARE, LEASE_SECONDS_MAX = 0.25, 1.0
+LEASE_SHARE = 0.25
+LEASE_SECONDS_MAX = 1.0
 """Limits on the part of its budget that a caller waits for a lease. Without a lease, its result is not cached."""
 
 CLAIM_SECONDS = 5.0
@@ -100,7 +102,10 @@ class KeyReader:
         self, cache: CacheClient, trust: CacheTrust, metrics: ClientMetrics, budgets: Budgets, calendars: CalendarCache
     ) -> None:
         self._calendars = calendars
-        self._cache, self._trust, self._metrics, self._budgets = cache, trust, metrics, budgets
+        self._cache = cache
+        self._trust = trust
+        self._metrics = metrics
+        self._budgets = budgets
         self.log = ReadLog(cache)
         self._shared_loads = SharedLoads()
         self._background: set[asyncio.Task[None]] = set()
@@ -313,7 +318,8 @@ class KeyReader:
     ) -> LoadResult:
         """Load a value from the database, and cache it unless it was written in the meantime."""
         lease = FillLease(new_token())
-        epoch, has_lease = 0, False
+        epoch = 0
+        has_lease = False
         is_fenced = entry is not None and entry.state == FENCE
         if not is_fenced and not await self._trust.confirm(time.monotonic()):
             self._metrics.note_bypass(UNTRUSTED)
@@ -424,12 +430,14 @@ class KeyReader:
 
     def lifetime(self, key: Key) -> float:
         """Choose the TTL in seconds for an entry of this key that is stored now."""
-        kind, now = key.kind, datetime.now(UTC)
+        kind = key.kind
+        now = datetime.now(UTC)
         # Trading does not change a past day's data, and a write to it invalidates the key.
         is_over = "" < key.part("date") < local_date(market_of(key), now).isoformat()
         if is_over or not (kind.by_session or kind.by_volatility):
             return apply_jitter(kind.seconds, self._random.random())
-        base, sessions = float(kind.seconds), None
+        base = float(kind.seconds)
+        sessions = None
         if kind.by_session:
             market = market_of(key)
             sessions = self._calendars.sessions(market, now)

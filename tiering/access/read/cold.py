@@ -42,8 +42,10 @@ class ColdReader:
         reconciled: ReconciliationCheck,
         seconds: float,
     ) -> None:
-        self._directory, self._source_of = directory, source_of
-        self._reconciled, self._seconds = reconciled, seconds
+        self._directory = directory
+        self._source_of = source_of
+        self._reconciled = reconciled
+        self._seconds = seconds
 
     async def read(self, request: RangeQuery) -> pa.Table:
         """Read a range. With a limit, stop at the step that has enough rows.
@@ -52,7 +54,8 @@ class ColdReader:
             AccessDenied: row-level security limits the role.
             InDeepArchive: rows must be restored first. The restore was requested.
         """
-        dataset, seconds = self._directory.readable_dataset(request.dataset), self._seconds
+        dataset = self._directory.readable_dataset(request.dataset)
+        seconds = self._seconds
         extras.COLD.require("read", dataset.name)
         await self._reconciled.require_definition(dataset, seconds)
         read_step, columns = await self._source_of(dataset).prepare_cold(dataset, request)

@@ -39,7 +39,9 @@ class DocumentRanges(RangeSource):
         seconds: float,
     ) -> None:
         self._documents = DocumentReader(directory, *mongo, threads)
-        self._reconciled, self._threads, self._seconds = reconciled, threads, seconds
+        self._reconciled = reconciled
+        self._threads = threads
+        self._seconds = seconds
 
     @override
     async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:

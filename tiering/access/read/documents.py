@@ -41,7 +41,8 @@ else:
 
 log = logging.getLogger(__name__)
 
-IDS_AT_ONCE, BYTES_AT_ONCE = 20_000, 4 << 20
+IDS_AT_ONCE = 20_000
+BYTES_AT_ONCE = 4 << 20
 """Keep a MongoDB command below its 16 MiB limit."""
 
 LATE_IDS_MAX = 1000
@@ -107,7 +108,10 @@ class DocumentReader:
     def __init__(
         self, directory: DatasetDirectory, hot: AsyncMongoDatabase, warm: AsyncMongoDatabase, threads: StoreThreads
     ) -> None:
-        self._directory, self._hot, self._warm, self._threads = directory, hot, warm, threads
+        self._directory = directory
+        self._hot = hot
+        self._warm = warm
+        self._threads = threads
 
     async def read(self, dataset: Dataset, request: RangeQuery, seconds: float, *, may_be_cold: bool) -> list[Document]:
         """Return the matching documents in order, with at least the requested fields.
@@ -187,7 +191,8 @@ class DocumentReader:
 
         The server sorts by time alone, which its indexes provide. It can do so only if all times are BSON dates.
         """
-        dataset, request = read.dataset, read.request
+        dataset = read.dataset
+        request = read.request
         store, collection = self._collection_for(dataset, tier)
         size = request.limit + 1 if request.limit and dataset.time_format is TimeFormat.DATE else 0
         options: dict[str, Any] = {"seconds": read.seconds, "fields": top_fields(dataset, request.columns)}
@@ -208,7 +213,8 @@ class DocumentReader:
     async def _find_versions(self, read: _DocumentRead, tier: Tier, documents: Sequence[Document]) -> list[Document]:
         """Return the `_id` and time of a tier's versions of these documents."""
         store, collection = self._collection_for(read.dataset, tier)
-        fields, versions = top_fields(read.dataset, ["_id"]), []
+        fields = top_fields(read.dataset, ["_id"])
+        versions = []
         for ids in _batch_ids([document["_id"] for document in documents]):
             versions += await store.find(collection, {"_id": {"$in": ids}}, seconds=read.seconds, fields=fields)
         return versions
@@ -231,11 +237,13 @@ class DocumentReader:
 
     def _add_cold(self, read: _DocumentRead, stores: Stores, wait: Wait) -> None:
         """Add the lake's matching documents, batch by batch. Runs in a thread."""
-        dataset, request = read.dataset, read.request
+        dataset = read.dataset
+        request = read.request
         texts = {} if read.collation else _declared_texts(dataset, request)
         conditions = conditions_of(dataset, request)
         match = partial(self._hot.match, dataset.name, seconds=read.seconds, collation=read.collation)
-        fields, span = top_fields(dataset, request.columns), (request.begin, request.end)
+        fields = top_fields(dataset, request.columns)
+        span = (request.begin, request.end)
         with closing(stored.read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
@@ -274,7 +282,8 @@ def _batch_by_size(documents: Sequence[bytes]) -> Iterator[list[bytes]]:
     for document in documents:
         if part and size + len(document) > BYTES_AT_ONCE:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(document)
         size += len(document)
     if part:

@@ -66,8 +66,11 @@ class TableRanges(RangeSource):
         threads: StoreThreads,
         seconds: float,
     ) -> None:
-        self._directory, self._tables, self._hot = directory, tables, hot
-        self._threads, self._seconds = threads, seconds
+        self._directory = directory
+        self._tables = tables
+        self._hot = hot
+        self._threads = threads
+        self._seconds = seconds
 
     @override
     async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
@@ -95,7 +98,8 @@ class TableRanges(RangeSource):
 
     @override
     async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: ResultForm) -> Any:
-        as_arrow, types = needs_arrow(form), await self._types(dataset, dict(columns))
+        as_arrow = needs_arrow(form)
+        types = await self._types(dataset, dict(columns))
         return await self._threads.convert(
             lambda wait: to_form(
                 text_values.TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form

@@ -20,11 +20,14 @@ class LoadedValue:
     __slots__ = ("_uncached", "payload", "problem")
 
     def __init__(self, value: Any) -> None:
-        self._uncached, self.problem = None, ""
+        self._uncached = None
+        self.problem = ""
         try:
             self.payload: bytes | None = b"" if value is None else encode_exactly(value)
         except errors.PermanentError as exc:
-            self._uncached, self.payload, self.problem = value, None, f"{exc.subject}: {exc.cause}"
+            self._uncached = value
+            self.payload = None
+            self.problem = f"{exc.subject}: {exc.cause}"
 
     def copy(self) -> Any:
         """Return a copy that the caller may change."""

@@ -96,12 +96,14 @@ def split_range(request: RangeQuery, locations: Sequence[UnitLocation]) -> Itera
     if not request.limit:
         yield RangePart(request, locations)
         return
-    is_reversed, remainder = request.newest_first, request
+    is_reversed = request.newest_first
+    remainder = request
     units: Sequence[UnitLocation] = ()
     for group in _group_units(locations[::-1] if is_reversed else locations):
         edge = group[0].end if is_reversed else group[0].begin
         if remainder.begin < edge < remainder.end:
-            older, newer = replace(remainder, end=edge), replace(remainder, begin=edge)
+            older = replace(remainder, end=edge)
+            newer = replace(remainder, begin=edge)
             part, remainder = (newer, older) if is_reversed else (older, newer)
             yield RangePart(part, units)
         units = group
@@ -110,10 +112,12 @@ def split_range(request: RangeQuery, locations: Sequence[UnitLocation]) -> Itera
 
 def _group_units(units: Sequence[UnitLocation]) -> Iterator[list[UnitLocation]]:
     for _, same_tier in groupby(units, lambda unit: (unit.tier, unit.is_archived)):
-        run, size = list(same_tier), 1
+        run = list(same_tier)
+        size = 1
         while run:
             yield run[:size]
-            run, size = run[size:], size * GROWTH
+            run = run[size:]
+            size = size * GROWTH
 
 
 def cold_unit_error(dataset: str) -> errors.NotFound:

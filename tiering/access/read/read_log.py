@@ -62,7 +62,8 @@ class ReadLog:
         if key.kind.name in SHARED_KINDS and reader is not None:
             if key.kind is not SUMMARY:
                 self.symbol_reads[key.parts[0]] = self.symbol_reads.get(key.parts[0], 0) + 1
-            pair, counts = (key.text, reader), self._counts
+            pair = (key.text, reader)
+            counts = self._counts
             if pair in counts or len(counts) < PAIRS_MAX:
                 counts[pair] = counts.get(pair, 0) + 1
 
@@ -77,7 +78,8 @@ class ReadLog:
 
     async def send_counts(self) -> bool:
         """Send the counts, and return whether Redis accepted them. Otherwise they are lost."""
-        counts, self._counts = self._counts, {}
+        counts = self._counts
+        self._counts = {}
         if not counts:
             return True
         try:

@@ -52,11 +52,14 @@ class RangeReader:
         budgets: Budgets,
         calls: CallCounter,
     ) -> None:
-        self._directory, self._budgets, self._calls = directory, budgets, calls
+        self._directory = directory
+        self._budgets = budgets
+        self._calls = calls
         self.tables = TableReadPath(directory, *postgres)
         self._reconciled = ReconciliationCheck(directory, *postgres, *mongo, threads)
         self._table_ranges = TableRanges(directory, self.tables, postgres[0], threads, budgets.cold)
-        self._mongo, self._threads = mongo, threads
+        self._mongo = mongo
+        self._threads = threads
         self._cold = ColdReader(directory, self._source_of, self._reconciled, budgets.cold)
         self.tickets = TicketedReads(self._cold, cache)
         self._warned: set[str] = set()
@@ -70,7 +73,8 @@ class RangeReader:
             NotFound: the answer needs a cold unit, and `lake` is "never".
             InDeepArchive: the answer needs a unit in deep archive.
         """
-        dataset, seconds = self._directory.readable_dataset(request.dataset), budget or self._budgets.warm
+        dataset = self._directory.readable_dataset(request.dataset)
+        seconds = budget or self._budgets.warm
         await self._reconciled.require_definition(dataset, seconds)
         locations = []
         if dataset.is_tiered:
@@ -104,7 +108,8 @@ class RangeReader:
         self, dataset: Dataset, step: RangePart, as_arrow: bool, budget: float | None, lake: Lake
     ) -> Any:
         """Return the documents of a step, or its rows in their form."""
-        request, seconds = step.request, budget or self._budgets.warm
+        request = step.request
+        seconds = budget or self._budgets.warm
         if not step.is_cold:
             source = self._source_of(dataset)
             try:

@@ -61,7 +61,9 @@ class ReconciliationCheck:
         threads: StoreThreads,
     ) -> None:
         self._threads = threads
-        self._directory, self._hot, self._ledger = directory, hot, ledger
+        self._directory = directory
+        self._hot = hot
+        self._ledger = ledger
         self._documents = {HOT_MONGO: (hot_documents, "hot"), WARM_MONGO: (warm_documents, "warm")}
 
     async def require_definition(self, dataset: Dataset, seconds: float) -> None:
@@ -79,7 +81,9 @@ class ReconciliationCheck:
             if dataset.is_tiered:
                 raise
             return  # it is read without the ledger
-        policies, current, pinned = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
+        policies = self._directory.policies
+        current = Definition.of(dataset)
+        pinned = recorded.get(dataset.name)
         is_edited = pinned is not None and bool(find_edits(pinned, current))
         if pinned is not None and not dataset.is_tiered:  # that is harmless once all of its rows are back
             counted = await self._ledger.fetch(UNITS_AWAY, dataset.name, seconds=seconds, subject=dataset.name)

@@ -26,7 +26,8 @@ class SessionStore:
     """Reads and writes values that have no source. Bound to one event loop."""
 
     def __init__(self, cache: CacheClient, url: SecretStr | None, metrics: ClientMetrics) -> None:
-        self._cache, self._metrics = cache, metrics
+        self._cache = cache
+        self._metrics = metrics
         # Separate connections, so that reads do not queue behind a write's WAIT.
         self._writes = CacheClient(url, copied=True)
 

@@ -25,7 +25,8 @@ KEPT_SECONDS = 2.0
 KEPT_MAX = 1000
 LATE_SECONDS = 0.1
 
-HUNG_SECONDS, HUNG_SECONDS_MAX = 5.0, 60.0
+HUNG_SECONDS = 5.0
+HUNG_SECONDS_MAX = 60.0
 """A load that has outlasted this and its first caller's budget is replaced. Its successor gets twice as long, up to the
 maximum, so that a load that is merely slow finishes in the end."""
 
@@ -60,8 +61,10 @@ class SharedLoad:
     )
 
     def __init__(self, loaded: asyncio.Future[LoadResult], seconds: float) -> None:
-        self.began_at, self.seconds = time.monotonic(), seconds
-        self._is_abandoned, self._waiting = False, 0
+        self.began_at = time.monotonic()
+        self.seconds = seconds
+        self._is_abandoned = False
+        self._waiting = 0
         self.is_joinable = True
         self.queried_at = math.inf
         self.loaded = loaded
@@ -119,7 +122,8 @@ class SharedLoads:
         Returns:
             None if the load in flight was no longer joinable. The caller should read the cache again.
         """
-        shared, seconds = self._running.get(name), max(budget, HUNG_SECONDS)
+        shared = self._running.get(name)
+        seconds = max(budget, HUNG_SECONDS)
         if shared is not None and not shared.loaded.done() and requested_at > shared.began_at + shared.seconds:
             self.abandon(name)
             seconds = max(seconds, min(2 * shared.seconds, HUNG_SECONDS_MAX))

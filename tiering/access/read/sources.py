@@ -62,8 +62,11 @@ class CacheLoaders:
         seconds: float,
         note_volatility: Callable[[str, float], None],
     ) -> None:
-        self._directory, (self._hot, self._warm), self._documents = directory, postgres, documents
-        self._reader, self._seconds = reader, seconds
+        self._directory = directory
+        (self._hot, self._warm) = postgres
+        self._documents = documents
+        self._reader = reader
+        self._seconds = seconds
         self._absent: dict[str, int] = {}
         self._note_volatility = note_volatility
         self._loaders: dict[str, Callable[[Key], Awaitable[Any]]] = {
@@ -96,7 +99,8 @@ class CacheLoaders:
 
     async def _newest_rows(self, name: str, where: Row, limit: int, needed: int = 1) -> list[Row]:
         """Return the newest `limit` rows of the recent days or, if they have none, the newest `needed` of all."""
-        dataset, now = self._directory.dataset(name), datetime.now(UTC)
+        dataset = self._directory.dataset(name)
+        now = datetime.now(UTC)
         recent = make_range(name, now - RECENT, LATEST, where, (), True, limit)
         rows: list[Row] = await self._reader.tables.read(dataset, recent, False, self._seconds, is_hot_table=True)
         if not rows:
@@ -112,7 +116,8 @@ class CacheLoaders:
 
         With `is_hot_searched`, the caller has found no match in the whole hot tier.
         """
-        dataset, absent_hash = self._directory.dataset(request.dataset), self._absent.pop(request.digest, None)
+        dataset = self._directory.dataset(request.dataset)
+        absent_hash = self._absent.pop(request.digest, None)
         is_absent = absent_hash is not None and (
             is_hot_searched or not await self._reader.tables.may_have_hot_rows(dataset, request, self._seconds)
         )
@@ -182,7 +187,8 @@ class CacheLoaders:
         return dict(rows[0]) if rows and rows[0]["symbols"] else None
 
     async def _load_analysis(self, key: Key) -> dict[str, Any] | None:
-        name, where = "analysis_sessions", {"session_id": key.part("session_id"), "symbol": key.part("symbol")}
+        name = "analysis_sessions"
+        where = {"session_id": key.part("session_id"), "symbol": key.part("symbol")}
         order = [(time_field(self._directory.dataset(name)).name, -1), ("_id", -1)]
         collection = self._directory.dataset(name).hot_collection
         sessions = await self._documents.find(collection, where, seconds=self._seconds, sort=order, limit=1)

@@ -43,7 +43,8 @@ class StatementParameters:
 
     def match_condition(self, column: ColumnType, accepted: Sequence[Any], expression: str = "") -> str:
         """Return the condition that a column, or an expression of its type, has one of the values. None means NULL."""
-        subject, values = expression or quote_name(column.name), bindable_values(column, accepted)
+        subject = expression or quote_name(column.name)
+        values = bindable_values(column, accepted)
         if column.collation:  # a separate warm database does not declare it on the column
             subject = f"({subject} COLLATE {column.collation})"
         conditions = [f"{subject} IS NOT DISTINCT FROM NULL"] if len(values) < len(accepted) else []
@@ -59,7 +60,9 @@ class SelectBuilder(StatementParameters):
 
     def __init__(self, dataset: Dataset, shape: TableShape, request: RangeQuery) -> None:
         super().__init__([request.begin, request.end])
-        self._dataset, self._shape, self._request = dataset, shape, request
+        self._dataset = dataset
+        self._shape = shape
+        self._request = request
         (time,) = shape.column_types([dataset.time_column])
         self._within = between_parameters(dataset, quote_name(time.name), time.base)
 

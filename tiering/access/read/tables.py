@@ -94,7 +94,9 @@ class TableReadPath:
     """The read path for hot and warm rows. Bound to one event loop."""
 
     def __init__(self, directory: DatasetDirectory, hot: AsyncPostgres, warm: AsyncPostgres) -> None:
-        self._directory, self._hot, self._warm = directory, hot, warm
+        self._directory = directory
+        self._hot = hot
+        self._warm = warm
         self._by_view: dict[str, float] = {}
 
     async def read(
@@ -107,7 +109,8 @@ class TableReadPath:
             OutdatedViewError: the columns have changed since the last run, and the range is not all hot.
             TimedOut, StoreUnavailable: a database does not respond.
         """
-        column_names, has_failed = [*request.columns, *(name for name, _ in request.where)], False
+        column_names = [*request.columns, *(name for name, _ in request.where)]
+        has_failed = False
         for _ in range(ATTEMPTS_MAX + 1):
             shape = await self._directory.shape(dataset, seconds)
             if not shape.by_name.keys() >= set(column_names):  # it may have been added
@@ -151,7 +154,8 @@ class TableReadPath:
         return await read.fetch(self._hot, select.guarded_query([select.is_altered()], rows))
 
     async def _read_moving(self, read: _TableRead) -> list[Row]:
-        dataset, request = read.dataset, read.request
+        dataset = read.dataset
+        request = read.request
         locations = await self._directory.locations(dataset.name, request.begin, request.end, read.seconds)
         if any(unit.tier is Tier.COLD for unit in locations):
             raise cold_unit_error(dataset.name)
@@ -185,7 +189,8 @@ class TableReadPath:
 
     async def _read_without_view(self, read: _TableRead) -> list[Row]:
         """Read a range from the hot table, provided that none of its rows has started to move."""
-        select, name = read.select(), read.dataset.name
+        select = read.select()
+        name = read.dataset.name
         checks = [select.is_altered(), select.has_rows(quote_name("hot", f"{name}_sealed"), "true")]
         position = None if self._hot is self._warm else await self._directory.audit_position(read.seconds)
         if position is None:
@@ -217,7 +222,8 @@ class TableReadPath:
 
     async def _read_hot_and_warm(self, read: _TableRead, since: datetime | None) -> list[Row]:
         """Read the hot database and then the warm one. Each returns rows that the other's may displace."""
-        request, position = read.request, await self._directory.audit_position(read.seconds)
+        request = read.request
+        position = await self._directory.audit_position(read.seconds)
         keys = read.shape.tie_breakers(read.dataset)
         identity = [quote_name(key.name) + ("" if key.sorts_like_python else "::text") for key in keys]
         select_list = [*read.select_list, quote_name(read.dataset.time_column), *identity]
@@ -240,7 +246,8 @@ class TableReadPath:
 
     async def _merge_rows(self, read: _TableRead, hot: list[Row], warm: list[Row]) -> list[Row]:
         """Merge rows that end with their time, their key and whether they match. Of two with one key, the hot wins."""
-        width, rows = len(read.columns), [*warm, *hot]
+        width = len(read.columns)
+        rows = [*warm, *hot]
         if hot and warm:
             parts: list[Sequence[Any]] = [[row[width] for row in rows]]
             for index, key in enumerate(read.shape.tie_breakers(read.dataset), width + 1):

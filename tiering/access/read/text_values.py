@@ -43,7 +43,8 @@ class TextInterpreter:
 
     def equality(self, column: ColumnType, wanted: Sequence[Any]) -> EqualityFilter:
         """Translate a filter. A value that the hot tier rejects raises the same error here."""
-        parameters, texts = StatementParameters([[]]), None
+        parameters = StatementParameters([[]])
+        texts = None
         subject = f"(t::{column.cast_type})"
         statement = f"SELECT t FROM unnest($1::text[]) t WHERE {parameters.match_condition(column, wanted, subject)}"
         values = bindable_values(column, wanted)

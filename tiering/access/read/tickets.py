@@ -69,7 +69,8 @@ class Ticket:
     """The pending result of a cold read. Created by `Access.fetch`."""
 
     def __init__(self, number: str, cold: ColdReader) -> None:
-        self.id, self._cold = number, cold
+        self.id = number
+        self._cold = cold
         self.channel = f"tiering:ticket:{number}"
         self.status = TicketStatus(TicketState.WORKING)
         self._done: asyncio.Future[pa.Table] = asyncio.get_running_loop().create_future()
@@ -135,7 +136,8 @@ class TicketedReads:
     """The cold read path. Bound to one event loop."""
 
     def __init__(self, cold: ColdReader, cache: CacheClient) -> None:
-        self._cold, self._cache = cold, cache
+        self._cold = cold
+        self._cache = cache
         self._open: dict[str, Ticket] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from enum import IntEnum
 
 FAILURES_MAX = 3
-REST_SECONDS, REST_SECONDS_MAX = 0.25, 5.0
+REST_SECONDS = 0.25
+REST_SECONDS_MAX = 5.0
 """How long the breaker first stays open. Each failed trial doubles that, up to the maximum."""
 
 
@@ -57,7 +58,9 @@ class CircuitBreaker:
         """Record a success, which closes the breaker."""
         self._failures = 0
         if self._open_until is not None:
-            self._open_until, self._trial_until, self._rest = None, 0.0, REST_SECONDS
+            self._open_until = None
+            self._trial_until = 0.0
+            self._rest = REST_SECONDS
 
     def record_failure(self, now: float) -> None:
         """Record a failure. A failed trial, or too many consecutive failures, opens the breaker."""
@@ -65,6 +68,7 @@ class CircuitBreaker:
         if self._open_until is not None:
             if now >= self._open_until:
                 self._rest = min(self._rest * 2, REST_SECONDS_MAX)
-                self._open_until, self._trial_until = now + self._rest, 0.0
+                self._open_until = now + self._rest
+                self._trial_until = 0.0
         elif self._failures >= FAILURES_MAX:
             self._open_until = now + self._rest

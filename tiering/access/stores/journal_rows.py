@@ -37,7 +37,8 @@ class KeyLookup:
     async def versions(self, connection: Any, *, locks: bool = False) -> list[int]:
         """Return the `xmin` of the row with each key, or ABSENT."""
         places = range(1, len(self.names) + 1)
-        arrays, aliases = ", ".join(f"${n}::text::text[]" for n in places), ", ".join(f"k{n}" for n in places)
+        arrays = ", ".join(f"${n}::text::text[]" for n in places)
+        aliases = ", ".join(f"k{n}" for n in places)
         values = ", ".join(f"k{n}::{self.types[n - 1]}" for n in places)
         matches = " AND ".join(f"t.{quote_name(self.names[n - 1])} = k.k{n}" for n in places)
         # OFFSET 0 casts each value once. LIMIT 1 makes it one index lookup for each key, whatever the statistics say.
@@ -147,8 +148,10 @@ async def copy_lines(connection: Any, schema: str, table: str, columns: Sequence
 
 
 async def _upsert_lines(connection: Any, lines: CopyLines) -> None:
-    target, stage = quote_name(lines.schema, lines.table), quote_name("pg_temp", "journal_rows")
-    names, key = ", ".join(map(quote_name, lines.columns)), ", ".join(map(quote_name, lines.key))
+    target = quote_name(lines.schema, lines.table)
+    stage = quote_name("pg_temp", "journal_rows")
+    names = ", ".join(map(quote_name, lines.columns))
+    key = ", ".join(map(quote_name, lines.key))
     updated_columns = [name for name in lines.columns if name not in lines.key] or list(lines.key[:1])
     await connection.execute(f"CREATE TEMP TABLE {stage} AS SELECT {names} FROM {target} WITH NO DATA")
     await copy_lines(connection, "pg_temp", "journal_rows", lines.columns, lines.text)

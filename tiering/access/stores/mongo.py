@@ -214,6 +214,7 @@ class AsyncMongoDatabase:
 
     async def close(self) -> None:
         """Close the connections."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             await client.close()

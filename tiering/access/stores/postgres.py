@@ -78,7 +78,9 @@ class AsyncPostgres:
         self.name = name
         self._took = took
         self.breaker = CircuitBreaker()
-        self._url, self._size, self._statement_seconds = url, size, statement_seconds
+        self._url = url
+        self._size = size
+        self._statement_seconds = statement_seconds
         self._pool: asyncpg.Pool[Any] | None = None
         self._releasing: set[asyncio.Future[None]] = set()
         self._shares: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
@@ -188,7 +190,8 @@ class AsyncPostgres:
         else:
             self.breaker.record_success()
         finally:
-            self._probe, self._timeout_count = None, 0
+            self._probe = None
+            self._timeout_count = 0
 
     def _on_released(self, release_task: asyncio.Future[None]) -> None:
         self._releasing.discard(release_task)
@@ -267,7 +270,8 @@ class AsyncPostgres:
         """Close the connections immediately."""
         if self._probe is not None:
             self._probe.cancel()
-        pool, self._pool = self._pool, None
+        pool = self._pool
+        self._pool = None
         if pool is not None:
             pool.terminate()
 

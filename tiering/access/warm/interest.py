@@ -81,7 +81,8 @@ async def find_interest(
     indicators, timeframes = await asyncio.gather(
         query("technical_indicators", _INDICATORS, examples, since), query("market_bars", _TIMEFRAMES, examples, since)
     )
-    names, frames = tuple(row[0] for row in indicators), tuple(row[0] for row in timeframes) or (TIMEFRAME,)
+    names = tuple(row[0] for row in indicators)
+    frames = tuple(row[0] for row in timeframes) or (TIMEFRAME,)
     return replace(interest, indicators=names, timeframes=frames), note
 
 

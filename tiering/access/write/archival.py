@@ -39,7 +39,10 @@ class ArchivalWriter:
     def __init__(
         self, blocking: StoreThreads, directory: DatasetDirectory, cache: CacheInvalidator, metrics: ClientMetrics
     ) -> None:
-        self._blocking, self._directory, self._cache, self._metrics = blocking, directory, cache, metrics
+        self._blocking = blocking
+        self._directory = directory
+        self._cache = cache
+        self._metrics = metrics
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
         """Write rows, and return once their units are committed to the lake.
@@ -72,7 +75,8 @@ class ArchivalWriter:
         self, dataset: Dataset, shape: TableShape, columns: Sequence[str], rows: Sequence[Row]
     ) -> None:
         """Write, then invalidate even after a failure: rows can be visible without having reached the lake."""
-        names, owner = tuple(columns), f"access on {socket.gethostname()}"
+        names = tuple(columns)
+        owner = f"access on {socket.gethostname()}"
         try:
             await self._blocking.write(
                 lambda stores: backfill.backfill(

@@ -42,7 +42,8 @@ BATCH_ROWS = 1000
 BATCH_SECONDS = 0.2
 TAKEOVER_SECONDS = 60.0
 
-WAITING_ROWS_MAX, WAITING_BYTES_MAX = 50_000, 256 << 20
+WAITING_ROWS_MAX = 50_000
+WAITING_BYTES_MAX = 256 << 20
 """The backpressure limits. Above them, writers wait until the database catches up."""
 
 Row = Mapping[str, Any]
@@ -60,8 +61,11 @@ class WriteBehind:
         flushing: JournalFlusher,
         metrics: ClientMetrics,
     ) -> None:
-        self._root, self._directory, self._hot = root, directory, hot
-        self._flushing, self._metrics = flushing, metrics
+        self._root = root
+        self._directory = directory
+        self._hot = hot
+        self._flushing = flushing
+        self._metrics = metrics
         self._loop = asyncio.get_running_loop()
         self._source: FlushSource | None = None
         self._held: list[WriteJournal] = []
@@ -235,7 +239,8 @@ class WriteBehind:
             journal = await with_retries(lambda: asyncio.to_thread(create_journal, self._root))
             self._held.append(journal)
         self._release(journals)
-        self._source, self._flushed = FlushSource(journal), journal.last_number
+        self._source = FlushSource(journal)
+        self._flushed = journal.last_number
         await self._learn_shapes()
         self._is_open = not self._is_closing
         self._ready.set()
@@ -373,7 +378,8 @@ class WriteBehind:
             return False
         if self._replay_problem is not None:
             raise self._replay_problem
-        unreplayed_count, self._unreplayed_count = self._unreplayed_count, 0
+        unreplayed_count = self._unreplayed_count
+        self._unreplayed_count = 0
         return is_flushed and not unreplayed_count
 
     async def _watch(self) -> None:
@@ -419,7 +425,8 @@ class WriteBehind:
 
     async def close(self, seconds: float) -> None:
         """Stop accepting rows and flush for up to `seconds`. The next client to open the journal flushes the rest."""
-        self._is_open, self._is_closing = False, True
+        self._is_open = False
+        self._is_closing = True
         if self._appending is not None:
             await asyncio.wait([self._appending], timeout=seconds)
         last_number = self._waiting[-1].number if self._waiting else self._flushed

@@ -45,7 +45,8 @@ class ConflictFinder:
     """Compares records with the hot tier and the ledger. Bound to one event loop."""
 
     def __init__(self, versions: RowVersions, ledger: AsyncPostgres) -> None:
-        self._versions, self._ledger = versions, ledger
+        self._versions = versions
+        self._ledger = ledger
 
     async def require_ledger(self) -> None:
         """Raise PermanentError if this role may not read what was erased, moved and deleted."""
@@ -86,7 +87,8 @@ class ConflictFinder:
 
     async def _find_removed(self, dataset: Dataset, record: JournalRecord) -> dict[int, str]:
         """Check rows that the hot tier lacked and lacks: they may have been in another tier, or come and gone."""
-        since, times = min(origin.written_at for origin in record.origins), list(_row_times(dataset, record))
+        since = min(origin.written_at for origin in record.origins)
+        times = list(_row_times(dataset, record))
         problems: dict[int, str] = {}
         for removal in await removals_since(self._ledger, dataset.name, since, LOOKUP_SECONDS):
             in_trash = await self._read_trash(record, removal.trash) if removal.trash else None

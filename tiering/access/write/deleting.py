@@ -41,7 +41,10 @@ class Deleter:
     def __init__(
         self, blocking: StoreThreads, directory: DatasetDirectory, read: Read, flush: Callable[[float], Awaitable[bool]]
     ) -> None:
-        self._blocking, self._directory, self._read, self._flush = blocking, directory, read, flush
+        self._blocking = blocking
+        self._directory = directory
+        self._read = read
+        self._flush = flush
 
     async def delete(
         self,
@@ -55,11 +58,13 @@ class Deleter:
         """Delete the rows that `read` returns for these arguments. The errors are those of `Access.delete`."""
         extras.LIFECYCLE.require("delete from", name)
         self._blocking.require_stores()
-        dataset, loop = self._directory.dataset(name), asyncio.get_running_loop()
+        dataset = self._directory.dataset(name)
+        loop = asyncio.get_running_loop()
         api.require_deletable(dataset)
         if not where and bounds == (None, None):
             raise errors.BadArgument("delete from", name, "no rows were chosen", "Pass a time range, `where`, or both.")
-        begin, end = on_clock(dataset, bounds[0] or EARLIEST), on_clock(dataset, bounds[1] or LATEST)
+        begin = on_clock(dataset, bounds[0] or EARLIEST)
+        end = on_clock(dataset, bounds[1] or LATEST)
         if begin.utcoffset() is None or end.utcoffset() is None:
             hint = "Use datetime(…, tzinfo=UTC)."
             raise errors.PermanentError("delete from", name, "begin and end need a time zone", hint)
@@ -73,7 +78,8 @@ class Deleter:
             ).result()
 
         def run_delete(stores: Stores) -> Deleted:
-            selection, now = api.select_rows(stores, dataset, find, (begin, end)), datetime.now(UTC)
+            selection = api.select_rows(stores, dataset, find, (begin, end))
+            now = datetime.now(UTC)
             if dry_run:
                 api.require_unprotected(stores, selection, now)
                 return selection.summary()
@@ -90,10 +96,12 @@ class Deleter:
         self, dataset: Dataset, begin: datetime, end: datetime, where: Mapping[str, Any] | None, seconds: float
     ) -> SelectedKeys:
         """Read the keys. They are encoded as they are consumed, which is outside the event loop."""
-        time, is_documents = dataset.time_column, dataset.form is Form.DOCUMENTS
+        time = dataset.time_column
+        is_documents = dataset.form is Form.DOCUMENTS
         key = ("_id", time) if is_documents else dataset.key
         if has_wall_clock(dataset):  # they are converted already
-            begin, end = begin.replace(tzinfo=None), end.replace(tzinfo=None)
+            begin = begin.replace(tzinfo=None)
+            end = end.replace(tzinfo=None)
         rows = await self._read(dataset.name, begin, end, where=where, columns=(*key, time), budget=seconds)
         if is_documents:
             return ((deletion_mongo.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)

@@ -35,7 +35,8 @@ from tiering.model import Dataset
 log = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 30.0
-RETRY_SECONDS, RETRY_SECONDS_MAX = 0.1, 3.0
+RETRY_SECONDS = 0.1
+RETRY_SECONDS_MAX = 3.0
 MERGE_BATCHES = 20
 """After a duplicate key, this many batches of the table go straight to the upsert."""
 
@@ -99,9 +100,14 @@ class JournalFlusher:
         rejected: RejectedRows,
         metrics: ClientMetrics,
     ) -> None:
-        self._directory, self._hot, self._documents = directory, postgres[0], documents
-        self._replaced, self._invalidator, self._metrics = replaced, invalidator, metrics
-        self.versions, self.rejected = RowVersions(directory, self._hot, documents), rejected
+        self._directory = directory
+        self._hot = postgres[0]
+        self._documents = documents
+        self._replaced = replaced
+        self._invalidator = invalidator
+        self._metrics = metrics
+        self.versions = RowVersions(directory, self._hot, documents)
+        self.rejected = rejected
         self.conflicts = ConflictFinder(self.versions, postgres[1])
         self._personal = {dataset.name for dataset in directory.policies.datasets if dataset.subject}
         self._merging: dict[str, int] = {}
@@ -190,7 +196,9 @@ class JournalFlusher:
 
     async def _prepare_lines(self, source: FlushSource, part: JournalRecord) -> CopyLines | None:
         """Return the rows that may be written, and list the others."""
-        dataset, versions, problems = self._directory.dataset(part.dataset), [], {}
+        dataset = self._directory.dataset(part.dataset)
+        versions = []
+        problems = {}
         shape = await self._directory.shape(dataset, FLUSH_SECONDS)
         if source.own is not None:
             versions = await self.versions.read(part, FLUSH_SECONDS)
@@ -198,7 +206,8 @@ class JournalFlusher:
         places = await self._sift(source, part, problems)
         if not places:
             return None
-        kept, (schema, table) = part.select(places), dataset.hot_table.split(".")
+        kept = part.select(places)
+        (schema, table) = dataset.hot_table.split(".")
         lines = CopyLines(schema, table, part.columns, shape.key, kept.body)
         if source.own is None:
             return lines
@@ -206,7 +215,8 @@ class JournalFlusher:
         return replace(lines, expected=(lookup, [versions[place] for place in places]))
 
     async def _store_documents(self, source: FlushSource, dataset: Dataset, part: JournalRecord) -> None:
-        documents, collection = part.rows(), dataset.hot_collection
+        documents = part.rows()
+        collection = dataset.hot_collection
         source.outdated |= {key.text for key in await self._replaced.keys_of(dataset, documents, FLUSH_SECONDS)}
         if source.own is None:
             if kept := [documents[place] for place in await self._sift(source, part, {})]:
@@ -227,7 +237,8 @@ class JournalFlusher:
             erased = await self.rejected.erased_since(since)
         if not problems and erased.last_at < 0:
             return range(part.count)
-        unlisted, identities = {}, set()
+        unlisted = {}
+        identities = set()
         for place, (row, origin) in enumerate(zip(part.rows(), part.origins, strict=True)):
             names = subject_names(self._directory.dataset(part.dataset), row) if erased.last_at > 0 else ()
             if erased.covers(names, origin.written_at):

@@ -21,7 +21,9 @@ class CacheInvalidator:
     """Removes keys from Redis or, if it cannot, starts a new epoch. Bound to one event loop."""
 
     def __init__(self, cache: CacheClient, trust: CacheTrust, metrics: ClientMetrics) -> None:
-        self._cache, self._trust, self._metrics = cache, trust, metrics
+        self._cache = cache
+        self._trust = trust
+        self._metrics = metrics
 
     async def forget(self, keys: Collection[str] | None) -> None:
         """Return once no client serves the present values of these keys, or of any key if they are None.

@@ -11,7 +11,8 @@ from tiering.access.plan.replay import WriteOrigin
 from tiering.access.stores.mongo import pack_documents, unpack_documents
 from tiering.stores.postgres.copy_text import decode_columns, select_lines
 
-BATCH_ROWS_MAX, BATCH_BYTES_MAX = 10_000, 8 << 20
+BATCH_ROWS_MAX = 10_000
+BATCH_BYTES_MAX = 8 << 20
 """The limits of one flush, when a backlog has built up."""
 
 
@@ -82,7 +83,8 @@ def first_batch(backlog: Sequence[JournalRecord]) -> list[JournalRecord]:
     records: list[JournalRecord] = []
     rows = size = 0
     for record in backlog:
-        rows, size = rows + record.count, size + len(record.body)
+        rows = rows + record.count
+        size = size + len(record.body)
         if records and (rows > BATCH_ROWS_MAX or size > BATCH_BYTES_MAX):
             break
         records.append(record)

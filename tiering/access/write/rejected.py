@@ -41,7 +41,8 @@ LEDGER_SECONDS = 30.0
 
 def subject_names(dataset: Dataset, row: Mapping[str, Any]) -> set[str]:
     """Return the IDs under which the person of a journaled row may have been erased."""
-    path, names = subject_path(dataset), set()
+    path = subject_path(dataset)
+    names = set()
     for value in _values_at(row, [path] if path in row else path.split(".")):
         names.add(value if isinstance(value, str) else str(value).removesuffix(".0"))
         with suppress(ValueError):
@@ -87,7 +88,9 @@ class RejectedRows:
     """The lists of all journals under one root. Bound to one event loop."""
 
     def __init__(self, root: Path, policies: Policies, ledger: AsyncPostgres) -> None:
-        self._root, self._policies, self._ledger = root, policies, ledger
+        self._root = root
+        self._policies = policies
+        self._ledger = ledger
         self._has_warned = False
 
     async def erased_since(self, since: float) -> ErasedPeople:
@@ -104,14 +107,16 @@ class RejectedRows:
         self, directory: Path, record: JournalRecord, problems: Mapping[int, str], erased: ErasedPeople
     ) -> None:
         """List the rows at some places of a record, each with its problem. Raises StoreUnavailable."""
-        rows, entries = record.rows(), []
+        rows = record.rows()
+        entries = []
         for place, problem in problems.items():
             row = rows[place] if record.columns else json.loads(bson_values.extended_json(rows[place]))
             written_at = datetime.fromtimestamp(record.origins[place].written_at, UTC).isoformat()
             entry = {"dataset": record.dataset, "written_at": written_at, "problem": problem}
             entries.append(_scrub_entry(self._policies, erased, entry | {"row": None if problem == ERASED else row}))
         await asyncio.to_thread(files.append_entries, directory, entries)
-        count, path = plural(len(entries), "acknowledged row"), directory / files.FILE_NAME
+        count = plural(len(entries), "acknowledged row")
+        path = directory / files.FILE_NAME
         log.error("%s of %s rejected and listed in %s", count, record.dataset, path)
 
     async def scrub(self) -> None:

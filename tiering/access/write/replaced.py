@@ -20,13 +20,15 @@ class ReplacedDocuments:
     """Looks up hot and warm documents before they are replaced. Cold ones cannot be found by `_id` in time."""
 
     def __init__(self, hot: AsyncMongoDatabase, warm: AsyncMongoDatabase) -> None:
-        self._hot, self._warm = hot, warm
+        self._hot = hot
+        self._warm = warm
 
     async def keys_of(self, dataset: Dataset, documents: Sequence[Row], seconds: float) -> list[Key]:
         """Return the keys that list the stored versions of these documents. Raises like `AsyncMongoDatabase.find`."""
         if dataset.name not in LISTED_DOCUMENTS:
             return []
-        where, fields = {"_id": {"$in": [doc["_id"] for doc in documents]}}, [*KEY_INPUTS, time_field(dataset).name]
+        where = {"_id": {"$in": [doc["_id"] for doc in documents]}}
+        fields = [*KEY_INPUTS, time_field(dataset).name]
         versions = await self._hot.find(dataset.hot_collection, where, seconds=seconds, fields=fields)
         if len(versions) < len(documents):
             with suppress(errors.TransientError, errors.AccessDenied):

@@ -28,7 +28,8 @@ async def replay_journals(journals: Sequence[WriteJournal], hot: AsyncPostgres, 
         PermanentError: this client lacks a privilege or an extra. Nothing was written.
     """
     replayed: set[int] = set()
-    sources, backlogs = [], []
+    sources = []
+    backlogs = []
     for journal in journals:
         position, last_xid = await with_retries(partial(position_of, hot, journal.name, FLUSH_SECONDS))
         flushed, pending = await asyncio.to_thread(_read_records, journal, position)
@@ -60,10 +61,14 @@ async def replay_journals(journals: Sequence[WriteJournal], hot: AsyncPostgres, 
 
 def _read_records(journal: WriteJournal, position: int) -> tuple[list[JournalRecord], list[JournalRecord]]:
     """Return the flushed records that still matter, and those that are not flushed."""
-    modified_at, payloads = journal.modified_at(), list(journal.recover())
+    modified_at = journal.modified_at()
+    payloads = list(journal.recover())
     journal.advance_to(position)
     documents_position = max(journal.notes.values("documents"), default=0)
-    flushed, pending, needed_after, flushed_rows = [], [], position, 0
+    flushed = []
+    pending = []
+    needed_after = position
+    flushed_rows = 0
     for number, payload in reversed(payloads):
         if number <= needed_after and flushed_rows >= 2 * BATCH_ROWS_MAX:  # invalidation lags by up to two batches
             break

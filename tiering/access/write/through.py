@@ -83,8 +83,14 @@ class WriteThrough:
         replaced: ReplacedDocuments,
         metrics: ClientMetrics,
     ) -> None:
-        self._cache, self._trust, self._directory, self._reading = cache, trust, directory, reading
-        self._hot, self._documents, self._replaced, self._metrics = hot, documents, replaced, metrics
+        self._cache = cache
+        self._trust = trust
+        self._directory = directory
+        self._reading = reading
+        self._hot = hot
+        self._documents = documents
+        self._replaced = replaced
+        self._metrics = metrics
         self._invalidator = CacheInvalidator(cache, trust, metrics)
         self._statements: dict[tuple[str, tuple[str, ...], bool], tuple[TableShape | None, str]] = {}
 
@@ -115,7 +121,9 @@ class WriteThrough:
             raise errors.PermanentError("write", dataset.name, f"more than {FENCED_MAX} keys at once", hint)
         if shape is None:
             other_keys |= dict.fromkeys(await self._replaced.keys_of(dataset, rows, seconds))
-        token, epoch, began = new_token(), self._trust.epoch, time.monotonic()
+        token = new_token()
+        epoch = self._trust.epoch
+        began = time.monotonic()
         # The statement may wait the whole budget for a connection, and only then run.
         fence_seconds = max(FENCE_SECONDS, seconds + STATEMENT_SECONDS + 1)
         is_fenced = await self._fence([k.text for k in (*row_keys, *other_keys)], token, fence_seconds)

@@ -46,7 +46,9 @@ class RowVersions:
     """Reads the hot tier by key. Bound to one event loop. The methods raise like `AsyncPostgres.fetch`."""
 
     def __init__(self, directory: DatasetDirectory, hot: AsyncPostgres, documents: AsyncMongoDatabase) -> None:
-        self._directory, self._hot, self._documents = directory, hot, documents
+        self._directory = directory
+        self._hot = hot
+        self._documents = documents
         self._paused_until: dict[str, float] = {}
 
     async def try_read(self, record: JournalRecord, seconds: float) -> list[int] | None:
@@ -69,7 +71,8 @@ class RowVersions:
 
     async def key_lookup(self, record: JournalRecord, seconds: float, trash: str = "") -> KeyLookup:
         """Describe the keys of a record's rows."""
-        dataset, texts = self._directory.dataset(record.dataset), record.texts()
+        dataset = self._directory.dataset(record.dataset)
+        texts = record.texts()
         shape = await self._directory.shape(dataset, seconds)
         if missing := [name for name in shape.key if name not in texts]:
             raise missing_key_error(dataset, missing)
@@ -81,7 +84,8 @@ class RowVersions:
         self, record: JournalRecord, seconds: float, trash: str = ""
     ) -> list[dict[str, Any] | None]:
         """Return the stored document for each of a record's."""
-        documents, collection = record.rows(), trash or self._directory.dataset(record.dataset).hot_collection
+        documents = record.rows()
+        collection = trash or self._directory.dataset(record.dataset).hot_collection
         where = {"_id": {"$in": [document["_id"] for document in documents]}}
         stored_documents = await self._documents.find(collection, where, seconds=seconds)
         by_identity = {document_identity(document): document for document in stored_documents}

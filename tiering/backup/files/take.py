@@ -124,7 +124,8 @@ class SourceStream:
     """
 
     def __init__(self, sources: SnapshotSources, progress: Progress = no_progress) -> None:
-        self._sources, self._progress = sources, progress
+        self._sources = sources
+        self._progress = progress
         self.nodes: list[tuple[int, TreeNode]] = []
         self.torn: list[str] = []
         self.skipped = 0

@@ -92,7 +92,8 @@ class LakeBackups(StoreBackups):
         """In place, a lost bucket is filled from the inventory, and whatever else can be found is restored."""
         if place != IN_PLACE:
             return super().recover(at, place, is_approved=is_approved)
-        settings, vault = load_settings(), self.catalogue.vault
+        settings = load_settings()
+        vault = self.catalogue.vault
         backup = self.newest_entry(max(at, self.window().begins)).backup
         buckets = buckets_of(settings)
         lost_buckets = {role: buckets[role] for role in find_lost_buckets(read_inventory(vault, backup)[1], buckets)}

@@ -30,7 +30,8 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-VAULT, OLDER_VERSION = "the vault", "an older version"
+VAULT = "the vault"
+OLDER_VERSION = "an older version"
 
 _UNUSABLE = (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive, errors.KeyMissing)
 _UNREACHABLE = (errors.TransientError, errors.AccessDenied, errors.SettingsError)

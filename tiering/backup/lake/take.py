@@ -233,7 +233,8 @@ class _VersionStream:
         transfer: Transfer,
     ) -> None:
         self._transfer = transfer
-        self._buckets, self._progress = buckets, progress
+        self._buckets = buckets
+        self._progress = progress
         self._alike: dict[tuple[object, ...], list[InventoryVersion]] = {}
         for version in new_versions:
             self._alike.setdefault(version.identity, []).append(version)
@@ -271,7 +272,8 @@ class _VersionStream:
         return any((other.key, other.version_id) == (version.key, version.version_id) for other in versions)
 
     def _stream(self, version: InventoryVersion, file: IO[bytes]) -> Iterator[bytes]:
-        offset, digest = self._at, hashlib.sha256()
+        offset = self._at
+        digest = hashlib.sha256()
         with file:
             while block := file.read(BLOCK_BYTES):
                 digest.update(block)
@@ -299,7 +301,8 @@ def _assemble_inventory(
     writer: ChunkWriter,
 ) -> Inventory:
     """Build one table from the new and the reused chunks, and locate every version in it."""
-    table, numbers = list(writer.table), {stored.name: at for at, stored in enumerate(writer.table)}
+    table = list(writer.table)
+    numbers = {stored.name: at for at, stored in enumerate(writer.table)}
     copied = [(identity, outcome) for identity, outcome in outcomes.items() if outcome[1]]
     copied.sort(key=lambda pair: pair[1][0])
     sizes = {version.identity: version.size for version in listing}

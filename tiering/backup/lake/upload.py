@@ -70,7 +70,8 @@ def upload_inventory(
     copied = [
         version if with_attributes else replace(version, attributes=None) for version in current if not version.problem
     ]
-    existing_keys, lockable_roles = set[tuple[str, str]](), set[str]()
+    existing_keys = set[tuple[str, str]]()
+    lockable_roles = set[str]()
     for role, bucket in buckets.items():
         needs_locks = any(has_lock(version.attributes) for version in copied if version.bucket == role)
         bucket.ensure_bucket(versioned=role != LAKE, lockable=role == LAKE or needs_locks)

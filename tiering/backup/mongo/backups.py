@@ -83,12 +83,14 @@ class MongoBackups(StoreBackups):
         return details
 
     def _verify_collection(self, backup: Backup, collection: DumpedCollection, progress: Progress) -> None:
-        count, total = 0, 0
+        count = 0
+        total = 0
         if collection.objects:
             with self.catalogue.vault.stream(collection.objects) as stream:
                 for batch in layout.split_batches(stream):
                     fingerprint = hash_batches([batch])
-                    count, total = count + fingerprint.row_count, (total + fingerprint.columns[0].hash_sum) % 2**64
+                    count = count + fingerprint.row_count
+                    total = (total + fingerprint.columns[0].hash_sum) % 2**64
                     progress(batch.size_bytes, collection.namespace)
         if (count, total) != (collection.count, collection.hash_sum):
             cause = f"the count or checksum differs: found {plural(count, 'document')}, expected {collection.count:,}"
@@ -125,10 +127,8 @@ class MongoBackups(StoreBackups):
             is_approved=request.is_approved, backup_id=request.backup_id, timeline=self.timeline,
             is_side_copy=request.is_side_copy, holds_ttl=request.holds_ttl, progress=request.progress,
         )  # fmt: skip
-        documents, entries = (
-            plural(result.documents, "document"),
-            plural(result.entries, "oplog entry", "oplog entries"),
-        )
+        documents = plural(result.documents, "document")
+        entries = plural(result.entries, "oplog entry", "oplog entries")
         if is_standalone(self.catalogue.entry(result.backup_id).backup):
             summary = f"{documents} from {result.backup_id}, which has no oplog"
         else:
@@ -213,7 +213,8 @@ class MongoBackups(StoreBackups):
     @override
     def window(self) -> Window:
         """The window spans from the end of the oldest backup to the last operation that replay can reach."""
-        entries, timelines = self.catalogue.usable_entries(self.store, self.source), self.timelines()
+        entries = self.catalogue.usable_entries(self.store, self.source)
+        timelines = self.timelines()
         if is_standalone(entries[-1].backup):
             moments = tuple(sorted(consistent_at(entry.backup) for entry in entries if is_standalone(entry.backup)))
             return Window(self.store, self.source, moments[0], moments[-1], moments)
@@ -325,7 +326,8 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
         yield
     except (PermanentError, FingerprintMismatch) as exc:
         with MongoServer(url, "scratch") as server:
-            scratch, original = _product_name(server.read_server_info()), _product_name(backup.facts)
+            scratch = _product_name(server.read_server_info())
+            original = _product_name(backup.facts)
         if scratch == original or type(exc) not in (PermanentError, FingerprintMismatch):
             raise
         cause = f"it was taken from {original}, and {scratch} cannot store its data: {exc.subject}: {exc.cause}"

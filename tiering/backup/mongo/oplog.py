@@ -38,10 +38,12 @@ from tiering.stores.mongo.server.entries import OplogPosition, join_entries, mer
 REPLY_SECONDS = 600
 BATCH_SECONDS = 0.4
 QUIET_SECONDS = 5.0
-SMALL_COUNT, MERGED_BYTES_MAX = 120, 8 << 20
+SMALL_COUNT = 120
+MERGED_BYTES_MAX = 8 << 20
 """Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
 
-RETRY_SECONDS, TIMEOUT_SECONDS = 0.5, 1.0
+RETRY_SECONDS = 0.5
+TIMEOUT_SECONDS = 1.0
 _NOOP_BYTES_MAX = 300
 _READERS = 8
 LAST_ROUNDS = 6
@@ -221,7 +223,8 @@ class _OplogArchiver:
             elif self.catalogue.incarnations(StoreName.MONGODB, self.source):
                 reason = "the archive cannot be continued: the server was restored or replaced, or the key is lost"
                 self.on_gap(OplogGap(self.source, incarnation, "", str(ends), reason))
-            stored_at, rounds = time.monotonic(), LAST_ROUNDS
+            stored_at = time.monotonic()
+            rounds = LAST_ROUNDS
             while True:
                 is_stopping = stop.is_set()
                 try:
@@ -234,7 +237,8 @@ class _OplogArchiver:
                 is_quiet = all(_is_noop(raw) for _, raw in pending)
                 if pending and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
                     ends = self._store_entries(incarnation, ends, pending)
-                    pending, stored_at = [], time.monotonic()
+                    pending = []
+                    stored_at = time.monotonic()
                 if self.stored > SMALL_COUNT:
                     since = merge_horizon(str(ends))
                     merge_small_ranges(self.catalogue, self.source, incarnation, recent=self.recent, since=since)
@@ -304,7 +308,8 @@ class _OplogArchiver:
         for position, raw in own_entries:
             if reason := find_replay_obstacle(raw):
                 archived_end = self._put_range(incarnation, ends, replayable)
-                ends, replayable = position.following, []
+                ends = position.following
+                replayable = []
                 self.on_gap(OplogGap(self.source, incarnation, str(archived_end.preceding), str(ends), reason))
             else:
                 replayable.append((position, raw))

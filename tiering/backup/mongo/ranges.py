@@ -51,5 +51,6 @@ def find_successor(catalogue: Catalogue, deleted_range: LogRange, known_names: C
 
 def range_contains(outer: LogRange, inner: LogRange) -> bool:
     """Return whether one range includes another."""
-    begins, ends = OplogPosition.parse(outer.begins), OplogPosition.parse(outer.ends)
+    begins = OplogPosition.parse(outer.begins)
+    ends = OplogPosition.parse(outer.ends)
     return begins <= OplogPosition.parse(inner.begins) and OplogPosition.parse(inner.ends) <= ends

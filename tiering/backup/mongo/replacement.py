@@ -54,7 +54,8 @@ def describe_ended_restore(phase: RestorePhase | None) -> str:
 
 def require_space(server: MongoServer, backup: Backup) -> None:
     """Raise StoreFull if a backup is unlikely to fit beside the server's data: mongod stops when its disk is full."""
-    needed_bytes, free_bytes = SPACE_FACTOR * backup.stored_bytes, read_free_bytes(server)
+    needed_bytes = SPACE_FACTOR * backup.stored_bytes
+    free_bytes = read_free_bytes(server)
     if free_bytes is not None and free_bytes < needed_bytes:
         cause = f"it needs about {format_bytes(needed_bytes)} beside the data, and {format_bytes(free_bytes)} are free"
         raise StoreFull("restore", server.name, cause, "Add disk space, or restore into another server.")

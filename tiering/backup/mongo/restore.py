@@ -152,7 +152,8 @@ def restore_server(
     plan = plan_restore(catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline)
     backup = plan.backup
     with MongoServer(into, "restore") as server:
-        incarnation, rules = _next_incarnation(catalogue, server, plan, is_side_copy), replay_rules(backup, server)
+        incarnation = _next_incarnation(catalogue, server, plan, is_side_copy)
+        rules = replay_rules(backup, server)
         with (
             replacement.stage_restore(server, backup, incarnation, now, is_approved=is_approved) as staged,
             replacement.hold_ttl(server) if holds_ttl else nullcontext(),
@@ -323,9 +324,11 @@ def _contiguous_ranges(
     backup: Backup, logs: Sequence[LogRange], target: OplogTarget
 ) -> tuple[list[LogRange], OplogPosition]:
     """Return the contiguous ranges that follow a backup, and their end. Refuse a target beyond them."""
-    reach, ranges = OplogPosition.parse(backup.ends).following, []
+    reach = OplogPosition.parse(backup.ends).following
+    ranges = []
     for span in sorted(logs, key=lambda span: OplogPosition.parse(span.begins)):
-        begins, ends = OplogPosition.parse(span.begins), OplogPosition.parse(span.ends)
+        begins = OplogPosition.parse(span.begins)
+        ends = OplogPosition.parse(span.ends)
         if begins > reach:
             if target == OplogTarget() or (target.position is not None and target.position >= begins):
                 cause = f"the archived oplog has a gap from {reach} to {begins}"
@@ -350,7 +353,9 @@ def _find_stop_position(
     progress: Progress,
 ) -> tuple[OplogPosition, datetime]:
     """Read the ranges, and return the last position to apply, and when the last entry was written."""
-    last, last_raw, ended_at = OplogPosition.parse(backup.ends), b"", consistent_at(backup)
+    last = OplogPosition.parse(backup.ends)
+    last_raw = b""
+    ended_at = consistent_at(backup)
     for entries in read_oplog(catalogue, MongoRestorePlan(backup, tuple(ranges), target.position or reach, ended_at)):
         progress(len(entries), "verify oplog")
         for position, raw in entries:
@@ -359,7 +364,8 @@ def _find_stop_position(
             if cause := find_replay_obstacle(raw):
                 hint = f"Choose a target up to {position.preceding}, or one after the next backup."
                 raise Unsupported("restore", f"mongodb {backup.source} to {target}", f"at {position}, {cause}", hint)
-            last, last_raw = position, raw
+            last = position
+            last_raw = raw
     if target.time is not None:
         raise _unreachable_error(target, backup.source, f"the archived oplog ends with {last}, before that time")
     return target.position or last, (last_raw and raw_wall_time(last_raw)) or ended_at
@@ -374,7 +380,8 @@ def read_oplog(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[Ra
 
 
 def _read_checked_range(catalogue: Catalogue, span: LogRange, plan: MongoRestorePlan) -> bytes:
-    begins, ends = OplogPosition.parse(span.begins), OplogPosition.parse(span.ends)
+    begins = OplogPosition.parse(span.begins)
+    ends = OplogPosition.parse(span.ends)
     try:
         data = read_range(catalogue, span)
     except NotFound:

@@ -31,7 +31,9 @@ class OplogArchiveService(Service):
     def __init__(
         self, report: Reporter, source: str | None = None, full: bool = True, again_seconds: float = RETRY_SECONDS
     ) -> None:
-        self._report, self._full, self._again_seconds = report, full, again_seconds
+        self._report = report
+        self._full = full
+        self._again_seconds = again_seconds
         settings = load_settings()
         self.source, self._url = choose_source(settings, StoreName.MONGODB, source)
         self._catalogue = open_catalogue(settings)

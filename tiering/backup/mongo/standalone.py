@@ -57,10 +57,12 @@ def take_backup(
         LeaseHeld: another backup of this server is running.
         CommitConflict: a collection was dropped or renamed during the dump, or the server was restored. Retry.
     """
-    source, backup_id = server.name, new_backup_id(BackupKind.FULL, now)
+    source = server.name
+    backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
     with catalogue.lease(StoreName.MONGODB, source, backup_id, now):
-        incarnation, began_at = _read_incarnation(server), server.clock()
+        incarnation = _read_incarnation(server)
+        began_at = server.clock()
         with _lock_out_trims(server, ledger_url):
             inventory, dumps = _dump_collections(catalogue, server, prefix, progress)
         if _read_incarnation(server) != incarnation:

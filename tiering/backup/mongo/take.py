@@ -76,7 +76,8 @@ def take_backup(
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         _check_window(source, window, dumps)
         head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(inventory.shapes))
-        tail, last = window.objects, window.written_at
+        tail = window.objects
+        last = window.written_at
         progress(sum(part.size_bytes for part in tail), layout.OPLOG)
         facts: dict[str, object] = {
             **server.read_server_info(),
@@ -160,7 +161,8 @@ class _DocumentStream:
             self.size_bytes += batch.size_bytes
             self.progress(batch.size_bytes)
             self._now = memoryview(batch.data)
-        block, self._now = self._now[: len(buffer)], self._now[len(buffer) :]
+        block = self._now[: len(buffer)]
+        self._now = self._now[len(buffer) :]
         buffer[: len(block)] = block
         return len(block)
 

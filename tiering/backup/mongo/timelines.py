@@ -19,7 +19,8 @@ from tiering.stores.mongo.server.entries import OplogPosition, raw_wall_time
 
 def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
     """Find the times that each incarnation covers, from its first backup to its last archived operation."""
-    backups, logs = defaultdict[str, list[Backup]](list), defaultdict[str, list[LogRange]](list)
+    backups = defaultdict[str, list[Backup]](list)
+    logs = defaultdict[str, list[LogRange]](list)
     entries = catalogue.readable_entries(StoreName.MONGODB, source)
     for entry in entries:
         backups[entry.backup.incarnation].append(entry.backup)
@@ -38,7 +39,8 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
             )
         if not times:
             continue
-        fork, ancestors = forks.get(name, {}), [name]
+        fork = forks.get(name, {})
+        ancestors = [name]
         while (parent := forks.get(ancestors[0], {}).get("parent")) and parent not in ancestors:
             ancestors.insert(0, parent)
         timelines.append(

@@ -38,19 +38,24 @@ class OplogWindow:
     """
 
     def __init__(self, server: MongoServer, since: OplogPosition, vault: Vault, prefix: str) -> None:
-        self._server, self._since, self._vault, self._prefix = server, since, vault, prefix
+        self._server = server
+        self._since = since
+        self._vault = vault
+        self._prefix = prefix
         self._cursor = OplogCursor(server, since)
         self._waiting: list[RawEntry] = []
         self._waiting_bytes = 0
         self._is_storing = False
         self._goal: OplogPosition | None = None
         self._problem: TieringError | None = None
-        self._is_given_up, self._is_ending = threading.Event(), threading.Event()
+        self._is_given_up = threading.Event()
+        self._is_ending = threading.Event()
         self._thread = threading.Thread(target=self._tail_oplog, name="oplog window", daemon=True)
         self.objects: list[StoredObject] = []
         self.count = 0
         self.written_at: datetime | None = None
-        self.renamed, self.dropped = set[str](), set[str]()
+        self.renamed = set[str]()
+        self.dropped = set[str]()
         self.obstacle = ""
 
     def __enter__(self) -> OplogWindow:
@@ -99,7 +104,8 @@ class OplogWindow:
             self._is_storing = True
             self._store_part(self._waiting)
             self._is_storing = False
-            self._waiting, self._waiting_bytes = [], 0
+            self._waiting = []
+            self._waiting_bytes = 0
 
     def _store_part(self, part: list[RawEntry]) -> None:
         if not part:

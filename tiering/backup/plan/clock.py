@@ -51,7 +51,8 @@ def detect_clock_jump(
 
 def _irregular_gaps(times: Sequence[datetime]) -> list[tuple[datetime, datetime]]:
     """List the silences, except those that are at most half as long again as the previous one."""
-    silences, previous = [], timedelta()
+    silences = []
+    previous = timedelta()
     for before, after in pairwise(times):
         if (length := after - before) > SILENCE_MAX:
             if length > min(1.5 * previous, REGULAR_SILENCE_MAX):

@@ -135,7 +135,8 @@ def select_entries(
         for kind in ("TABLE DATA", "SEQUENCE SET", "POLICY", "ROW SECURITY")
     )
     left_out += () if use is DumpUse.PRIMARY else _OUTWARD_KINDS
-    required, optional = list[int](), list[int]()
+    required = list[int]()
+    optional = list[int]()
     groups: dict[int, list[int]] = {}
     for entry in entries:
         if entry.text.startswith(existing + left_out) or entry.object_id in dumped.omitted_keys:

@@ -225,10 +225,12 @@ def _is_in_repository(strategy: StoreStrategy, backup: Backup) -> bool:
 
 
 def _keep_chain(backup_id: str, parents: Mapping[str, str | None], reasons: dict[str, list[str]]) -> None:
-    child, parent = backup_id, parents[backup_id]
+    child = backup_id
+    parent = parents[backup_id]
     while parent in reasons and not any(reason.startswith(f"{child} ") for reason in reasons[parent]):
         reasons[parent].append(f"{child} depends on it")
-        child, parent = parent, parents[parent]
+        child = parent
+        parent = parents[parent]
 
 
 def _newest_proven_backups(entries: Sequence[CatalogueEntry]) -> list[tuple[Backup, str]]:
@@ -293,7 +295,8 @@ class _WindowBases:
 
     def _choose_bases(self, incarnation: str) -> list[tuple[Backup, str]]:
         """For each timeline in the window, select the newest usable and newest PROVEN backup before the window."""
-        usable_entries, logs = self._usable[incarnation], self.logs.get(incarnation, [])
+        usable_entries = self._usable[incarnation]
+        logs = self.logs.get(incarnation, [])
         old = [entry for entry in usable_entries if entry.backup.ended_at < self.opens]
         proven = [entry for entry in old if entry.state is BackupState.PROVEN]
         whole, sound = ([entry for entry in group if not entry.backup.may_lack_blocks] for group in (old, proven))
@@ -333,7 +336,8 @@ class _WindowBases:
         All earlier timelines are included: its ancestors are unknown without the history files, and keeping too much is
         the safer error.
         """
-        covered, gapless_from = "", ""
+        covered = ""
+        gapless_from = ""
         for span in logs:
             if span.log.timeline <= branch:
                 is_own = span.log.timeline == branch
@@ -434,7 +438,8 @@ def _expiry_reason(strategy: StoreStrategy, entry: CatalogueEntry) -> str:
 
 
 def _format_period(length: timedelta) -> str:
-    days, seconds = length.days, length.seconds
+    days = length.days
+    seconds = length.seconds
     return f"{days} d" if not seconds else f"{length.total_seconds() / 3600:g} h"
 
 

@@ -34,7 +34,8 @@ from tiering.errors import NotFound
 SETTLED_AFTER = timedelta(minutes=2)
 """How long one of two concurrent timelines must outlast the other. An archiver commits every 30 seconds."""
 
-EARLIEST, NEVER = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+EARLIEST = datetime.min.replace(tzinfo=UTC)
+NEVER = datetime.max.replace(tzinfo=UTC)
 _MARGIN = timedelta(milliseconds=1)
 
 Interval = tuple[datetime, datetime]

@@ -123,7 +123,8 @@ def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> Rec
 
 def parse_history(timeline: int, text: str) -> tuple[WalRange, ...]:
     """Parse a timeline history file into a path, oldest timeline first."""
-    path, begins = [], 0
+    path = []
+    begins = 0
     for line in text.splitlines():
         words = line.split("#")[0].split()
         if len(words) >= 2:
@@ -370,13 +371,17 @@ def choose_merge_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> 
     Only the names are known here. A range inside another one may hold entries that arrived late, so it joins the run.
     """
     small_ranges = [log for log in ranges if log.stored.stored_bytes < bytes_max // 2]
-    run, reach, size_bytes = list[LogRange](), "", 0
+    run = list[LogRange]()
+    reach = ""
+    size_bytes = 0
     for log in sorted(small_ranges, key=lambda log: (encode_position(log.begins), encode_position(log.ends))):
         size_bytes += log.stored.stored_bytes
         if encode_position(log.begins) > reach or size_bytes > bytes_max:
             if len(run) >= count:
                 break
-            run, reach, size_bytes = [], "", log.stored.stored_bytes
+            run = []
+            reach = ""
+            size_bytes = log.stored.stored_bytes
         run.append(log)
         reach = max(reach, encode_position(log.ends))
     return tuple(run) if len(run) >= count else ()
@@ -402,7 +407,8 @@ def _contiguous_run(group: Sequence[LogRange]) -> list[LogRange]:
     """Select the contiguous ranges of a segment, starting with the first."""
     run: list[LogRange] = []
     for log in sorted(group, key=lambda log: (lsn_number(log.begins), -lsn_number(log.ends))):
-        begins, ends = lsn_number(log.begins), lsn_number(log.ends)
+        begins = lsn_number(log.begins)
+        ends = lsn_number(log.ends)
         if not run or lsn_number(run[-1].begins) < begins <= lsn_number(run[-1].ends) < ends:
             run.append(log)
         elif begins > lsn_number(run[-1].ends):

@@ -174,7 +174,8 @@ class PostgresBackups(StoreBackups):
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         scratch = self._scratch_postgres()
         with scratch.directory() as temp_dir:
-            target, cluster = RecoveryTarget(TargetKind.TIME, at), self._followed_cluster()
+            target = RecoveryTarget(TargetKind.TIME, at)
+            cluster = self._followed_cluster()
             result = restore_directory(
                 self.catalogue, target, temp_dir / "data", self.source, _pg_tools(), incarnation=cluster
             )
@@ -211,7 +212,8 @@ class PostgresBackups(StoreBackups):
             followed = timelines.by_name(str(self._timeline_number())) if self.timeline else timelines.current
             last = followed or max(timelines.all, key=lambda timeline: timeline.ends_at, default=None)
             with scan.open_timeline(int(last.name) if last else 0) as branch:
-                path, entries = branch.archive.path, self.catalogue.entries(self.store, self.source)
+                path = branch.archive.path
+                entries = self.catalogue.entries(self.store, self.source)
                 if not (bases := usable_bases(entries, path, scan.incarnation)):
                     raise target_too_early_error(bases, RecoveryTarget(TargetKind.LATEST))
                 commit = branch.last_commit(lsn_number(bases[0].begins))
@@ -245,7 +247,8 @@ class PostgresBackups(StoreBackups):
 
     @override
     def newest_entry(self, at: datetime | None = None) -> CatalogueEntry:
-        entries, cluster = self.catalogue.usable_entries(self.store, self.source, at), self._followed_cluster()
+        entries = self.catalogue.usable_entries(self.store, self.source, at)
+        cluster = self._followed_cluster()
         if cluster_entries := [entry for entry in entries if entry.backup.incarnation == cluster]:
             return cluster_entries[-1]
         raise NotFound("find", self.subject, f"cluster {cluster} has no usable backup", "`tiering backups` lists them.")
@@ -260,7 +263,8 @@ class PostgresBackups(StoreBackups):
     @override
     def choose_cluster(self, at: datetime | None) -> str:
         with self._scratch_postgres().directory() as temp_dir:
-            tools, named_id = _pg_tools(), self.cluster
+            tools = _pg_tools()
+            named_id = self.cluster
             return choose_cluster(
                 self.catalogue, self.source, tools, temp_dir, at, named=named_id, must_be_confirmed=True
             )

@@ -52,7 +52,8 @@ def read_clusters(catalogue: Catalogue, source: str, tools: PgTools, temp_parent
     clusters = []
     for system_id in _list_clusters(catalogue, source):
         own_backups = [backup for backup in backups if backup.incarnation == system_id]
-        times, version = [wal.consistent_at(backup) for backup in own_backups], 0
+        times = [wal.consistent_at(backup) for backup in own_backups]
+        version = 0
         timelines = []
         if own_backups:
             version = int(str(own_backups[-1].facts["server_version"])) // 10_000

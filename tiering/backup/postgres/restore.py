@@ -226,7 +226,8 @@ def check_target_reached(restored: RestoredDirectory, server: ScratchServer) -> 
     Raises:
         VerificationError: recovery stopped at another LSN, or the server has another system identifier.
     """
-    stop_point, (replayed, system_id) = restored.moment, read_replay_position(server.url())
+    stop_point = restored.moment
+    (replayed, system_id) = read_replay_position(server.url())
     is_short = replayed <= stop_point.stop
     is_past_target = bool(stop_point.beyond) and replayed > stop_point.beyond
     if is_short or is_past_target or system_id != stop_point.links[-1].incarnation:

@@ -38,7 +38,8 @@ def read_timelines(scan: WalScan) -> Timelines:
         except _UNREADABLE:
             # Unreadable WAL must neither block other timelines, nor let an older one pass for the newest.
             stored_times = [span.stored_at for span in archive.ranges if span.timeline == number]
-            commits, forked_at = [] if times or own_backups else [min(stored_times), max(stored_times)], None
+            commits = [] if times or own_backups else [min(stored_times), max(stored_times)]
+            forked_at = None
             reach[number] = archive.spans[number][-1][1]
         if moments := commits + [wal.consistent_at(backup) for backup in own_backups]:
             times[number] = moments, forked_at
@@ -64,7 +65,8 @@ def _read_commits(scan: WalScan, backups: Sequence[Backup]) -> tuple[list[dateti
     Raises:
         KeyMissing, CorruptCopy, NotFound: its newest WAL or its history file cannot be read.
     """
-    wal_range, size = scan.archive.path[-1], scan.archive.segment_bytes
+    wal_range = scan.archive.path[-1]
+    size = scan.archive.segment_bytes
     # pg_waldump reads a segment from its first page, which retention may have deleted.
     spans = [(max(wal_range.begins, low + -low % size), high) for low, high in scan.archive.spans[wal_range.timeline]]
     spans = [(low, high) for low, high in spans if low < high]
@@ -86,7 +88,8 @@ def reserve_timeline(archive: LogArchive) -> int:
     The reservation is an empty object, `timeline/postgresql/<source>/<system id>/<number>`. A restore also works from a
     bucket that it cannot write to, but another restore may then get the same number.
     """
-    vault, prefix = archive.catalogue.vault, f"timeline/{STORE}/{archive.source}/{archive.incarnation}/"
+    vault = archive.catalogue.vault
+    prefix = f"timeline/{STORE}/{archive.source}/{archive.incarnation}/"
     reserved = [int(stat.key.removeprefix(prefix), 16) for stat in vault.list_objects(prefix)]
     for number in count(max(1, *reserved, *archive.spans, *archive.histories) + 1):
         try:

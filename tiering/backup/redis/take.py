@@ -74,7 +74,8 @@ def take_backup(
     with catalogue.lease(StoreName.REDIS, source, backup_id, now):
         before = read_topology(url)
         check_slots_stable(before, source)
-        parts, moments = [], []
+        parts = []
+        moments = []
         for number, master in enumerate(before.masters):
             moments.append(datetime.now(UTC))
             parts.append(take_part(catalogue, url, master, f"{prefix}master-{number:03d}.", progress))

@@ -20,7 +20,9 @@ from typing import IO
 
 from tiering import errors
 
-FILE, DIRECTORY, LINK = "file", "dir", "link"
+FILE = "file"
+DIRECTORY = "dir"
+LINK = "link"
 BLOCK = 1 << 20
 ATTEMPTS = 3
 # File timestamps advance in kernel ticks, so two changes within one tick have the same timestamp.
@@ -77,7 +79,8 @@ def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, TreeNode]
     except PermissionError as exc:
         raise _translate_os_error(exc, str(directory), "read") from exc
     for entry in entries:
-        entry_path, name = Path(entry.path), f"{path}{entry.name}"
+        entry_path = Path(entry.path)
+        name = f"{path}{entry.name}"
         with suppress(FileNotFoundError):
             info = entry.stat(follow_symlinks=False)
             if stat.S_ISLNK(info.st_mode):
@@ -107,7 +110,8 @@ class RetryingReader:
 
     def __init__(self, path: Path, node: TreeNode) -> None:
         self._place = path
-        self.begin, self.node = 0, node
+        self.begin = 0
+        self.node = node
         self.is_gone = False
 
     def blocks(self) -> Iterator[bytes]:
@@ -232,7 +236,8 @@ class TreeWriter:
         return skipped_links
 
     def _write_file(self, node: TreeNode, blocks: Iterable[bytes]) -> None:
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         with self._open_parent(node.path) as (parent, name):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             with os.fdopen(os.open(name, flags, 0o600, dir_fd=parent), "wb") as file:

@@ -113,7 +113,8 @@ class Vault:
         Raises:
             AlreadyExists: the name is taken. Encryption is randomised, so the plaintext may or may not be the same.
         """
-        encryptor, view = _Encryptor(self._keys, name), memoryview(data)
+        encryptor = _Encryptor(self._keys, name)
+        view = memoryview(data)
         begins = range(0, len(data) or 1, FRAME_BYTES)
         blocks = (view[offset : offset + FRAME_BYTES] for offset in begins)
         last = len(begins) - 1
@@ -227,12 +228,15 @@ class Vault:
     def _store_frames(
         self, encryptor: _Encryptor, frames: Iterable[bytes], cancelled: threading.Event | None = None
     ) -> StoredObject:
-        body, digest, size = io.BytesIO(), hashlib.sha256(), 0
+        body = io.BytesIO()
+        digest = hashlib.sha256()
+        size = 0
         for piece in chain((encryptor.header,), frames):
             body.write(piece)
             digest.update(piece)
             size += FRAME.unpack_from(piece)[2] if piece is not encryptor.header else 0
-        stored_bytes, sha256 = body.tell(), digest.hexdigest()
+        stored_bytes = body.tell()
+        sha256 = digest.hexdigest()
         pause(self.transfer.uploads.reserve(stored_bytes), cancelled)
         self.transfer.run(lambda: self._upload(encryptor.name, body, stored_bytes, sha256), cancelled)
         return StoredObject(encryptor.name, size, stored_bytes, sha256)
@@ -276,13 +280,16 @@ class Vault:
         header = bytes(body[: HEADER.size])
         _, key_id, salt = HEADER.unpack(header)
         cipher = AESGCM(_object_key(self._keys.find(key_id, name), salt))
-        offset, number, last = HEADER.size, 0, False
+        offset = HEADER.size
+        number = 0
+        last = False
         while not last:
             if offset + FRAME.size > len(body):
                 raise _corrupt_error(name, "it is truncated")
             frame = bytes(body[offset : offset + FRAME.size])
             length, method, plain_bytes = FRAME.unpack(frame)
-            last, length = bool(length & LAST_FRAME_BIT), length & ~LAST_FRAME_BIT
+            last = bool(length & LAST_FRAME_BIT)
+            length = length & ~LAST_FRAME_BIT
             offset += FRAME.size
             try:
                 block = cipher.decrypt(_nonce(number), body[offset : offset + length], header + frame + name.encode())
@@ -293,7 +300,8 @@ class Vault:
             except ValueError as exc:
                 raise _corrupt_error(name, f"frame {number} cannot be decompressed: {exc}") from None
             yield plain
-            offset, number = offset + length, number + 1
+            offset = offset + length
+            number = number + 1
         if offset != len(body):
             raise _corrupt_error(name, "there are bytes after its last frame")
 
@@ -304,7 +312,8 @@ class _Encryptor:
     def __init__(self, keys: Keyring, name: str) -> None:
         key_id, master = keys.newest_key()
         salt = os.urandom(16)
-        self.name, self.header = name, HEADER.pack(MAGIC, key_id, salt)
+        self.name = name
+        self.header = HEADER.pack(MAGIC, key_id, salt)
         self._cipher = AESGCM(_object_key(master, salt))
 
     def encrypt_frame(self, number: int, block: memoryview, is_last: bool) -> bytes:

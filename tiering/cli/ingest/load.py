@@ -251,7 +251,8 @@ def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
 
 
 def _remarks(table: ValidatedTable) -> list[str]:
-    reader, remarks = table.reader, []
+    reader = table.reader
+    remarks = []
     if reader.layout.is_inferred:
         remarks.append(f"no header; the columns were read as {','.join(name or '-' for name in reader.layout.header)}")
     if left_out := reader.matched.left_out:
@@ -293,7 +294,8 @@ def _show_dry_run(
     documents: list[dict[str, Any]] = []
     shown_tables: list[output.Table] = []
     for table in tables:
-        reader, summary = table.reader, table.summary
+        reader = table.reader
+        summary = table.summary
         columns = reader.describe_columns()
         documents.append(
             {

@@ -74,9 +74,11 @@ def _emit_conflicts(pairs: list[VersionPair], count: int, as_json: bool) -> None
     from tiering.stores.bson.text import format_id, relaxed_text
     from tiering.stores.bson.versions import missing_paths
 
-    entries, rows = [], []
+    entries = []
+    rows = []
     for pair in pairs:
-        id_text, unit = format_id(pair.key), pair.unit.name if pair.unit else None
+        id_text = format_id(pair.key)
+        unit = pair.unit.name if pair.unit else None
         missing = list(missing_paths(pair.hot, pair.moved))
         hot, moved = (json.loads(relaxed_text(bytes([DOCUMENT]) + version)) for version in (pair.hot, pair.moved))
         entries.append({"id": id_text, "unit": unit, "missing": missing, "hot": hot, "moved": moved})

@@ -76,7 +76,8 @@ def convert(
             values = []
             if changes := read_state(stores, target).changes:
                 problems.append(". ".join(describe_changes(target, read_layout(stores, target), changes)))
-    headers, rows = ["unit", "tier", "rows"], [(record.unit.name, record.tier, record.row_count) for record in units]
+    headers = ["unit", "tier", "rows"]
+    rows = [(record.unit.name, record.tier, record.row_count) for record in units]
     document = {
         "dry_run": dry_run,
         "units": [dict(zip(headers, row, strict=True)) for row in rows],

@@ -202,7 +202,8 @@ def policies_lint(
     if file == DEFAULT_POLICIES:
         source = context.get_parameter_source("file")
         file = configured_policies() if source and source.name == "DEFAULT" else find_policies()
-    policies, linters = load_policies(file), []
+    policies = load_policies(file)
+    linters = []
     if any(dataset.suite_file for dataset in policies.datasets):
         from tiering.lifecycle.checkpoints.trial import lint_suites  # takes seconds; the shipped suites are valid
 

@@ -231,7 +231,8 @@ def explain(
     from tiering.lifecycle.planning import placement
     from tiering.settings import load_settings
 
-    now, name = parse_time_option(at), unit or unit_option
+    now = parse_time_option(at)
+    name = unit or unit_option
     in_full = bool(name) or everything
     with open_current_stores() as stores:
         declared = stores.policies.dataset(dataset)
@@ -251,7 +252,9 @@ def explain(
             else {}
         )
         results = validation_results.newest_by_unit(stores.warm, target.name)
-    moves, stays, settings = survey.moves, survey.stays, load_settings()
+    moves = survey.moves
+    stays = survey.stays
+    settings = load_settings()
     rows = [
         _unit_explanation(survey, residence, moves.get(residence.unit.begin), stays.get(residence.unit.begin))
         | {"placement": terms.get(residence.unit.begin, ())}
@@ -439,7 +442,8 @@ def placement(
 
 
 def _decision_fields(decision: PlacementDecision) -> dict[str, Any]:
-    score, pin = decision.score, decision.pin
+    score = decision.score
+    pin = decision.pin
     return {
         "begin": score.begin,
         "terms": [{**output.plain(term), "contribution": term.contribution} for term in score.terms],

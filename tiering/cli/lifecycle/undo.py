@@ -53,11 +53,9 @@ def undo(
     from tiering.lifecycle.integrity import marks
     from tiering.lifecycle.undo import undo_requests
 
-    now, since_at, is_unit = (
-        parse_time_option(at),
-        None if since is None else parse_time_option(since, "--since"),
-        "/" in (subject or ""),
-    )
+    now = parse_time_option(at)
+    since_at = None if since is None else parse_time_option(since, "--since")
+    is_unit = "/" in (subject or "")
     is_bulk = expired or since is not None
     if is_bulk and (not subject or is_unit):
         raise typer.BadParameter("needs the name of a dataset", param_hint="--expired, --since")
@@ -68,7 +66,8 @@ def undo(
         is_of_kind = (not expired or move.transition is Transition.EXPIRE) and delete in (None, move.delete)
         return is_of_kind and (not since_at or move.moved_at >= since_at)
 
-    is_applied, cancelled = (is_unit or is_bulk) and not dry_run, 0
+    is_applied = (is_unit or is_bulk) and not dry_run
+    cancelled = 0
     with open_current_stores() as stores:
         unit = parse_unit(stores, subject) if subject and is_unit else None
         datasets = select_datasets(stores.policies, unit.dataset if unit else subject)
@@ -83,7 +82,8 @@ def undo(
             raise undo_requests.nothing_to_undo_error(stores, unit)
         units = _latest_per_unit(units) if is_unit or is_bulk else units
         if is_applied:
-            to_undo, units = units, []
+            to_undo = units
+            units = []
             for dataset in reversed(datasets):  # children first: their rows return to the table with their parent's
                 own_moves = [move for move in to_undo if move.unit.startswith(f"{dataset.name}/")]
                 units += _undo_in_rounds(stores, dataset, own_moves, is_chosen if since_at else None, now, reason)

@@ -21,7 +21,8 @@ from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_trigger
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.transfer import copy_rows_back
 
-KEYS, ROWS = "pg_temp.delete_keys", "pg_temp.delete_rows"
+KEYS = "pg_temp.delete_keys"
+ROWS = "pg_temp.delete_rows"
 
 
 @dataclass(frozen=True)
@@ -47,7 +48,8 @@ class UnitRows:
 
     def _format(self, template: str, **parts: str | sql.Composable) -> sql.Composed:
         """Fill in the parts that most statements share. A plain string is a table name."""
-        dataset, key = self.dataset, self.dataset.key
+        dataset = self.dataset
+        key = self.dataset.key
         is_dated = self.unit.begin < self.unit.end
         match_columns = key if is_dated else self.dataset.table_key or key  # the time may be NULL
         shared_parts: dict[str, str | sql.Composable] = {

@@ -61,9 +61,11 @@ class _DownloadMeter:
     """Reports the progress of all downloads: as a bar on a terminal, and in a few plain lines elsewhere."""
 
     def __init__(self, total_bytes: int, report: Callable[[str], None]) -> None:
-        self._total_bytes, self._report = total_bytes, report
+        self._total_bytes = total_bytes
+        self._report = report
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
-        self._steps, self._reported = BAR_WIDTH if self._is_terminal else 5, 0
+        self._steps = BAR_WIDTH if self._is_terminal else 5
+        self._reported = 0
         self._sizes: dict[str, int] = {}
         self._lock = threading.Lock()
 
@@ -81,10 +83,13 @@ class _ChannelTransfer:
     """The downloads from one channel into one folder."""
 
     def __init__(self, client: httpx.Client, url: httpx.URL, folder: Path, meter: _DownloadMeter) -> None:
-        self._client, self._folder, self._meter = client, folder, meter
+        self._client = client
+        self._folder = folder
+        self._meter = meter
         # httpx logs URLs, so the password goes apart.
         self._auth = (url.username, url.password) if url.userinfo else None
-        self._url, self._host = str(url.copy_with(userinfo=b"")), url.netloc.decode()
+        self._url = str(url.copy_with(userinfo=b""))
+        self._host = url.netloc.decode()
         self.cancelled = threading.Event()
 
     def fetch(self, package: LockedPackage) -> None:
@@ -103,7 +108,8 @@ class _ChannelTransfer:
     def _download_remainder(self, package: LockedPackage, part: Path) -> None:
         """Request the rest of a file again and again, for as long as it grows."""
         part.touch()
-        failures, size_max = 0, part.stat().st_size
+        failures = 0
+        size_max = part.stat().st_size
         while part.stat().st_size < package.size and not self.cancelled.is_set():
             if not (cause := self._request(package, part)):
                 return

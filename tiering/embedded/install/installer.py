@@ -18,7 +18,8 @@ from tiering.settings import ServerSettings, load_server_settings
 
 Report = Callable[[str, str], None]
 
-PROGRESS, NOTICE = "servers", "notice"
+PROGRESS = "servers"
+NOTICE = "notice"
 """The first argument of `report`. A progress message replaces the previous one; a notice should stay visible."""
 
 FOLDER_LOCK = "lock.json"
@@ -119,7 +120,8 @@ def _build_installation(
     settings: ServerSettings, lock: PackageLock, prefix: Path, without: set[str], lock_fd: int, report: Report
 ) -> None:
     """Build the installation in the staging directory, then put it in place or update the existing one from it."""
-    staging, archives = prefix.with_name("staging"), settings.servers_archives or prefix.with_name("archives")
+    staging = prefix.with_name("staging")
+    archives = settings.servers_archives or prefix.with_name("archives")
     shutil.rmtree(staging, ignore_errors=True)
     if cache.matches_fingerprint(
         prefix / cache.INSTALLED_LOCK, cache.read_manifest(prefix).get(cache.INSTALLED_LOCK, "")

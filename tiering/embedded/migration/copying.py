@@ -50,7 +50,9 @@ def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Calla
 def _copy_collection(
     source: MongoServer, target: MongoServer, shape: CollectionShape, report: Callable[[str], None]
 ) -> int:
-    namespace, copied_count, reported_at = shape.namespace, 0, time.monotonic()
+    namespace = shape.namespace
+    copied_count = 0
+    reported_at = time.monotonic()
     dump.create_collection(target, namespace, shape.options)
     if shape.kind == "view":
         return 0
@@ -61,7 +63,8 @@ def _copy_collection(
             report(f"{namespace}: {copied_count:,} documents copied")
             reported_at = time.monotonic()
     # Before the indexes are built: a TTL index starts deleting at once.
-    expected, actual = _collection_digest(source, namespace), _collection_digest(target, namespace)
+    expected = _collection_digest(source, namespace)
+    actual = _collection_digest(target, namespace)
     if expected != actual:
         cause = f"the copy differs: {actual[0]:,} documents for {expected[0]:,}, or other bytes"
         raise StackError("migrate", namespace, cause, HINT)
@@ -74,7 +77,8 @@ def _collection_digest(server: MongoServer, namespace: str) -> tuple[int, int]:
     """Read a collection; return its count and the sum of its documents' SHA-256, which no order changes."""
     count = total = 0
     for document in _normalized_documents(server, namespace):
-        count, total = count + 1, total + int.from_bytes(hashlib.sha256(document).digest())
+        count = count + 1
+        total = total + int.from_bytes(hashlib.sha256(document).digest())
     return count, total
 
 

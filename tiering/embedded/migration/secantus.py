@@ -30,7 +30,9 @@ from tiering.embedded.processes import ServerCommand, bare_environment, spawn, s
 from tiering.embedded.state import StackState, write_private
 
 NEEDS_BACKUP = "needs-backup"
-SOURCE_NAME, TARGET_NAME, KEPT_NAME = "mongo.old", "mongo.new", "mongo.secantusdb"
+SOURCE_NAME = "mongo.old"
+TARGET_NAME = "mongo.new"
+KEPT_NAME = "mongo.secantusdb"
 STOP_SECONDS_MAX = 30.0
 # A document that expired between the copy and the comparison would look like a difference.
 CONFIGURATION = "[storage]\nttl_sweep_seconds = 0\n"
@@ -66,7 +68,8 @@ def migrate(state: StackState, report: Callable[[str], None]) -> None:
     Raises:
         StackError: the copy failed or differs. The old directory is still in place.
     """
-    mongo_dir, new_dir = state.directory / "mongo", state.directory / TARGET_NAME
+    mongo_dir = state.directory / "mongo"
+    new_dir = state.directory / TARGET_NAME
     if needs_migration(state):
         program = find_secantus()
         for name in (SOURCE_NAME, TARGET_NAME):  # left by a migration that was killed
@@ -102,7 +105,8 @@ def _copy_to_mongod(state: StackState, program: Path, report: Callable[[str], No
 
 
 def _secantus_command(state: StackState, program: Path) -> ServerCommand:
-    directory, configuration = state.directory / "mongo", state.directory / TARGET_NAME / "secantusd.toml"
+    directory = state.directory / "mongo"
+    configuration = state.directory / TARGET_NAME / "secantusd.toml"
     configuration.write_text(CONFIGURATION)
     arguments: list[str | Path] = [program, "--config", configuration, "--storage-path", directory / "data"]
     arguments += ["--host", "127.0.0.1", "--port", str(state.port(SOURCE_NAME)), "--cache-size", "256M"]

@@ -23,7 +23,8 @@ class RegionLink:
     name = "line"
 
     def __init__(self, state: StackState, targets: Mapping[str, Callable[[], int]]) -> None:
-        self._state, self._targets = state, targets
+        self._state = state
+        self._targets = targets
         self._file = state.directory / "line.json"
         self.port_names = tuple(f"line.{service}" for service in targets)
 

@@ -42,7 +42,8 @@ class MongoMember(EmbeddedMongo):
 
     def __init__(self, state: StackState, primary: EmbeddedMongo, link: RegionLink) -> None:
         super().__init__(state)
-        self._primary, self._link = primary, link
+        self._primary = primary
+        self._link = link
 
     def is_foreign(self) -> bool:
         """Check whether the directory holds data of another replica set: members of one set share their key."""

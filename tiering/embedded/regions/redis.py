@@ -41,7 +41,8 @@ class RedisReplicas(RedisCluster):
             self._call(node, "CLUSTER", "REPLICATE", master)
 
     def _meet_primary_region(self) -> None:
-        port, bus = self._home_state.port("redis-1"), self._home_state.port("redis-1.bus")
+        port = self._home_state.port("redis-1")
+        bus = self._home_state.port("redis-1.bus")
         for node in self._nodes:
             self._call(node, "CLUSTER", "MEET", "127.0.0.1", port, bus)
 

@@ -27,7 +27,8 @@ class PortRelay:
     """Forwards traffic between pairs of loopback ports."""
 
     def __init__(self, file: str) -> None:
-        self._file, self._seen = file, 0
+        self._file = file
+        self._seen = 0
         self._delay_seconds = 0.0
         self._connected = asyncio.Event()
         self._servers: dict[int, Any] = {}

@@ -38,7 +38,9 @@ class RegionStack(Stack):
     ) -> None:
         stack_dir = directory or primary.directory / REGIONS / name
         super().__init__(stack_dir, report=lambda service, message: report(f"{name} {service}", message))
-        self.name, self._home, self.unused = name, primary, primary.unused
+        self.name = name
+        self._home = primary
+        self.unused = primary.unused
         self.state.copy_secrets(primary.state)
         targets: Mapping[str, Callable[[], int]] = {
             "postgres": lambda: primary.state.port("postgres"),

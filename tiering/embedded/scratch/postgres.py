@@ -110,7 +110,8 @@ class LocalScratchPostgres(ScratchPostgres):
     def start_empty(self, initdb: str) -> Iterator[ScratchServer]:
         """Create a cluster with this `initdb`, and start a server on it."""
         with self.directory() as directory:
-            data, superuser = directory / "data", "tiering_scratch"
+            data = directory / "data"
+            superuser = "tiering_scratch"
             arguments: list[str | Path] = [
                 initdb,
                 "-D",
@@ -128,7 +129,8 @@ class LocalScratchPostgres(ScratchPostgres):
                 yield server
 
     def _spawn(self, directory: Path, private_dir: Path, port: int) -> tuple[ProcessIdentity, Path]:
-        hba, log = private_dir / "pg_hba.conf", private_dir / "log"
+        hba = private_dir / "pg_hba.conf"
+        log = private_dir / "log"
         write_private(hba, HBA)
         log.touch(mode=0o600)
         if os.geteuid() == 0:  # other users need not list the files

@@ -60,7 +60,8 @@ def scratch_redis(
     Raises:
         StackError: a server exits, e.g. because its snapshot is damaged, or the masters do not form a cluster.
     """
-    password, ports = secrets.token_urlsafe(18), set[int]()
+    password = secrets.token_urlsafe(18)
+    ports = set[int]()
     with scratch_directory(parent, "tiering-scratch-redis-") as directory, ExitStack() as exit_stack:
         nodes = [
             _start_master(exit_stack, directory / f"master-{number}", snapshot, password, ports, bool(slots))
@@ -129,7 +130,8 @@ def _form_cluster(
         new_slots = [slot for begin, end in ranges for slot in range(begin, end + 1) if slot not in own_slots]
         if new_slots:
             _run_command(client, "CLUSTER ADDSLOTS", *new_slots)
-    progress, introduced_at = WaitProgress(lambda: [process.pid for process in processes]), -math.inf
+    progress = WaitProgress(lambda: [process.pid for process in processes])
+    introduced_at = -math.inf
     bus = str(clients[0].config_get("cluster-port")["cluster-port"])
     while not all(_is_formed(client, slots) for client in clients):
         if time.monotonic() - introduced_at > MEET_AGAIN_SECONDS:

@@ -141,7 +141,8 @@ def _avro_blocks(data: mmap.mmap) -> Iterator[bytes]:
 
 
 def _avro_header(data: mmap.mmap) -> tuple[bytes, int]:
-    codec, offset = b"null", 4
+    codec = b"null"
+    offset = 4
     while True:
         count, offset = _read_avro_long(data, offset)
         if count == 0:
@@ -150,14 +151,17 @@ def _avro_header(data: mmap.mmap) -> tuple[bytes, int]:
             _, offset = _read_avro_long(data, offset)
         for _ in range(abs(count)):
             size, offset = _read_avro_long(data, offset)
-            name, offset = bytes(data[offset : offset + size]), offset + size
+            name = bytes(data[offset : offset + size])
+            offset = offset + size
             size, offset = _read_avro_long(data, offset)
-            value, offset = bytes(data[offset : offset + size]), offset + size
+            value = bytes(data[offset : offset + size])
+            offset = offset + size
             codec = value if name == b"avro.codec" else codec
 
 
 def _read_avro_long(data: mmap.mmap, offset: int) -> tuple[int, int]:
-    number, shift = 0, 0
+    number = 0
+    shift = 0
     while True:
         byte = data[offset]
         offset += 1

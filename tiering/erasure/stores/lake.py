@@ -38,7 +38,8 @@ _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
     (lambda t: pa.types.is_timestamp(t) and t.tz is not None, Kind.TIMESTAMPTZ),
     (pa.types.is_timestamp, Kind.TIMESTAMP),
 )
-_FIRST, _LAST = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
+_FIRST = datetime(1, 1, 2, tzinfo=UTC)
+_LAST = datetime(9999, 1, 1, tzinfo=UTC)
 _TIME = pa.timestamp("us", "UTC")
 
 

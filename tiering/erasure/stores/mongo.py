@@ -53,7 +53,8 @@ def iter_subjects(
         closing(documents._collection(collection).aggregate([group], allowDiskUse=True)) as cursor,
     ):
         for row in cursor:
-            subject, at = row["_id"].get("subject"), time_field.instant(row["at"])
+            subject = row["_id"].get("subject")
+            at = time_field.instant(row["at"])
             for value in subject if isinstance(subject, list) else [subject]:
                 if isinstance(value, str | int | float):
                     yield value if isinstance(value, str) else f"{value}".removesuffix(".0"), at

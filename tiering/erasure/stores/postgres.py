@@ -225,7 +225,8 @@ def _time_or_null(dataset: Dataset, ts: sql.Composable) -> sql.Composed:
 def _covered_condition(dataset: Dataset, at: sql.Composable, person: DataSubject) -> sql.Composable:
     if person.until is None:
         return sql.SQL("true")
-    until, later = sql.Literal(on_clock(dataset, person.until)), sql.Literal(sorted(person.later))
+    until = sql.Literal(on_clock(dataset, person.until))
+    later = sql.Literal(sorted(person.later))
     return sql.SQL("coalesce({0} <= {1} OR {0} = ANY({2}::timestamptz[]), true)").format(at, until, later)
 
 

@@ -185,7 +185,8 @@ def validate_files(
     Raises:
         SchemaMismatch: some files are invalid. The error lists each with its problem.
     """
-    files, failures = [], []
+    files = []
+    failures = []
     for path in paths:
 
         def advance(rows: int, name: str = path.name) -> None:
@@ -282,7 +283,8 @@ def dry_run_load(stores: Stores, tables: Sequence[ValidatedTable], on_conflict: 
     dataset = require_dataset(stores, tables[0].reader.target.name)
     if tables[0].reader.target.is_collection:
         return _load_collection(stores, dataset, tables, on_conflict, None), []
-    total, dry_run = Loaded(dataset.name), DryRun(is_shared=len(tables) > 1)
+    total = Loaded(dataset.name)
+    dry_run = DryRun(is_shared=len(tables) > 1)
     with closing(stores.hot.connect(f"compare files with {dataset.name}")) as connection:
         for table in tables:
             subject = f"{table.reader.sheet.name} into {dataset.name}"
@@ -335,7 +337,8 @@ def _load_directly(
     stores: Stores, connection: Connection, dataset: Dataset, table: ValidatedTable, subject: str, progress: Progress
 ) -> int | None:
     """Copy the rows directly into the hot table. Return None if they need `load_staged`."""
-    summary, inputs = table.summary, table.reader.matched.inputs
+    summary = table.summary
+    inputs = table.reader.matched.inputs
     if summary.hours is None or not are_exact(mapping.pg_type for mapping in inputs):
         return None
     if has_late_rows(stores, connection, dataset, _hourly_counts(summary)):

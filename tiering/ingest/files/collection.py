@@ -33,9 +33,11 @@ ROUNDING = timedelta(seconds=1)
 
 def _check_documents(dataset: Dataset, readers: Sequence[TableReader]) -> documents.Span | None:
     """Return the time span of the rows, if there are any. Raises SchemaMismatch for rows that cannot be stored."""
-    first, last = None, None
+    first = None
+    last = None
     for instant, _ in _read_documents(dataset, readers):
-        first, last = min(first or instant, instant), max(last or instant, instant)
+        first = min(first or instant, instant)
+        last = max(last or instant, instant)
     return (first - ROUNDING, last + ROUNDING) if first and last else None
 
 

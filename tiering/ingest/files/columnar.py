@@ -18,11 +18,14 @@ from tiering.ingest.files.plan.values import are_ticks
 from tiering.ingest.files.sheet import BATCH_BYTES, BATCH_ROWS, Batch, Sheet, map_file_errors
 from tiering.stores.arrow.sizes import split_batch
 
-ARROW_FILE, ARROW_STREAM, FEATHER_1 = b"ARROW1", b"\xff\xff\xff\xff", b"FEA1"
+ARROW_FILE = b"ARROW1"
+ARROW_STREAM = b"\xff\xff\xff\xff"
+FEATHER_1 = b"FEA1"
 TICKS_BELOW = 2_048
 """From this price on, 32-bit floats are so coarse that decimal prices look like binary fractions."""
 
-GROUP_BYTES_MAX, CAUTIOUS_ROWS = 64 << 20, 16
+GROUP_BYTES_MAX = 64 << 20
+CAUTIOUS_ROWS = 16
 """A row group with more text is read few rows at a time, because its metadata does not say which rows have it."""
 
 
@@ -56,13 +59,18 @@ def _rows_per_read(path: Path, file: Any, number: int) -> int:
 
 
 def _join_small_batches(batches: Iterator[Any]) -> Iterator[Any]:
-    pending, rows, size = [], 0, 0
+    pending = []
+    rows = 0
+    size = 0
     for batch in batches:
         pending.append(batch)
-        rows, size = rows + batch.num_rows, size + batch.get_total_buffer_size()
+        rows = rows + batch.num_rows
+        size = size + batch.get_total_buffer_size()
         if rows >= BATCH_ROWS or size >= BATCH_BYTES or any(map(pa.types.is_dictionary, batch.schema.types)):
             yield pa.concat_batches(pending) if len(pending) > 1 else batch
-            pending, rows, size = [], 0, 0
+            pending = []
+            rows = 0
+            size = 0
     if pending:
         yield pa.concat_batches(pending)
 

@@ -101,7 +101,8 @@ class _CopyFeed:
         """Return up to `size` bytes; empty at the end."""
         if not self._piece:
             self._piece = memoryview(next(self._pieces, b""))
-        chunk, self._piece = self._piece[:size], self._piece[size:]
+        chunk = self._piece[:size]
+        self._piece = self._piece[size:]
         return bytes(chunk)
 
 

@@ -29,7 +29,8 @@ KNOWN_SUFFIXES = frozenset(
 )
 """The extensions that are loaded from a directory. A file that is named explicitly may have any extension."""
 
-EXPANSION_MAX, EXPANDED_BYTES_MAX = 200, 256 << 20
+EXPANSION_MAX = 200
+EXPANDED_BYTES_MAX = 256 << 20
 """A file that decompresses beyond both limits is rejected as a decompression bomb; loading it would take hours."""
 
 PARTIAL_SUFFIXES = (".part", ".partial", ".crdownload", ".download")
@@ -125,8 +126,12 @@ class _DecompressedStream:
     """A decompressing stream that fails once it exceeds the expansion limits."""
 
     def __init__(self, stream: Any, name: str, size_bytes: int) -> None:
-        self._stream, self._name, self._size_bytes, self._read_bytes = stream, name, size_bytes, 0
-        self.close, self.closed = stream.close, False
+        self._stream = stream
+        self._name = name
+        self._size_bytes = size_bytes
+        self._read_bytes = 0
+        self.close = stream.close
+        self.closed = False
 
     def read(self, size: int) -> bytes:
         """Return up to `size` bytes."""

@@ -195,7 +195,8 @@ def _local_times(reader: TableReader, field: ColumnInput, timeframe: str, batch:
 
 def _with_date_format(reader: TableReader, sample: Batch) -> TableReader:
     """Infer the order of day and month, the century of two-digit years, and the format of times that are numbers."""
-    options, spellings = reader.notation, _timeframe_names(reader, sample)
+    options = reader.notation
+    spellings = _timeframe_names(reader, sample)
     lengths = [times.bar_seconds(name, options) for name in spellings]
     shortest = None if None in lengths else min(filter(None, lengths), default=None)
     # An unknown timeframe with dates may be of any length, so its intervals show nothing.

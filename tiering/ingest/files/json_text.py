@@ -41,15 +41,20 @@ class JsonText:
 
     def __init__(self, stream: Any, name: str, coding: str, decoder: json.JSONDecoder) -> None:
         self._stream = stream if coding == "utf-8" else pa.transcoding_input_stream(stream, coding, "utf-8")
-        self._name, self._decoder = name, decoder
-        self._text, self._at, self._rest, self._is_last = "", 0, b"", False
+        self._name = name
+        self._decoder = decoder
+        self._text = ""
+        self._at = 0
+        self._rest = b""
+        self._is_last = False
         self.line = 1
 
     def peek(self, also: str = "") -> str:
         """Skip whitespace, commas and the characters in `also`. Return the next character; empty at the end."""
         skipped = _SPACES + also
         while True:
-            text, start = self._text, self._at
+            text = self._text
+            start = self._at
             at = start
             while at < len(text) and text[at] in skipped:
                 at += 1
@@ -107,7 +112,8 @@ class JsonText:
         cut = len(data) if self._is_last else data.rfind(b"\n") + 1 or max(map(data.rfind, b"}]")) + 1
         if len(data) - cut > VALUE_BYTES_MAX:
             raise self.line_error("a value is larger than 64 MB")
-        self._text, self._at = self._text[self._at :] + data[:cut].decode(), 0
+        self._text = self._text[self._at :] + data[:cut].decode()
+        self._at = 0
         self._rest = data[cut:]
         return True
 
@@ -149,7 +155,8 @@ def json_sheets(
     if start.startswith("{") and [bool(find_dated_tables(row)) for _, row in islice(rows(), 2)] == [True]:
         return _dated_sheets(path, name, read_tables)
     keys: dict[str, None] = {}
-    last_line, has_own_lines = 0, True
+    last_line = 0
+    has_own_lines = True
     for line, row in rows():
         keys |= {} if is_grid else dict.fromkeys(row)
         last_line, has_own_lines = line, has_own_lines and line > last_line
@@ -186,7 +193,8 @@ def _dated_sheets(path: Path, name: str, read_tables: Callable[[], dict[str, Dat
         cells = ([_json_text(row.get(key)) for key in keys] for row in read_tables()[member].rows)
         return batches_of(enumerate(cells, 1), width)
 
-    sheets, tables = [], read_tables()
+    sheets = []
+    tables = read_tables()
     for member, table in tables.items():
         keys = tuple(dict.fromkeys(key for row in table.rows for key in row))
         title = name if len(tables) == 1 else f"{name}: {member}"

@@ -24,7 +24,8 @@ from tiering.ingest.files.plan.bar_units import (
 )
 from tiering.ingest.files.reading import RowUnits, TableReader
 
-NAMES, NUMBERS = ("symbol", "market", "source", "timeframe"), ("low", "high", "volume", "amount")
+NAMES = ("symbol", "market", "source", "timeframe")
+NUMBERS = ("low", "high", "volume", "amount")
 
 
 def has_row_units(reader: TableReader) -> bool:
@@ -47,7 +48,8 @@ def with_row_units(reader: TableReader) -> TableReader:
 def _row_units(
     reader: TableReader, batches: Batches, lines: Any, batch: Any, problems: values.ParseProblems
 ) -> RowUnits:
-    row_units, sources = [], []
+    row_units = []
+    sources = []
     for line, bar in zip(lines.to_pylist(), _read_bars(reader, lines, batch), strict=True):
         units = units_of(bar, batches) if bar else SHARES
         if units is None:
@@ -60,7 +62,8 @@ def _row_units(
 
 def _read_bars(reader: TableReader, lines: Any, batch: Any) -> Iterator[BarSample | None]:
     """Yield each row as a bar, or None if it is invalid, which validation reports."""
-    inputs, unused = {item.column: item for item in reader.matched.inputs}, values.ParseProblems()
+    inputs = {item.column: item for item in reader.matched.inputs}
+    unused = values.ParseProblems()
     names, groups = reader.read_names(lines, batch, unused)
     texts = reader.read_texts(inputs["ts"], batch)
     days = times.read_times(texts, lines, "ts", inputs["ts"].pg_type, groups[0][0], reader.notation, unused)

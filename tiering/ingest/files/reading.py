@@ -263,7 +263,8 @@ def _skip_empty_rows(batches: Iterable[Batch], problems: values.ParseProblems) -
             problems.empty_lines += lines.to_numpy()[~filled].tolist()
             runs = np.flatnonzero(np.diff(filled, prepend=False, append=False)).reshape(-1, 2)
             slices = [batch[begin:end] for begin, end in runs.tolist()]  # Arrow cannot filter every type
-            lines, batch = lines.filter(filled), pa.concat_batches(slices or [batch[:0]])
+            lines = lines.filter(filled)
+            batch = pa.concat_batches(slices or [batch[:0]])
         if batch.num_rows:
             yield lines, batch
 
@@ -290,6 +291,7 @@ def without_comments(name: str, batches: Iterable[Batch], used: Sequence[int] = 
             if comment and (below := lines.to_numpy()[~drop & (lines.to_numpy() > comment)]).size:
                 cause = f"line {comment} is a comment, but more rows follow from line {below[0]}"
                 raise errors.SchemaMismatch("load", name, cause, "Remove the comment; nothing was loaded.")
-            lines, batch = lines.filter(pa.array(~drop)), batch.filter(pa.array(~drop))
+            lines = lines.filter(pa.array(~drop))
+            batch = batch.filter(pa.array(~drop))
         if batch.num_rows:
             yield lines, batch

@@ -35,7 +35,9 @@ class _Scales:
     """The multipliers that are known so far, and what the first rows show."""
 
     def __init__(self, reader: TableReader, lines: Any, batch: Any) -> None:
-        self._reader, self._lines, self._batch = reader, lines, batch
+        self._reader = reader
+        self._lines = lines
+        self._batch = batch
         self._numbers = {
             field.column: field
             for field in reader.matched.inputs
@@ -99,7 +101,8 @@ class _Scales:
 
     def from_conventions(self) -> None:
         """Apply the units of a known source, and refuse the columns whose unit is still in doubt."""
-        source, layout = self._reader.matched.source, self._reader.layout
+        source = self._reader.matched.source
+        layout = self._reader.layout
         unknown = [column for column in self._numbers if column not in self.factors and column not in PRICES]
         if unknown and (title_unit := units.unit_in_title(layout.title)):
             cause = f"the title says «{title_unit}», but not for which columns"
@@ -118,7 +121,8 @@ class _Scales:
             name = self._header_name(self._numbers["volume"])
             if name.lower() != "volume" or (layout.is_inferred and not self._contract):
                 cause = f"{name} could be in shares or in lots of 100, and the amounts are missing or inconclusive"
-                lots, shares = self._map_option("volume", 100), self._map_option("volume", 1)
+                lots = self._map_option("volume", 100)
+                shares = self._map_option("volume", 1)
                 hint = f"Use {lots} for lots or {shares} for shares; nothing was loaded."
                 raise errors.SchemaMismatch("load", self._reader.sheet.name, cause, hint)
             if not self._contract:
@@ -128,7 +132,8 @@ class _Scales:
         """Refuse multipliers that the prices contradict, unless `--map` gives them. Report any other difference."""
         if (mismatch := self._find_mismatch()) is None:
             return
-        column, missing = mismatch.small_column, 10 ** abs(mismatch.power)
+        column = mismatch.small_column
+        missing = 10 ** abs(mismatch.power)
         other = "amount" if column == "volume" else "volume"
         factor = self.factors.get(column, 1)
         counts_shares = bool(units.SHARES.search(self._header_name(self._numbers["volume"])))
@@ -140,10 +145,12 @@ class _Scales:
             self._reader.inferred[column] = "; ".join(filter(None, (self._reader.inferred.get(column), note)))
             return
         if self.factors.get(other) == missing:
-            cause, fix = f"the {other} is probably not in {mismatch.unit_name}", self._map_option(other, 1)
+            cause = f"the {other} is probably not in {mismatch.unit_name}"
+            fix = self._map_option(other, 1)
         else:
             unit = mismatch.unit_name if factor == 1 else f"units of {factor * missing:,}"
-            cause, fix = f"the {column} is probably in {unit}", self._map_option(column, factor * missing)
+            cause = f"the {column} is probably in {unit}"
+            fix = self._map_option(column, factor * missing)
         hint = f"Use {fix}, or {self._map_option(column, factor)} if the values are right; nothing was loaded."
         raise errors.SchemaMismatch("load", self._reader.sheet.name, f"{mismatch}, so {cause}", hint)
 
@@ -154,7 +161,8 @@ class _Scales:
             low, high = map(self._scaled_floats, ("low", "high"))
         else:
             close = self._scaled_floats("close")
-            low, high = close / average_price.CLOSE_SLACK, close * average_price.CLOSE_SLACK
+            low = close / average_price.CLOSE_SLACK
+            high = close * average_price.CLOSE_SLACK
         return average_price.find_mismatch(low, high, *map(self._scaled_floats, TRADED))
 
     def _map_option(self, column: str, factor: object) -> str:

@@ -17,7 +17,8 @@ import pyarrow as pa
 from tiering import errors
 from tiering.model.text import plural
 
-BATCH_ROWS, BATCH_BYTES = 20_000, 4 << 20
+BATCH_ROWS = 20_000
+BATCH_BYTES = 4 << 20
 HEAD_ROWS = 200
 HINT = "Expected a table with a header, as CSV, JSON, Parquet, Feather or Excel; nothing was loaded."
 TRUNCATED_HINT = "Download or copy it again; nothing was loaded."
@@ -107,7 +108,8 @@ def abbreviate(examples: Sequence[str], total: int) -> str:
 
 def take_rows(rows: Iterator[NumberedRow], count: int) -> list[NumberedRow]:
     """Take up to `count` rows, but none after they have `BATCH_BYTES` characters."""
-    taken, size = [], 0
+    taken = []
+    size = 0
     for row in islice(rows, count):
         taken.append(row)
         size += sum(map(len, filter(None, row[1])))

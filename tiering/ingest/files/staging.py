@@ -246,7 +246,8 @@ def has_late_rows(stores: Stores, connection: Connection, dataset: Dataset, hour
 
 def _omitted_columns(connection: Connection, dataset: Dataset, loaded: Iterable[str]) -> list[str]:
     """List the writable columns that the file lacks."""
-    kinds, file_columns = partitions.generated_kinds(connection, partitions.hot_parent(dataset)), set(loaded)
+    kinds = partitions.generated_kinds(connection, partitions.hot_parent(dataset))
+    file_columns = set(loaded)
     return [name for name, kind in kinds.items() if not kind and name not in file_columns]
 
 
@@ -290,7 +291,8 @@ def _write_rows(
     connection: Connection, dataset: Dataset, types: Mapping[str, str], is_replacing: bool, has_stored: bool
 ) -> None:
     """Insert the new rows, and replace the different ones, except in the columns that the file lacks."""
-    columns, omitted = list(types), _omitted_columns(connection, dataset, types)
+    columns = list(types)
+    omitted = _omitted_columns(connection, dataset, types)
     sets = [sql.SQL("{0} = l.{0}").format(sql.Identifier(name)) for name in columns if name not in dataset.key]
     parts = {
         "hot": identifier(partitions.hot_parent(dataset)),

@@ -87,7 +87,9 @@ def text_sheet(
 
 def _head_lines(lines: list[str], *, is_whole: bool) -> list[str]:
     """Return the first lines, up to a record that is cut off or too long for the `csv` module."""
-    end, size, is_quoted = 1, 0, False
+    end = 1
+    size = 0
+    is_quoted = False
     for count, line in enumerate(lines[:HEAD_ROWS], 1):
         size += len(line)
         if size >= csv.field_size_limit():
@@ -95,7 +97,8 @@ def _head_lines(lines: list[str], *, is_whole: bool) -> list[str]:
         if line.count('"') % 2:
             is_quoted = not is_quoted and _OPENING_QUOTE.search(line) is not None
         if not is_quoted:
-            end, size = count, 0
+            end = count
+            size = 0
     return lines if is_whole and len(lines) <= HEAD_ROWS else lines[:end]
 
 
@@ -148,17 +151,23 @@ def _collapse_spaces(line: str) -> str:
 
 
 def _read_batches(stream: Any, name: str, separator: str, skipped: int, width: int) -> Iterator[Batch]:
-    line, leftover, is_first = 1, b"", True
+    line = 1
+    leftover = b""
+    is_first = True
     while (chunk := stream.read(BLOCK_BYTES)) or leftover:
         data = (leftover + chunk).removeprefix(codecs.BOM_UTF8 if is_first else b"")
         if len(data) > LINE_BYTES_MAX and not _LINE_END.search(data, 0, LINE_BYTES_MAX + 1):
             cause = f"line {line} is longer than the limit of {LINE_BYTES_MAX >> 20} MB"
             raise errors.SchemaMismatch("load", name, cause, "Check that the file has one record per line.")
-        begin, end, is_first = 0, _end_of_records(data) if chunk else len(data), False
+        begin = 0
+        end = _end_of_records(data) if chunk else len(data)
+        is_first = False
         while line <= skipped and begin < end:
             match = _LINE_END.search(data, begin, end)
-            begin, line = match.end() if match else end, line + 1
-        block, leftover = data[begin:end], data[end:]
+            begin = match.end() if match else end
+            line = line + 1
+        block = data[begin:end]
+        leftover = data[end:]
         if block:
             lines, batch, line = _parse_block(block, name, separator, line, width)
             yield from [(lines, batch)] if batch else []
@@ -177,7 +186,8 @@ def _end_of_records(data: bytes) -> int:
     quotes = data.count(QUOTE, 0, end) if QUOTE in data else 0
     while quotes % 2:
         earlier = line_end_before(data.rfind(QUOTE, 0, end) + 1)
-        quotes, end = quotes - data.count(QUOTE, earlier, end), earlier
+        quotes = quotes - data.count(QUOTE, earlier, end)
+        end = earlier
     first_quote = data.find(QUOTE)
     starts_value = first_quote == 0 or data[first_quote - 1 : first_quote] in b",;|\t "
     return end if end or (starts_value and len(data) <= LINE_BYTES_MAX) else last

@@ -17,7 +17,8 @@ from tiering.lifecycle.checkpoints.plan import CompiledCheck, compile_expectatio
 from tiering.model import Column, Kind
 from tiering.model.text import plural
 
-PREVIEW_ROWS, PREVIEW_CHARACTERS = 5, 2_000
+PREVIEW_ROWS = 5
+PREVIEW_CHARACTERS = 2_000
 LINES_SHOWN = 5
 
 
@@ -44,7 +45,8 @@ class ValidationSummary:
 
 def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     """Parse every row. Raises SchemaMismatch with the lines of invalid values."""
-    summary, problems = ValidationSummary(), values.ParseProblems()
+    summary = ValidationSummary()
+    problems = values.ParseProblems()
     hours: dict[int, int] | None = {}
     rules = _rules_on_numbers(reader)
     for batch in reader.batches(problems):

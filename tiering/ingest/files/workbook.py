@@ -45,7 +45,10 @@ def refuse_huge_workbook(path: Path) -> None:
 
 def _count_cells(stream: Any) -> int:
     """Return a worksheet's cell count or the area up to its last row and column, whichever is larger."""
-    count, last_row, last_column, tail = 0, 0, 0, b""
+    count = 0
+    last_row = 0
+    last_column = 0
+    tail = b""
     while chunk := stream.read(PIECE_BYTES):
         text = tail + chunk
         count += text.count(b"<c ") + text.count(b"<c>")

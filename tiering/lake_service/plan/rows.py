@@ -22,7 +22,8 @@ def encode_rows(batch: pa.RecordBatch) -> pa.BinaryArray:
     def as_int32(numbers: Any) -> pa.BinaryArray:
         return pa.Array.from_buffers(pa.binary(), len(numbers), [None, offsets, pa.py_buffer(numbers.astype(">i4"))])
 
-    fields, sizes = [], np.full(batch.num_rows, 6)
+    fields = []
+    sizes = np.full(batch.num_rows, 6)
     for column in batch.columns:
         lengths = pc.binary_length(column).fill_null(-1).to_numpy()
         sizes += 4 + np.maximum(lengths, 0)

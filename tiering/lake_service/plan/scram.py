@@ -9,7 +9,8 @@ from base64 import b64decode, b64encode
 
 from tiering.lake_service.plan.wire import Refusal, SqlState, malformed
 
-MECHANISM, BOUND_MECHANISM = "SCRAM-SHA-256", "SCRAM-SHA-256-PLUS"
+MECHANISM = "SCRAM-SHA-256"
+BOUND_MECHANISM = "SCRAM-SHA-256-PLUS"
 ITERATIONS = 4096
 _BOUND_HEADER = "p=tls-server-end-point,,"
 _FIRST = re.compile(rf"(n,,|y,,|{_BOUND_HEADER})(n=[^,]*,r=([!-+\--~]+))")
@@ -35,7 +36,8 @@ class ScramExchange:
         if (mechanism, header) not in ((MECHANISM, "n,,"), with_binding):
             raise Refusal(SqlState.INVALID_AUTHORIZATION, "the SCRAM mechanism or channel binding was not offered")
         binding = header.encode() + (certificate_hash if header == _BOUND_HEADER else b"")
-        self._salt, nonce = entropy[:16], client_nonce + entropy[16:].hex()
+        self._salt = entropy[:16]
+        nonce = client_nonce + entropy[16:].hex()
         self.challenge = f"r={nonce},s={b64encode(self._salt).decode()},i={ITERATIONS}"
         self._expected_final = f"c={b64encode(binding).decode()},r={nonce}"
         self._transcript = f"{bare_first},{self.challenge},{self._expected_final}".encode()

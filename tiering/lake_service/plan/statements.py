@@ -20,7 +20,8 @@ from datetime import UTC, datetime, timedelta
 from tiering.lake_service.plan.hints import Hint, Values, parse_hint, split_conditions
 from tiering.lake_service.plan.wire import Refusal, SqlState
 
-STATEMENT_CHARACTERS_MAX, COLUMNS_MAX = 1 << 18, 1664
+STATEMENT_CHARACTERS_MAX = 1 << 18
+COLUMNS_MAX = 1664
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +128,8 @@ class FixedAnswer:
 
 Statement = Declare | CountRows | Fetch | Rewind | Close | SetDepth | FixedAnswer
 
-_NUMBER, _SECONDS = r"[1-9][0-9]{0,9}", r"-?[0-9]{1,12}"
+_NUMBER = r"[1-9][0-9]{0,9}"
+_SECONDS = r"-?[0-9]{1,12}"
 _COLUMN = rf"(?:f{_NUMBER}|files|scan|NULL)"
 _TABLE = rf'(?P<schema>\w+|"[^"]+")\."(?P<begin>{_SECONDS})_(?P<end>{_SECONDS})"'
 _DECLARE = re.compile(

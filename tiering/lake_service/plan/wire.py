@@ -11,7 +11,9 @@ from enum import StrEnum
 
 from tiering import errors
 
-CANCEL_REQUEST, TLS_REQUEST, GSS_REQUEST = 80877102, 80877103, 80877104
+CANCEL_REQUEST = 80877102
+TLS_REQUEST = 80877103
+GSS_REQUEST = 80877104
 PROTOCOL_VERSION = 3 << 16
 ERROR_CHARACTERS_MAX = 2000
 _TEXT_OID = 25
@@ -42,7 +44,9 @@ class Refusal(Exception):
 
     def __init__(self, state: SqlState, cause: str, hint: str = "") -> None:
         super().__init__(cause)
-        self.state, self.cause, self.hint = state, cause, hint
+        self.state = state
+        self.cause = cause
+        self.hint = hint
 
 
 _LOG_HINT = "The service's log has the details."
@@ -81,7 +85,8 @@ class MessageReader:
     """Reads the fields of a message's body in order. Each method raises Refusal if its field is malformed."""
 
     def __init__(self, body: bytes) -> None:
-        self._body, self._offset = body, 0
+        self._body = body
+        self._offset = 0
 
     def take(self, size: int) -> bytes:
         """Read a number of bytes."""
@@ -118,7 +123,8 @@ def decode_text(content: bytes) -> str:
 
 def read_startup(body: bytes) -> dict[str, str]:
     """Return the parameters of a StartupMessage. Raises Refusal."""
-    fields, parameters = MessageReader(body), {}
+    fields = MessageReader(body)
+    parameters = {}
     if fields.integer(2) != PROTOCOL_VERSION >> 16:
         raise Refusal(SqlState.NOT_SUPPORTED, "only version 3 of the protocol is supported")
     fields.take(2)

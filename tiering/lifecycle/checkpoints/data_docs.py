@@ -99,7 +99,8 @@ def _render_expectation(expectation: Json) -> str:
 
 def _render_rule(expectation: Json) -> str:
     """Render what the renderers leave out: the severity, and the name that messages give the expectation."""
-    meta, severity = expectation.get("meta") or {}, expectation.get("severity") or "critical"
+    meta = expectation.get("meta") or {}
+    severity = expectation.get("severity") or "critical"
     badge = (
         f' <span class="badge badge-warning">{markup.escape_text(severity)}</span>' if severity != "critical" else ""
     )
@@ -115,7 +116,8 @@ def _render_result_row(result: Json) -> Sequence[str]:
     from great_expectations.core import ExpectationValidationResult
     from great_expectations.render.renderer.content_block import validation_results_table_content_block as tables
 
-    config, outcome = result["expectation_config"], result["result"]
+    config = result["expectation_config"]
+    outcome = result["result"]
 
     def render() -> Any:
         gx_result = ExpectationValidationResult(

@@ -67,7 +67,8 @@ def _find_problem(expectation: Mapping[str, Any], *, has_sql: bool) -> str:
     from great_expectations.exceptions.exceptions import GreatExpectationsError
     from great_expectations.expectations.registry import list_registered_expectation_implementations
 
-    kind, known_types = expectation["type"], list_registered_expectation_implementations()
+    kind = expectation["type"]
+    known_types = list_registered_expectation_implementations()
     if kind not in known_types:
         suggestions = difflib.get_close_matches(kind, known_types, 1)
         return "unknown expectation" + (f" (did you mean {suggestions[0]}?)" if suggestions else "")

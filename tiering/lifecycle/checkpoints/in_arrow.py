@@ -49,12 +49,14 @@ Mask: TypeAlias = pa.BooleanArray | None
 """Marks rows of a batch; a null marks nothing. None stands for a mask without marks."""
 
 _VIOLATED_BY = {">": pc.less_equal, ">=": pc.less, "<": pc.greater_equal, "<=": pc.greater}
-_INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
+_INT64_MIN = -(2**63)
+_INT64_MAX = 2**63 - 1
 
 
 def can_evaluate(check: CompiledCheck, unique_key: Collection[str]) -> bool:
     """Return whether Arrow gives the result that Great Expectations gives, for rows known to have this key."""
-    operation, columns = check.operation, check.columns
+    operation = check.operation
+    columns = check.columns
     if operation in (CheckOperation.NULL, CheckOperation.ROW_COUNT, CheckOperation.EXISTS):
         return True
     if operation is CheckOperation.UNIQUE:
@@ -76,13 +78,16 @@ class ArrowValidator:
     """Validates a unit batch by batch. The caller guarantees that its key is unique, and the rules in `guaranteed`."""
 
     def __init__(self, checks: UnitChecks, guaranteed: Collection[str] = ()) -> None:
-        self._checks, self._guaranteed, self._joint = checks, guaranteed, checks.joint_rules()
+        self._checks = checks
+        self._guaranteed = guaranteed
+        self._joint = checks.joint_rules()
         self._counts = {check: CheckCounts() for check in checks.compiled}
         self._statistics = {check: _Statistic(check) for check in checks.compiled if check.operation in AGGREGATES}
         self._violations = Counter(dict.fromkeys(self._joint, 0))
         gx_expectations = [expectation.to_json() for expectation in checks.in_gx]
         self._in_gx = in_gx.BatchValidator(gx_expectations, checks.dataset.key) if gx_expectations else None
-        self.row_count, self._seconds = 0, 0.0
+        self.row_count = 0
+        self._seconds = 0.0
 
     def add(self, rows: pa.RecordBatch) -> None:
         """Count the unexpected and missing rows of a batch, and keep the first unexpected ones."""
@@ -120,7 +125,8 @@ class ArrowValidator:
 
 def unexpected_rows(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
     """Mark the rows that do not meet a condition. `arrays` are the check's columns."""
-    array, operation = arrays[0], check.operation
+    array = arrays[0]
+    operation = check.operation
     if operation is CheckOperation.NULL:
         if not check.is_negated:
             return _mask_or_none(array.is_valid())
@@ -177,11 +183,13 @@ def _test_each_value(array: pa.Array, test: Callable[[pa.Array], Mask]) -> Mask:
 
 
 def _match_values(check: CompiledCheck, values: pa.Array) -> pa.BooleanArray:
-    column, operand = check.columns[0], check.operand
+    column = check.columns[0]
+    operand = check.operand
     if check.operation is CheckOperation.LIKE:
         return pc.match_like(values, operand)
     if column.kind in FLOATS:  # adding zero turns -0.0 into 0.0, which Arrow would tell apart
-        values, operand = pc.add(values, 0.0), [float(value) + 0.0 for value in operand]
+        values = pc.add(values, 0.0)
+        operand = [float(value) + 0.0 for value in operand]
     elif isinstance(operand[0], Decimal):
         fractions = (Fraction(value) * 10**column.scale for value in operand)
         operand = [int(value) for value in fractions if value.denominator == 1 and _INT64_MIN <= value <= _INT64_MAX]
@@ -238,9 +246,11 @@ class _Statistic:
     """The minimum, maximum, mean or sum of a column, accumulated over batches. Only doubles are rounded."""
 
     def __init__(self, check: CompiledCheck) -> None:
-        self._operation, (self._column,) = check.operation, check.columns
+        self._operation = check.operation
+        (self._column,) = check.columns
         self._total: Any = None
-        self._count, self._has_nan = 0, False
+        self._count = 0
+        self._has_nan = False
 
     def add(self, array: pa.Array) -> None:
         numbers = _as_numbers(array)
@@ -256,9 +266,11 @@ class _Statistic:
             extreme, combine = (pc.min, min) if self._operation is CheckOperation.MIN else (pc.max, max)
             part = extreme(numbers).as_py()
         elif self._column.kind in FLOATS:
-            part, combine = pc.sum(numbers).as_py(), sum
+            part = pc.sum(numbers).as_py()
+            combine = sum
         else:
-            part, combine = int(pc.sum(numbers.cast(pa.decimal128(38, 0))).as_py()), sum
+            part = int(pc.sum(numbers.cast(pa.decimal128(38, 0))).as_py())
+            combine = sum
         self._total = part if self._total is None else combine([self._total, part])
 
     def value(self) -> float | None:

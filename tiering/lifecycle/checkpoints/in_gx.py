@@ -27,7 +27,8 @@ __all__ = ["BatchValidator", "find_problems", "validate_relation"]
 
 Expectations = Sequence[Mapping[str, Any]]
 
-BATCH_ROWS, BATCH_BYTES = 200_000, 32 << 20
+BATCH_ROWS = 200_000
+BATCH_BYTES = 32 << 20
 """A Checkpoint takes about 50 ms however few rows it has."""
 
 WHOLE_BYTES_MAX = 1 << 30
@@ -90,7 +91,8 @@ def _validate_in_pandas(
 ) -> list[Json]:
     import pandas
 
-    validator, needed_columns = BatchValidator(expectations, key), columns_read(expectations)
+    validator = BatchValidator(expectations, key)
+    needed_columns = columns_read(expectations)
     for names, rows in read_only_engine.read_rows(
         connection, relation, needed_columns and needed_columns | set(key), BATCH_ROWS, BATCH_BYTES
     ):
@@ -105,7 +107,8 @@ class BatchValidator:
     """
 
     def __init__(self, expectations: Expectations, key: Sequence[str]) -> None:
-        self._expectations, self._key = list(expectations), list(key)
+        self._expectations = list(expectations)
+        self._key = list(key)
         self._row_wise = [config for config in expectations if is_row_wise(config)]
         self._whole = [config for config in expectations if config not in self._row_wise]
         self._totals: list[Json] = []
@@ -136,7 +139,8 @@ class BatchValidator:
         """Return one result per expectation, after the last batch."""
         if self._row_wise and (self._pending or not self._totals):
             self._validate_pending()
-        row_wise, whole = iter(self._totals), iter(self._validate_whole() if self._whole else ())
+        row_wise = iter(self._totals)
+        whole = iter(self._validate_whole() if self._whole else ())
         return [next(row_wise if config in self._row_wise else whole) for config in self._expectations]
 
     def _select_columns(self, names: Sequence[str], expectations: Expectations | None) -> list[str]:
@@ -148,7 +152,8 @@ class BatchValidator:
         self._totals = (
             [_combine_results(*pair) for pair in zip(self._totals, results, strict=True)] if self._totals else results
         )
-        self._pending, self._pending_bytes = [], 0
+        self._pending = []
+        self._pending_bytes = 0
 
     def _validate_whole(self) -> list[Json]:
         if self._kept_bytes <= WHOLE_BYTES_MAX:
@@ -196,7 +201,8 @@ def _combine_results(total: Json, batch: Json) -> Json:
     for outcome in (total, batch):
         if "unexpected_count" not in outcome["result"]:  # the expectation raised an error
             return outcome
-    first, second = total["result"], batch["result"]
+    first = total["result"]
+    second = batch["result"]
     result = first | {name: (first[name] or 0) + (second[name] or 0) for name in _COUNT_FIELDS if name in first}
     for name in _SAMPLE_FIELDS:
         if name in first or name in second:

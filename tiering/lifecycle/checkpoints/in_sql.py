@@ -212,7 +212,8 @@ def _select_aggregates(
     connection: Connection, relation: sql.Composable, expressions: Mapping[object, sql.Composable]
 ) -> dict[object, Any]:
     """Compute aggregates. They are plain filtered counts, so PostgreSQL can scan in parallel, and shares equal ones."""
-    aggregates, values = list(expressions.values()), list[Any]()
+    aggregates = list(expressions.values())
+    values = list[Any]()
     for start in range(0, len(aggregates), SELECTED_MAX):
         select_list = sql.SQL(", ").join(aggregates[start : start + SELECTED_MAX])
         values += fetch(connection, sql.SQL("SELECT {} FROM {}").format(select_list, relation))[0]
@@ -235,7 +236,8 @@ def _missing_condition(check: CompiledCheck) -> sql.Composable | None:
 
 def _unexpected_condition(check: CompiledCheck) -> sql.Composable | None:
     """Build the condition for an unexpected row; None if there can be none. It is unknown for a missing row."""
-    column, name = check.columns[0], _quote_column(check.columns[0])
+    column = check.columns[0]
+    name = _quote_column(check.columns[0])
     if check.operation is CheckOperation.NULL:
         if check.is_negated and not column.nullable:
             return None

@@ -62,7 +62,8 @@ def _render_value(value: object) -> str:
 
 def _render_template(template: Mapping[str, Any]) -> str:
     """Substitute the parameters in one pass, so that a `$name` inside a value stays as it is."""
-    styling, parameters = template.get("styling") or {}, template.get("params") or {}
+    styling = template.get("styling") or {}
+    parameters = template.get("params") or {}
 
     def substitute(match: re.Match[str]) -> str:
         name = match[1] or match[2]

@@ -199,7 +199,9 @@ def plan_checks(
     )
     expectations = (*common_expectations(dataset, unit, row_count_before), *suite_expectations)
     by_name = {column.name: column for column in columns}
-    compiled, in_gx, missing = [], [], {}
+    compiled = []
+    in_gx = []
+    missing = {}
     for expectation in expectations:
         if absent_columns := missing_columns(expectation, by_name):
             missing[expectation] = absent_columns
@@ -440,7 +442,8 @@ def compute_result(check: CompiledCheck, row_count: int, counts: CheckCounts) ->
         if value is None or math.isnan(value):
             return False, {"observed_value": None}
         return all(_COMPARISONS[sign](value, bound) for sign, bound in check.bounds), {"observed_value": value}
-    unexpected, nonmissing_count = counts.unexpected, row_count - counts.missing
+    unexpected = counts.unexpected
+    nonmissing_count = row_count - counts.missing
     percent = _percent(unexpected, nonmissing_count)
     result = {"element_count": row_count, "unexpected_count": unexpected, "unexpected_percent": percent}
     if check.operation is not CheckOperation.NULL:

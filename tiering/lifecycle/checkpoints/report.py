@@ -110,7 +110,9 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
     rules: dict[str, list[Expectation]] = {}
     for expectation in checks.expectations:
         rules.setdefault(expectation.rule, []).append(expectation)
-    failures, warnings, metrics = [], _row_count_warnings(checks, measurements.row_count), {}
+    failures = []
+    warnings = _row_count_warnings(checks, measurements.row_count)
+    metrics = {}
     for rule, members in rules.items():
         failed = [expectation for expectation in members if not results[expectation]["success"]]
         unexpected_counts = [
@@ -148,7 +150,8 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
 
 
 def _row_count_warnings(checks: UnitChecks, row_count: int) -> list[str]:
-    unit, previous_count = checks.unit, checks.row_count_before
+    unit = checks.unit
+    previous_count = checks.row_count_before
     if not is_row_count_comparable(unit, previous_count) or row_count >= row_count_floor(
         unit, previous_count, WARN_BELOW
     ):
@@ -195,10 +198,8 @@ def _sample_lists(check: CompiledCheck, samples: Sequence[Mapping[str, str | Non
     columns = checks.sample_columns(check)
     columns = [column for column in columns if column.name in samples[0]]  # a large unit's duplicates have fewer
     rows = [{column.name: _parse_sample_value(sample[column.name], column) for column in columns} for sample in samples]
-    tested_columns, key = (
-        [column.name for column in check.columns],
-        [name for name in checks.dataset.key if name in rows[0]],
-    )
+    tested_columns = [column.name for column in check.columns]
+    key = [name for name in checks.dataset.key if name in rows[0]]
     values: list[object]
     if len(tested_columns) == 1:
         values = [row[tested_columns[0]] for row in rows]

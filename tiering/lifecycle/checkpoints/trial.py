@@ -121,7 +121,8 @@ def _find_invalid_expectations(expectations: Sequence[Expectation], form: Form) 
         return ()
     problems = in_gx.find_problems([expectation.to_json() for expectation in expectations], has_sql=form is Form.TABLE)
     for expectation in expectations:
-        lowest, highest = expectation.kwargs.get("min_value"), expectation.kwargs.get("max_value")
+        lowest = expectation.kwargs.get("min_value")
+        highest = expectation.kwargs.get("max_value")
         if isinstance(lowest, int | float) and isinstance(highest, int | float) and lowest > highest:
             problems.append(f"{expectation.rule}: min_value is greater than max_value")
     return tuple(problems)

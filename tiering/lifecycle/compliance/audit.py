@@ -47,7 +47,8 @@ def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]
     from then on. `went_back` says that the high-water marks show a restore of the ledger.
     """
     valid_anchors = set(anchors.list_anchors(stores.objects))
-    abandoned, acceptances = anchors.find_abandoned(stores, went_back=went_back), anchors.read_acceptances(stores.warm)
+    abandoned = anchors.find_abandoned(stores, went_back=went_back)
+    acceptances = anchors.read_acceptances(stores.warm)
     valid_anchors.difference_update(abandoned, *(acceptance.anchors for acceptance in acceptances))
     breaks = chain.find_breaks((chain.ChainLink(*link) for link in audit.read_chain_links(stores.warm)), valid_anchors)
     findings = [

@@ -154,7 +154,8 @@ class BucketRecords:
 
     def erased_objects(self) -> dict[str, str | None]:
         """Map each erased object's key to its successor, as in `ErasedObjects`; raise if a bucket cannot be listed."""
-        locations, problems = [_RecordLocation("a lake bucket", bucket) for bucket in self._buckets], list[str]()
+        locations = [_RecordLocation("a lake bucket", bucket) for bucket in self._buckets]
+        problems = list[str]()
         for location in locations:
             location.scan(ErasedObjects.KIND)
         bodies = _fetch_records(locations, self._names, problems)
@@ -166,7 +167,8 @@ class BucketRecords:
 
 def _open_locations(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
     """Return the locations, this region's lake bucket first, and a sentence for each that is misconfigured."""
-    locations, problems = [_RecordLocation("the lake bucket", stores.objects, store=LAKE)], []
+    locations = [_RecordLocation("the lake bucket", stores.objects, store=LAKE)]
+    problems = []
     try:
         for region, bucket in stores.open_regions().items():
             locations.append(_RecordLocation(f"region {region}", replace(bucket, timeout_seconds=TIMEOUT_SECONDS)))
@@ -200,7 +202,8 @@ def _fetch_own_records(
         if location.store and any(name not in known_names for name in location.listed):
             survey = stores.ownership.survey([location.store])
             if survey.refusal and survey.refusal.kind is RefusalKind.STRANGER:
-                location.listed, location.problem = {}, survey.refusal.cause
+                location.listed = {}
+                location.problem = survey.refusal.cause
     new_bodies = _fetch_records(locations, known_names, problems)
     return {name: body for name, body in new_bodies.items() if not _is_foreign_record(body, installation_id)}
 

@@ -73,7 +73,8 @@ def _family_names(stores: Stores, name: str) -> list[str]:
 def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False) -> list[str]:
     """Bring the ledger's holds and the records into agreement, and return a sentence for each hold that changed."""
     if dry_run:
-        rows, changes = hold_rows(stores.warm), compliance_records.read_records(stores, HoldChange)
+        rows = hold_rows(stores.warm)
+        changes = compliance_records.read_records(stores, HoldChange)
         return [
             _describe_change(change)
             for change in _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
@@ -103,7 +104,8 @@ def _lock_current_holds(stores: Stores, actor: str) -> Iterator[list[HoldChange]
 
 
 def _apply_records(stores: Stores, actor: str) -> list[HoldChange]:
-    rows, changes = hold_rows(stores.warm), compliance_records.read_records(stores, HoldChange, is_synchronized=True)
+    rows = hold_rows(stores.warm)
+    changes = compliance_records.read_records(stores, HoldChange, is_synchronized=True)
     unrecorded = _find_unrecorded_holds(rows, changes)
     compliance_records.add_records(stores, unrecorded)
     pending_changes = _find_pending_changes(rows, [*changes, *unrecorded])

@@ -48,7 +48,8 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     """
     with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
         definitions, unpinned = ledger.read_definitions(connection)
-    pinned, source = definitions.get(dataset.name), _SOURCES[dataset.form](stores, dataset)
+    pinned = definitions.get(dataset.name)
+    source = _SOURCES[dataset.form](stores, dataset)
     present, names = source.identify(pinned)
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
@@ -132,7 +133,8 @@ class _DatasetSource:
 
 class _TableSource(_DatasetSource):
     def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
-        dataset, definition = self.dataset, Definition.of(self.dataset)
+        dataset = self.dataset
+        definition = Definition.of(self.dataset)
         identities: dict[str, dict[str, str]] = {}
         source_identity = ""
         with self.stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
@@ -157,7 +159,8 @@ class _TableSource(_DatasetSource):
         return evidence.recover_table(self.stores, self.dataset, present, names)
 
     def find_taken_names(self) -> list[str]:
-        stores, name = self.stores, self.dataset.name
+        stores = self.stores
+        name = self.dataset.name
         with stores.warm.transaction("inspect", name, read_only=True) as connection:
             is_installed = ledger.has_been_installed(connection, name)
             names = find_foreign_names(connection, name, is_installed=is_installed)

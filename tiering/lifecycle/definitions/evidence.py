@@ -62,7 +62,8 @@ def _read_pinned_columns(
         names = read_primary_key(connection, table)
     else:
         names = list(filter(None, [partitions.partition_column(connection, table)]))
-    names_by_id, table_identity = tagged_columns(connection, table), without_timeline(source)
+    names_by_id = tagged_columns(connection, table)
+    table_identity = without_timeline(source)
     columns = {
         names_by_id.get(c.field_id, c.name): PinnedColumn(c.name, f"{table_identity}/{c.attnum}") for c in lake_columns
     }

@@ -77,8 +77,12 @@ class ConflictFinder:
         ranges: Sequence[tuple[datetime, datetime]] | None = None,
         required: Unit | None = None,
     ) -> None:
-        self._stores, self._dataset, self._ranges, self._required = stores, dataset, ranges, required
-        self._hot, self._warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
+        self._stores = stores
+        self._dataset = dataset
+        self._ranges = ranges
+        self._required = required
+        self._hot = locations.hot_collection(stores, dataset)
+        self._warm = locations.warm_collection(stores, dataset)
 
     @cached_property
     def resolutions(self) -> set[bytes]:

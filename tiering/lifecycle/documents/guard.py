@@ -51,7 +51,8 @@ class ReplacementGuard:
             yield from self._finder.pair_with_hot(versions)
 
     def _check_pairs(self, pairs: Iterable[VersionPair]) -> None:
-        context, count = self._context, 0
+        context = self._context
+        count = 0
         for pair in pairs:
             count += self._finder.is_open(pair)
             self._checked_digests.add(digest_of(pair.hot))
@@ -70,7 +71,8 @@ def record_conflicts(
 
 def _require_comparable(context: MoveContext) -> None:
     """Refuse `_id`s and subjects that the default collation makes equal to other strings. The lake compares bytes."""
-    dataset, hot = context.dataset, hot_collection(context.stores, context.dataset)
+    dataset = context.dataset
+    hot = hot_collection(context.stores, context.dataset)
     collation = {} if context.record.forced_because else read_collation(hot.documents, hot.collection)
     if collation.get("strength", 3) < 3 or collation.get("numericOrdering") or collation.get("alternate") == "shifted":
         fields = ["_id"] if any(map(has_text, hot.read_ids(context.unit))) else []

@@ -93,13 +93,16 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
 
 
 def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    source, target, unit = collections.hot_collection(context), collections.warm_collection(context), context.unit
+    source = collections.hot_collection(context)
+    target = collections.warm_collection(context)
+    unit = context.unit
     if context.record.target or _has_undone_copy(context):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(context)
     guard = ReplacementGuard(context)
     copy_context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
-    tally, state = collections.DocumentTally(), State.SEALED if validator else State.COPIED
+    tally = collections.DocumentTally()
+    state = State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
         unique_batches = guard.check_batches(collections.deduplicate_batches(batches))
         checked_batches = validator.validate_batches(unique_batches) if validator else unique_batches
@@ -126,6 +129,7 @@ def _has_undone_copy(context: MoveContext) -> bool:
 
 
 def _remove_copy(context: MoveContext) -> None:
-    target, unit = collections.warm_collection(context), context.unit
+    target = collections.warm_collection(context)
+    unit = context.unit
     with collections.hold_lease(context):
         target.documents.remove_range(target.collection, target.time_field, unit.begin, unit.end)

@@ -69,7 +69,8 @@ def _cached_bounds(location: str) -> list[list[search.Bounds]]:
 
 
 def _search_file(stores: Stores, record: UnitRecord, sorted_texts: Sequence[str], wanted: pa.Array) -> list[str]:
-    key, bounds = stores.key(record.location), _cached_bounds(record.location)
+    key = stores.key(record.location)
+    bounds = _cached_bounds(record.location)
     if not bounds:
         with stores.objects.open(key) as file:
             bounds.append([span and comparable_bounds(*span) for span in search.read_bounds(file, ID_COLUMN)])

@@ -34,7 +34,8 @@ class DocumentMerge(CheckedTransitionEffects):
 
     def check(self, context: MoveContext) -> CheckpointReport:
         """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
-        validator, sources = DocumentValidator(context), [collections.hot_collection(context)]
+        validator = DocumentValidator(context)
+        sources = [collections.hot_collection(context)]
         unit = context.stores.ledger.unit(context.dataset.name, context.unit.begin)
         if unit is not None and unit.tier is Tier.COLD:
             sources.append(collections.warm_collection(context))
@@ -55,7 +56,8 @@ class DocumentMerge(CheckedTransitionEffects):
                 context, _read_merged_documents(context, old_copy, ReplacementGuard(context))
             )
         guard = ReplacementGuard(context)
-        source, target = collections.hot_collection(context), collections.warm_collection(context)
+        source = collections.hot_collection(context)
+        target = collections.warm_collection(context)
         context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
         for batch in guard.check_batches(source.read(context.unit)):
             collections.record_copied(context, source, document_keys(batch))
@@ -77,8 +79,10 @@ class DocumentMerge(CheckedTransitionEffects):
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Make the merged unit authoritative."""
-        old_copy, record = context.unit_record(), context.record
-        hot, warm = collections.hot_collection(context), collections.warm_collection(context)
+        old_copy = context.unit_record()
+        record = context.record
+        hot = collections.hot_collection(context)
+        warm = collections.warm_collection(context)
         sides = {"hot": hot, "warm": warm} if old_copy.tier is Tier.COLD else {"hot": hot}
         sizes = {
             side: source.documents.size_bytes(source.collection, source.count(context.unit))
@@ -113,7 +117,8 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
     removed from the warm collection here, or it would reappear when the hot version is retired.
     """
     seen_ids: set[bytes] = set()
-    hot, warm = collections.hot_collection(context), collections.warm_collection(context)
+    hot = collections.hot_collection(context)
+    warm = collections.warm_collection(context)
     for batch in guard.check_batches(hot.read(context.unit)):
         collections.record_copied(context, hot, document_keys(batch))
         yield collections.without_ids(batch, seen_ids)

@@ -21,7 +21,8 @@ from tiering.stores.ledger.superseded import put_superseded
 
 def hide_in_other_files(context: MoveContext) -> None:
     """Record the other cold units' versions of the unit's hot documents as superseded. Their next merge drops them."""
-    stores, dataset = context.stores, context.dataset
+    stores = context.stores
+    dataset = context.dataset
     records = stores.ledger.units(dataset.name, fingerprints=False)
     others = [r for r in records if r.tier is Tier.COLD and r.unit.begin != context.unit.begin]
     others = [record for record in others if not readable.is_deep_archived(record)]
@@ -35,7 +36,8 @@ def hide_in_other_files(context: MoveContext) -> None:
 
 def _mark_superseded(context: MoveContext, record: UnitRecord, keys: Sequence[bytes]) -> None:
     """Mark those `_id`s that are hot with a time outside the cold unit. Such a document is the newer one."""
-    hot, unit = locations.hot_collection(context.stores, context.dataset), record.unit
+    hot = locations.hot_collection(context.stores, context.dataset)
+    unit = record.unit
     for batch in hot.documents.find_batches(hot.collection, keys):
         times = to_lake_batch(batch, context.dataset)[0].column(context.dataset.time_column).to_pylist()
         newer_ids = [

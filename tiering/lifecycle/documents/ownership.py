@@ -52,7 +52,8 @@ def survey_collections(
     hot: MongoDatabase, warm: MongoDatabase, dataset: Dataset, recorded_names: Collection[str], is_installed: bool
 ) -> CollectionOwnership:
     """Like `read_ownership`, given the collections in which the ledger has documents."""
-    ownership, warm_name = CollectionOwnership(is_installed), f"warm_{dataset.name}"
+    ownership = CollectionOwnership(is_installed)
+    warm_name = f"warm_{dataset.name}"
     trash_pattern = TRASH_COLLECTION.format(dataset=dataset.name)
     warm_pattern = rf"{warm_name}|{trash_pattern}|(stage_)?rehydrated_{dataset.name}_\d{{8}}(t\d\d)?_g\d+"
     patterns = {hot: warm_pattern} if hot.url == warm.url else {hot: trash_pattern, warm: warm_pattern}

@@ -32,7 +32,8 @@ from tiering.stores.warm.rehydrate import (
     require_unit_unchanged,
 )
 
-PREFIX, STAGE_PREFIX = "rehydrated_", "stage_rehydrated_"
+PREFIX = "rehydrated_"
+STAGE_PREFIX = "stage_rehydrated_"
 
 
 def collection_of(unit: Unit) -> str:
@@ -89,7 +90,8 @@ class DocumentReadCopies:
 
 def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> str:
     """Write a unit's documents byte for byte, verify them, drop the superseded ones, and return the collection."""
-    server, unit = stores.warm_documents, record.unit
+    server = stores.warm_documents
+    unit = record.unit
     name = collection_of(unit)
     stage = name.replace(PREFIX, STAGE_PREFIX, 1)
     for leftover in (stage, name):

@@ -208,10 +208,12 @@ def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
         place.documents.find_batches(place.collection, document_keys(batch))
         for place in (hot_collection(context), warm_collection(context))
     )
-    finder, moved_keys = ConflictFinder(context.stores, context.dataset), []
+    finder = ConflictFinder(context.stores, context.dataset)
+    moved_keys = []
     for hot_batch in hot_batches:
         if keys := _keys_outside_unit(context, hot_batch):
-            newer, older = documents_by_key(hot_batch), documents_by_key(batch)
+            newer = documents_by_key(hot_batch)
+            older = documents_by_key(batch)
             pairs = (VersionPair(key, newer[key], older[key]) for key in keys if key in older)
             moved_keys += [pair.key for pair in pairs if not finder.is_open(pair)]
     return moved_keys + [key for warm_batch in warm_batches for key in _keys_outside_unit(context, warm_batch)]
@@ -221,10 +223,8 @@ def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]
     """Return the `_id`s of the documents that now belong to another unit, or to none."""
     if not len(documents):
         return []
-    unit, times = (
-        context.unit,
-        to_lake_batch(documents, context.dataset)[0].column(context.dataset.time_column).to_pylist(),
-    )
+    unit = context.unit
+    times = to_lake_batch(documents, context.dataset)[0].column(context.dataset.time_column).to_pylist()
     id_times = zip(document_keys(documents), times, strict=True)
     return [key for key, at in id_times if at is None or not unit.begin <= at.replace(tzinfo=UTC) < unit.end]
 

@@ -40,7 +40,8 @@ from tiering.stores.opening import Stores
 if TYPE_CHECKING:
     from tiering.lifecycle.move_context import MoveContext
 
-SHARED_MOVES_MAX, SHARED_GAP_MAX = 256, timedelta(hours=1)
+SHARED_MOVES_MAX = 256
+SHARED_GAP_MAX = timedelta(hours=1)
 """A trash collection is shared by at most this many consecutive moves, with at most this long between two."""
 
 
@@ -73,7 +74,8 @@ def record_source(context: MoveContext, connection: Connection, side: str, size_
     Returns:
         `side` → the collection, for the move's details. `retire_source` fills it.
     """
-    name, move_id = context.dataset.name, context.record.move_id
+    name = context.dataset.name
+    move_id = context.record.move_id
     collection = f"trash_{name}_{move_id}_{side}"
     pattern = f"^{side}:(trash_{name}_([0-9]+)_{side})@"
     if match := re.match(

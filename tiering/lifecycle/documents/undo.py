@@ -77,11 +77,9 @@ class DocumentUndo:
         Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
         Those that have been superseded in another unit, or deleted, stay in the trash.
         """
-        hot, warm, late_ids = (
-            collections.hot_collection(context),
-            collections.warm_collection(context),
-            _late_ids(context, plan),
-        )
+        hot = collections.hot_collection(context)
+        warm = collections.warm_collection(context)
+        late_ids = _late_ids(context, plan)
         is_updatable = plan.present.tier is Tier.WARM and not plan.is_missing
         excluded_ids = _ids_deleted_since(context, plan, late_ids)
         if plan.present.tier is not Tier.EXPIRED:  # documents that expired after the file are newer than its records
@@ -159,7 +157,9 @@ class DocumentUndo:
 
 def _count_conflicts(context: MoveContext, plan: UndoPlan) -> int:
     """Count the conflicts of the documents that the undo takes out of the unit."""
-    unit, keys, count = context.unit, _late_ids(context, plan), 0
+    unit = context.unit
+    keys = _late_ids(context, plan)
+    count = 0
     if plan.tier is Tier.HOT:
         keys |= collections.warm_collection(context).read_ids(unit)
     finder = ConflictFinder(context.stores, context.dataset, [(unit.begin, unit.end)])
@@ -181,7 +181,9 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     """
     if plan.present.tier is not Tier.WARM or plan.is_missing:
         return set()
-    ledger, wanted_ids, deleted_ids = context.stores.ledger, list(keys), set()
+    ledger = context.stores.ledger
+    wanted_ids = list(keys)
+    deleted_ids = set()
     items = [
         i for i in ledger.trash(context.dataset.name) if has_deleted_rows(i.location) and i.move_id > plan.move.move_id
     ]

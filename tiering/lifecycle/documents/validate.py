@@ -44,7 +44,9 @@ class DocumentValidator:
     """Accumulates the violations of a move's documents and evaluates them after the last batch."""
 
     def __init__(self, context: MoveContext) -> None:
-        dataset, self._work, self._is_late = context.dataset, context, context.record.transition is Transition.MERGE
+        dataset = context.dataset
+        self._work = context
+        self._is_late = context.record.transition is Transition.MERGE
         checks = plan_checks(
             dataset,
             load_suite(dataset),

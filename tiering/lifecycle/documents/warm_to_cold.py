@@ -74,7 +74,8 @@ def write_file(
     Raises:
         CheckpointFailed: the documents failed validation; nothing was uploaded.
     """
-    tally, untyped_counts = collections.DocumentTally(), Counter[str]()
+    tally = collections.DocumentTally()
+    untyped_counts = Counter[str]()
     state = State.SEALED if validator else State.COPIED
 
     def typed_batches() -> Iterator[pa.RecordBatch]:

@@ -199,7 +199,8 @@ def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | Non
 
 def outdated_keys(stores: Stores) -> list[str]:
     """List the keys of the lake's marks that a confirmed later mark has replaced, for the sweep."""
-    confirmed, lake = mark_ledger.read_state(stores.warm).confirmed.get(LAKE, 0), LakeHolder(stores.objects)
+    confirmed = mark_ledger.read_state(stores.warm).confirmed.get(LAKE, 0)
+    lake = LakeHolder(stores.objects)
     return [lake.key(mark) for mark in lake.read(0).marks if mark.number < confirmed]
 
 
@@ -232,7 +233,8 @@ class _MarkCheck:
             is_unreachable = self.is_hasty and time.monotonic() < _retry_at.get(self._retry_key(name), 0)
             if name in self.only and (name in self.needs or not is_unreachable):
                 with self._tolerate_unreachable(name):
-                    self.held[name], self.holders[name] = self._read_marks(name, holder), holder
+                    self.held[name] = self._read_marks(name, holder)
+                    self.holders[name] = holder
         self.marks = [mark for held_marks in self.held.values() for mark in held_marks.marks]
         self.known = mark_ledger.known_tokens(self.stores.warm, self.marks)
         recorded_keys = {(divergence.store, divergence.kind, divergence.token) for divergence in self.state.recorded}
@@ -321,7 +323,8 @@ class _MarkCheck:
 
     def advance(self) -> Mark:
         """Commit a mark, write it to the stores that were read, and confirm it for those that took it."""
-        mark, written_stores = self.new_mark(), []
+        mark = self.new_mark()
+        written_stores = []
         for name, holder in self.holders.items():
             with self._tolerate_unreachable(name):
                 holder.write(mark, self.state.confirmed.get(name, 0))

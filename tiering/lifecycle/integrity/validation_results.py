@@ -24,7 +24,8 @@ from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.validations import ResultRecord
 from tiering.stores.postgres.connection import Postgres
 
-RESULT_BYTES_MAX, SAMPLES_BYTES_MAX = 256 << 10, 64 << 10
+RESULT_BYTES_MAX = 256 << 10
+SAMPLES_BYTES_MAX = 64 << 10
 RESULTS_MAX = 1000
 """The sweep keeps this many passed and this many failed results of each dataset, and those of quarantined units."""
 
@@ -45,7 +46,8 @@ _SAMPLE_LIMITS = ((20, 500), (5, 200), (2, 80))
 _ARGUMENT_LIMITS = ((1000, 10_000), (50, 1000), (5, 200))
 """The longest list and the longest text to keep. Each pair is tried in turn, until the JSON is small enough."""
 
-_KEYS_MAX, _DEPTH_MAX = 200, 12
+_KEYS_MAX = 200
+_DEPTH_MAX = 12
 
 Json = dict[str, Any]
 
@@ -71,13 +73,12 @@ def store_result(connection: Connection, move: MoveRecord, validation: Mapping[s
     if validation is None:
         return
     results = validation["results"]
-    suite, (result, samples) = str(validation.get("suite_name", "")), split_samples(validation)
+    suite = str(validation.get("suite_name", ""))
+    (result, samples) = split_samples(validation)
     if connection.get_parameter_status("server_encoding") != "UTF8":  # it may lack the suite's or a sample's characters
-        suite, result, samples = (
-            _escape_non_ascii(suite),
-            _escape_non_ascii(result),
-            samples and _escape_non_ascii(samples),
-        )
+        suite = _escape_non_ascii(suite)
+        result = _escape_non_ascii(result)
+        samples = samples and _escape_non_ascii(samples)
     summary = suite, len(results), sum(not result["success"] for result in results), passed
     validations.put_result(connection, move, summary, result, samples)
 
@@ -234,11 +235,13 @@ def _shorten_to_fit(
     """Shorten the items until they fit. If the shortest form is too large, keep the first ones that fit."""
     kept_items: dict[int, Json] = {}
     for items_max, text_max in limits:
-        kept_items, space = {}, size_bytes_max
+        kept_items = {}
+        space = size_bytes_max
         for index, item in items.items():
             short_item = _shorten_value(item, items_max, text_max)
             if (size := len(_dump_json(short_item)) + 12) <= space:  # with its key and separators
-                kept_items[index], space = short_item, space - size
+                kept_items[index] = short_item
+                space = space - size
         if len(kept_items) == len(items):
             break
     return kept_items

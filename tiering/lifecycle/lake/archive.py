@@ -39,7 +39,8 @@ class LakeObjectArchival(TransitionEffects):
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Change the object's storage class, unless an earlier attempt already did."""
-        objects, key = context.stores.objects, context.stores.key(context.record.source)
+        objects = context.stores.objects
+        key = context.stores.key(context.record.source)
         stat = objects.stat(key)
         target_class = context.record.details.storage_class
         if (
@@ -56,7 +57,8 @@ class LakeObjectArchival(TransitionEffects):
         Raises:
             CorruptCopy: the size, hash or storage class is not the expected one.
         """
-        unit, target_class = context.unit_record(Tier.COLD), context.record.details.storage_class
+        unit = context.unit_record(Tier.COLD)
+        target_class = context.record.details.storage_class
         stat = context.stores.objects.finish_change(context.record.details.object_key)
         actual = (stat.storage_class, stat.size, stat.sha256 or unit.sha256)
         if actual != (target_class, unit.size_bytes, unit.sha256):
@@ -72,7 +74,9 @@ class LakeObjectArchival(TransitionEffects):
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Record the storage class. A deep-archived object leaves the Iceberg table in the same transaction."""
-        stores, name, details = context.stores, context.dataset.name, context.record.details
+        stores = context.stores
+        name = context.dataset.name
+        details = context.record.details
         unit = context.unit_record(Tier.COLD)
         target_class = details.storage_class
         with context.commit() as connection:

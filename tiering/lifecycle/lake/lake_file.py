@@ -80,7 +80,8 @@ class LocalLakeFile:
         self, unit: Unit, key: str, locked_until: datetime | None = None, storage_class: str | None = None
     ) -> UnitRecord:
         """Upload the file under a key that contains its hash, and describe it as a copy of the unit."""
-        size, sha256 = self.receipt.size_bytes, self.receipt.sha256
+        size = self.receipt.size_bytes
+        sha256 = self.receipt.sha256
         self.content.seek(0)
         with suppress(errors.AlreadyExists):  # an earlier attempt uploaded the same content
             self.stores.objects.put_new(
@@ -153,7 +154,9 @@ def write_batches(
     `state` is SEALED when the check step makes the copy. `details` is called after the last batch and returns more
     details to record. `expected_rows` defaults to the rows of the move's source.
     """
-    stores, dataset, unit = context.stores, context.dataset, context.unit
+    stores = context.stores
+    dataset = context.dataset
+    unit = context.unit
     column_types = tuple((column.field_id, column.name, column.pg_type) for column in columns)
     description = LakeFileDescription(
         unit, context.record.move_id, column_types, context.stores.ownership.installation_id()
@@ -190,7 +193,8 @@ def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], 
 
 def _object_lock_end(context: MoveContext) -> datetime | None:
     """Return until when the unit's object is locked: for a dataset with `lock`, until its retention ends."""
-    objects, retention = context.stores.objects, context.dataset.policy.retention
+    objects = context.stores.objects
+    retention = context.dataset.policy.retention
     until = due_time(context.unit.end, retention) if context.dataset.lock and retention else None
     if until is None or until <= context.now:
         return None
@@ -221,7 +225,8 @@ def read_rows(
 
 def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
     """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
-    subject, field_id_max = str(context.unit), context.record.details.field_id_max
+    subject = str(context.unit)
+    field_id_max = context.record.details.field_id_max
     # A column that was added after the export has its initial default in all of these rows.
     columns = tuple(column for column in columns if field_id_max is None or column.field_id <= field_id_max)
     hashed_columns = compared_columns(context.dataset, columns)
@@ -245,10 +250,8 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
     source, full_fingerprint = run_concurrently(hash_source, read_back)
     copy = pghash.without_counts(full_fingerprint)
     if source != copy:  # a real difference, changed columns or negative values; the full fingerprint decides
-        source, copy = (
-            fingerprint_relation(context.stores.warm, relation, context.dataset, columns, subject),
-            full_fingerprint,
-        )
+        source = fingerprint_relation(context.stores.warm, relation, context.dataset, columns, subject)
+        copy = full_fingerprint
     verify_copy(subject, source, copy, context.record.bytes_after)
     return full_fingerprint
 

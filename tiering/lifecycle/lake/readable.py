@@ -67,7 +67,8 @@ def require_objects_exist(stores: Stores, records: Sequence[UnitRecord]) -> None
         suffix = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
         hint = "Run `tiering reconcile`: it returns a unit to its superseded copy, or reports what is lost."
         if refusal := stores.ownership.survey([LAKE]).refusal:
-            suffix, hint = f"{suffix}: {refusal.cause}", refusal.hint
+            suffix = f"{suffix}: {refusal.cause}"
+            hint = refusal.hint
         raise errors.NotReconciled(
             "read", missing[0].unit.name, f"its object {missing[0].location} is missing{suffix}", hint
         )
@@ -117,7 +118,8 @@ def _restore_pending_error(subject: str, dataset: str, key: str, ready_at: datet
 
 def build_object_record(stores: Stores, unit: UnitRecord, etag: str, storage_class: StorageClass) -> ObjectRecord:
     """Build the `tiering.object` record of a unit's object. Its creation time is the unit's end, where ages start."""
-    key, cold_unit = stores.key(unit.location), unit.unit
+    key = stores.key(unit.location)
+    cold_unit = unit.unit
     return ObjectRecord(
         stores.objects.bucket,
         key,

@@ -38,7 +38,8 @@ ATTEMPTS = 60
 ROUNDS = 12
 """Planning rounds. A unit needs at most three moves, but other writers may add late rows meanwhile."""
 
-_INPUT_TABLE, _STORED_TABLE = "pg_temp.backfill_given", "pg_temp.backfill_there"
+_INPUT_TABLE = "pg_temp.backfill_given"
+_STORED_TABLE = "pg_temp.backfill_there"
 
 
 @dataclass(frozen=True, slots=True)

@@ -183,7 +183,8 @@ def _compact_group(
         tuple(part.location for part in group.parts),
     )
     with open_lake_file(stores, receipt) as uploaded:
-        batches, hashed_columns = parquet.read_parquet_batches(uploaded, columns), compared_columns(dataset, columns)
+        batches = parquet.read_parquet_batches(uploaded, columns)
+        hashed_columns = compared_columns(dataset, columns)
         require_equal_fingerprints(
             str(group), sum_fingerprints(fingerprints), fingerprint_file(dataset, batches, hashed_columns)
         )
@@ -206,7 +207,8 @@ def _read_parts(
     fingerprints: list[Fingerprint],
 ) -> Iterator[pa.RecordBatch]:
     """Read the parts in turn, verifying each one's hash and appending its fingerprint to `fingerprints`."""
-    hashed_columns, defaults = compared_columns(dataset, columns), default_row(stores, columns)
+    hashed_columns = compared_columns(dataset, columns)
+    defaults = default_row(stores, columns)
     for record in records:
         with open_lake_file(stores, record) as file:
             file_columns = columns_in_file(file, columns)

@@ -92,7 +92,9 @@ def convert(
         _retire_missing_columns(stores, dataset, request.discarded)
         lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
         evidence: TableEvidence = retry_while_moving(_record_request, stores, dataset, request, now, actor)
-        layout, state, units = record_layout(stores, dataset, actor), evidence.state, []
+        layout = record_layout(stores, dataset, actor)
+        state = evidence.state
+        units = []
         follow_columns(stores, dataset, layout)
         if not state.conversion.is_finished:
             converter = _build_converter(_read_columns(stores, dataset)[1], state)
@@ -255,9 +257,11 @@ def _retype_columns(
     columns: Sequence[LakeColumn], retyped: Sequence[Column]
 ) -> tuple[list[LakeColumn], dict[int, int]]:
     """Retire the retyped columns and add their successors. Also return old field id → new field id."""
-    by_id, new_ids = {column.field_id: column for column in columns}, {}
+    by_id = {column.field_id: column for column in columns}
+    new_ids = {}
     for new_id, column in enumerate(retyped, max(by_id) + 1):
-        old, new_ids[column.field_id] = by_id[column.field_id], new_id
+        old = by_id[column.field_id]
+        new_ids[column.field_id] = new_id
         by_id[new_id] = replace(old, field_id=new_id, pg_type=column.pg_type, initial_default=None)
         by_id[old.field_id] = replace(old, name=f"{old.name[:50]}_f{old.field_id}", is_live=False)
     return list(by_id.values()), new_ids

@@ -79,7 +79,8 @@ def convert_unit(
 
 
 def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConverter) -> None:
-    stores, stage = context.stores, partitions.stage_table(context.unit, "rows")
+    stores = context.stores
+    stage = partitions.stage_table(context.unit, "rows")
     needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
     marks.guard_move(stores, "convert", needs, advances=False)
     context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))

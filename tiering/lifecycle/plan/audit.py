@@ -92,7 +92,8 @@ def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> I
     anchor_digests: dict[int, set[str]] = {}
     for anchor in anchors:
         anchor_digests.setdefault(anchor.position, set()).add(anchor.digest)
-    previous_hash, last_position = b"", 0
+    previous_hash = b""
+    last_position = 0
     for link in links:
         row = f"audit row {link.audit_id}"
         if link.position is None:
@@ -110,7 +111,8 @@ def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> I
             yield ChainBreak(
                 row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten"
             )
-        previous_hash, last_position = link.digest, link.position
+        previous_hash = link.digest
+        last_position = link.position
     if anchor_digests:
         last_anchor = f"an anchor at link {max(anchor_digests)}"
         text = f"the chain ends at link {last_position}, but the bucket has {last_anchor}: it was truncated"

@@ -21,7 +21,8 @@ def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetim
     Raises:
         PermanentError: the dataset is not a table that moves to the lake, or a unit is too young.
     """
-    span, hint = dataset.policy.warm_to_cold, "Write them with mode='real_time' or 'analytical'."
+    span = dataset.policy.warm_to_cold
+    hint = "Write them with mode='real_time' or 'analytical'."
     if dataset.form is not Form.TABLE or not dataset.is_tiered or span is None:
         raise errors.PermanentError("write", dataset.name, "it is not a table that moves to the lake", hint)
     if dataset.wait_for_backup:

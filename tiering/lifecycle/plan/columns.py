@@ -70,7 +70,8 @@ def _choose_kind(pg_type: str) -> tuple[Kind, int, int]:
     if match := _TIMESTAMP.fullmatch(pg_type):
         return (Kind.TIMESTAMPTZ if match[1] == "with" else Kind.TIMESTAMP), 0, 0
     if match := _NUMERIC.fullmatch(pg_type):
-        precision, scale = int(match[1]), int(match[2])
+        precision = int(match[1])
+        scale = int(match[2])
         # A scale above the precision is legal in PostgreSQL 15+ and unknown to Parquet.
         if precision <= DECIMAL_DIGITS_MAX and 0 <= scale <= precision:
             return Kind.DECIMAL, precision, scale
@@ -185,7 +186,8 @@ def is_compatible_type(old_type: str, new_type: str) -> bool:
     """
     if old_type == new_type:
         return True
-    (kind, precision, scale), (new_kind, new_precision, new_scale) = _choose_kind(old_type), _choose_kind(new_type)
+    (kind, precision, scale) = _choose_kind(old_type)
+    (new_kind, new_precision, new_scale) = _choose_kind(new_type)
     if kind is Kind.DECIMAL and new_kind is Kind.DECIMAL:
         return scale == new_scale and precision <= new_precision
     if kind is Kind.TEXT and new_kind is Kind.TEXT:

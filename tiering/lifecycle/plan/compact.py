@@ -82,7 +82,8 @@ def plan_groups(
             is_full or _partition_key(open_group[-1].unit, partition) != _partition_key(part.unit, partition)
         ):
             groups.append(open_group)
-            open_group, size_bytes = [], 0
+            open_group = []
+            size_bytes = 0
         open_group.append(part)
         size_bytes += part.size_bytes
     groups.append(open_group)
@@ -105,5 +106,6 @@ def _partition_key(unit: Unit, partition: str) -> tuple[int, ...]:
 
 def compacted_key(group: CompactionGroup, sha256: str) -> str:
     """Return the object key of a compacted file: `lake/posts/joined/20240105-20240131-<hash>.parquet`."""
-    first, last = group.parts[0].unit, group.parts[-1].unit
+    first = group.parts[0].unit
+    last = group.parts[-1].unit
     return f"lake/{first.dataset}/joined/{first.slug}-{last.slug}-{sha256[:16]}.parquet"

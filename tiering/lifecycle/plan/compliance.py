@@ -106,7 +106,8 @@ def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:
         successors |= {key: successor for key, successor in record.successors.items() if successors.get(key) is None}
     final_successors = {}
     for key, successor in successors.items():
-        seen_keys, last_key = {key}, successor
+        seen_keys = {key}
+        last_key = successor
         while last_key and last_key in successors and last_key not in seen_keys:
             seen_keys.add(last_key)
             last_key = successors[last_key]

@@ -136,7 +136,8 @@ def _summarize_samples(dataset: str, samples: Sequence[MoveSample]) -> MoveStati
     rates = [s.size_before / _total_seconds(s) for s in large_samples if s.size_before and _total_seconds(s)]
     size_ratios = [s.size_after / s.size_before for s in large_samples if s.size_before and s.size_after]
     locks = [s.stage_seconds.get("seal", 0.0) + s.stage_seconds.get("commit", 0.0) for s in samples]
-    step, count = samples[0].transition, len(samples)
+    step = samples[0].transition
+    count = len(samples)
     return MoveStatistics(
         basis=f"{plural(count, 'past move')} of {dataset or 'other datasets'}",
         bytes_per_second=median(rates) if rates else None,

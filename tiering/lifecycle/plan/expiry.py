@@ -74,13 +74,16 @@ def find_excess_expiries(expiries: Sequence[ExpiryRun], unit: Span, window: time
         unit: the length of the dataset's units.
         window: how far back a sum may start.
     """
-    length, now = timedelta(days=28 * unit.months + unit.days, hours=unit.hours), expiries[-1].at
-    units, rows = sum(run.units for run in expiries), sum(run.row_count for run in expiries)
+    length = timedelta(days=28 * unit.months + unit.days, hours=unit.hours)
+    now = expiries[-1].at
+    units = sum(run.units for run in expiries)
+    rows = sum(run.row_count for run in expiries)
     for before, first in zip((expiries[0], *expiries), expiries, strict=False):
         due_count = 1 + (now - min(before.at, first.at - USUAL_PAUSE)) // length
         if units > due_count and now - first.at < window:
             yield ExpiryRun(first.at, units, rows)
-        units, rows = units - first.units, rows - first.row_count
+        units = units - first.units
+        rows = rows - first.row_count
 
 
 def expired_share(expired_part: ExpiryRun, remainder: ExpiryRun) -> float:

@@ -43,7 +43,8 @@ def evaluate_rules(
     `reference` is the clock that ages are measured against, or None if the dataset has no rows. `next_step` is the
     transition that is planned for the unit.
     """
-    base_policy, policy = dataset.policy, shift_policy(dataset.policy, pins, residence.unit)
+    base_policy = dataset.policy
+    policy = shift_policy(dataset.policy, pins, residence.unit)
     if base_policy.skips_warm and next_step is Transition.HOT_TO_WARM:
         next_step = Transition.WARM_TO_COLD
     stages = [

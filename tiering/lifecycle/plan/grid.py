@@ -31,7 +31,8 @@ class UnitGrid:
     @classmethod
     def of(cls, length: Span, moved_ranges: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> UnitGrid:
         """Combine the ledger's units with the partitions of the hot database. The ledger takes precedence."""
-        units, partition_ranges = list(moved_ranges), list(partitions)
+        units = list(moved_ranges)
+        partition_ranges = list(partitions)
         covered_ranges = merge_ranges(units)
         known_ranges = units + [bounds for bounds in partition_ranges if not overlaps_any(*bounds, covered_ranges)]
         return cls(length, tuple(sorted(known_ranges)), tuple(merge_ranges(covered_ranges + partition_ranges)))

@@ -10,7 +10,10 @@ from typing import Any
 
 from tiering import errors
 
-LAKE, HOT_POSTGRES, HOT_MONGO, WARM_MONGO = "lake", "hot PostgreSQL", "hot MongoDB", "warm MongoDB"
+LAKE = "lake"
+HOT_POSTGRES = "hot PostgreSQL"
+HOT_MONGO = "hot MongoDB"
+WARM_MONGO = "warm MongoDB"
 LEDGER = "ledger"
 MARKS_COLLECTION = "tiering_marks"
 
@@ -134,7 +137,8 @@ def compare_marks(
     A mark is committed in the ledger, then written to a store, then confirmed. So that a concurrent writer causes no
     false alarm, the caller reads in the opposite order: `state`, then `held_marks`, then `known_tokens`.
     """
-    newest, confirmed = max(held_marks, default=None), state.confirmed.get(store, 0)
+    newest = max(held_marks, default=None)
+    confirmed = state.confirmed.get(store, 0)
     # A reconciliation numbers its mark above all that it has seen, and so accepts them, in the stores that took part.
     accepted_below = min(state.settled, confirmed)
     if unknown_marks := [

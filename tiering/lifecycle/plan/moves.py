@@ -158,7 +158,8 @@ def _effective_policy(dataset: Dataset, residence: Residence, pins: ActivePins) 
 def _decide_unit(
     case: _UnitCase, transitions: Collection[Transition], late_rows: LateRows
 ) -> Move | tuple[Reason, ...]:
-    dataset, residence = case.dataset, case.home
+    dataset = case.dataset
+    residence = case.home
     if not dataset.is_tiered:
         return (unmoved_reason(dataset),)
     if residence.dropped_table:
@@ -295,7 +296,8 @@ def _resume_open_move(
 
 def _next_transition(case: _UnitCase) -> Transition | None:
     """Choose the one transition that is due, if any."""
-    residence, policy = case.home, case.policy
+    residence = case.home
+    policy = case.policy
     may_expire = case.is_due(policy.retention) and not residence.hold
     if case.dataset.form is Form.FILES:
         if residence.tier is Tier.EXPIRED:
@@ -354,7 +356,8 @@ def _class_age(case: _UnitCase) -> Span | None:
 
 
 def _build_move(case: _UnitCase, step: Transition) -> Move:
-    residence, span = case.home, _transition_ages(case)[step]
+    residence = case.home
+    span = _transition_ages(case)[step]
     is_late = step is Transition.MERGE or residence.tier is Tier.EXPIRED
     return Move(
         unit=replace(residence.unit, generation=residence.unit.generation + 1) if is_late else residence.unit,
@@ -405,7 +408,8 @@ def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
     """Return the next transition and its date, allowing for pins that expire before then."""
     start: datetime | None = None
     while True:
-        end, steps = case.home.unit.end, _later_stages(case)
+        end = case.home.unit.end
+        steps = _later_stages(case)
         next_step = min(((due_time(end, span), step) for step, span in steps), default=None)
         pin_expiries = [pin.until for pin in _unit_pins(case) if start is None or pin.until > start]
         if next_step is None:
@@ -443,7 +447,8 @@ def has_passed(dataset: Dataset, residence: Residence, step: Transition, target:
 
 def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
     """List the transitions still ahead of a unit, with their ages. A unit under legal hold does not expire."""
-    ages, residence = _transition_ages(case), case.home
+    ages = _transition_ages(case)
+    residence = case.home
     if case.dataset.form is Form.FILES or residence.tier is Tier.COLD:
         steps = [Transition.ARCHIVE, Transition.EXPIRE]
     elif residence.tier is Tier.HOT:
@@ -457,7 +462,8 @@ def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
 
 
 def _waiting_reason(at: datetime, step: Transition, case: _UnitCase) -> Reason:
-    clock, at = case.clock, off_clock(case.dataset, at)
+    clock = case.clock
+    at = off_clock(case.dataset, at)
     if clock.reference is None:
         return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {at:%Y-%m-%d %H:%M}Z", at)
     if case.home.unit.begin > on_clock(case.dataset, clock.now):
@@ -470,7 +476,8 @@ def _waiting_reason(at: datetime, step: Transition, case: _UnitCase) -> Reason:
 
 def _additional_reasons(case: _UnitCase) -> list[Reason]:
     """List the other facts about a waiting unit: pins, a read copy, deep archive."""
-    residence, reasons = case.home, []
+    residence = case.home
+    reasons = []
     for step, _ in _later_stages(case):
         pin = case.pins.find(residence.unit, step) if step in SHIFTABLE_TRANSITIONS else None
         reason = pin_reason(case.dataset.policy, case.pins, residence.unit, step) if pin else None

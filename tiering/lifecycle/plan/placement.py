@@ -41,18 +41,21 @@ from tiering.model.trading import (
 )
 from tiering.policy.spans import LATEST, add_span, due_time, subtract_span, unit_bounds
 
-HOT_ABOVE, COLD_BELOW = 100.0, 10.0
+HOT_ABOVE = 100.0
+COLD_BELOW = 10.0
 """Accesses per day. Exactly 100 and exactly 10 are warm."""
 
 HYSTERESIS = 2.0
 """A heat band is left at its threshold divided (hot) or multiplied (cold) by this factor. It is wide because the
 decayed rate of a dataset that is read only in trading hours swings by a third each day."""
 
-HOT_AGE_MAX, COLD_AGE_MIN = Span(days=7), Span(months=24)
+HOT_AGE_MAX = Span(days=7)
+COLD_AGE_MIN = Span(months=24)
 """Ages below 7 days are hot; ages of 2 years or more are cold."""
 
 WEIGHTS = {"heat": 60, "age": 20, "importance": 20}
-PROMOTE_SCORE, DEMOTE_SCORE = 40, -40
+PROMOTE_SCORE = 40
+DEMOTE_SCORE = -40
 OBSERVED_MIN = timedelta(days=7)
 """The minimum observation period before anything is cold, because new counters start at zero."""
 
@@ -178,7 +181,8 @@ def shift_policy(policy: Policy, pins: ActivePins, unit: Unit) -> Policy:
     unit_pins = {step: pins.find(unit, step) for step in SHIFTABLE_TRANSITIONS} if pins.by_begin else {}
     if not any(pin and pin.shift_seconds for pin in unit_pins.values()):
         return policy
-    end, limit = unit.end, pins.shift_max
+    end = unit.end
+    limit = pins.shift_max
     hot_age = _shift_age(policy.hot_to_warm, unit_pins[Transition.HOT_TO_WARM], limit, end)
     cold_age = _shift_age(policy.warm_to_cold, unit_pins[Transition.WARM_TO_COLD], limit, end)
     cold_age = _earlier_age(cold_age, policy.retention, end)
@@ -235,7 +239,8 @@ def _shift_age(age: Span | None, pin: Pin | None, shift_max: float, end: datetim
         return age
     limit = Fraction(shift_max)
     share = min(max(Fraction(pin.shift_seconds, nominal_seconds(age) or 1), -limit), limit)
-    bound, shifted_age = scale_age(age, limit if share > 0 else -limit), scale_age(age, share)
+    bound = scale_age(age, limit if share > 0 else -limit)
+    shifted_age = scale_age(age, share)
     sooner, later = (age, bound) if share > 0 else (bound, age)
     if due_time(end, sooner) >= due_time(end, later):
         return age
@@ -256,13 +261,12 @@ def nominal_seconds(age: Span) -> int:
 def pin_reason(policy: Policy, pins: ActivePins, unit: Unit, transition: Transition) -> Reason | None:
     """Explain why a unit's transition is not on the policy's date. Return None if it is."""
     pin = pins.find(unit, transition)
-    base_age, shifted_age = (
-        transition_age(policy, transition),
-        transition_age(shift_policy(policy, pins, unit), transition),
-    )
+    base_age = transition_age(policy, transition)
+    shifted_age = transition_age(shift_policy(policy, pins, unit), transition)
     if pin is None or base_age is None or shifted_age is None or base_age == shifted_age:
         return None
-    base_due, shifted_due = due_time(unit.end, base_age), due_time(unit.end, shifted_age)
+    base_due = due_time(unit.end, base_age)
+    shifted_due = due_time(unit.end, shifted_age)
     direction = "later" if shifted_due > base_due else "earlier"
     text = (
         f"{transition} at {shifted_due:%Y-%m-%d %H:%M}Z, {direction} than the policy's {base_due:%Y-%m-%d %H:%M}Z: "
@@ -279,7 +283,8 @@ def transition_age(policy: Policy, transition: Transition) -> Span | None:
 
 def heat_term(per_day: float, since: datetime | None, now: datetime, current_band: str = "") -> Term:
     """Score accesses per day. `current_band` is the band of the decision in force, to which hysteresis applies."""
-    weight, value = WEIGHTS["heat"], f"{per_day:.1f}/day"
+    weight = WEIGHTS["heat"]
+    value = f"{per_day:.1f}/day"
     if since is None:
         return Term("heat", "unknown", "no counters", "", weight, 0)
     hot_above = HOT_ABOVE / HYSTERESIS if current_band == Tier.HOT else HOT_ABOVE
@@ -296,7 +301,8 @@ def heat_term(per_day: float, since: datetime | None, now: datetime, current_ban
 
 def age_term(end: datetime, reference: datetime) -> Term:
     """Score the age of data that ended at `end`. Exactly 7 days is warm, exactly 2 years is cold."""
-    weight, days = WEIGHTS["age"], (reference - end) / timedelta(days=1)
+    weight = WEIGHTS["age"]
+    days = (reference - end) / timedelta(days=1)
     value = f"{days:.1f} d"
     if end > subtract_span(reference, HOT_AGE_MAX):
         return Term("age", value, f"< {HOT_AGE_MAX}", Tier.HOT, weight, 1)
@@ -385,8 +391,10 @@ class _Scorer:
         return self._decide_pin(score, step, last_pin, self._wanted_shift(score, step))
 
     def decide_unit(self, residence: Residence) -> PlacementDecision:
-        step, begin = _NEXT_TRANSITION[residence.tier], residence.unit.begin
-        last_pin, age = self.last.get((begin, step)), transition_age(self.dataset.policy, step)
+        step = _NEXT_TRANSITION[residence.tier]
+        begin = residence.unit.begin
+        last_pin = self.last.get((begin, step))
+        age = transition_age(self.dataset.policy, step)
         # Without per-unit counters, each unit gets the dataset's rate.
         per_day = self.heat.units.get(begin, 0.0) if self.heat.units else self.heat.dataset
         score = self.score(per_day, residence.unit.end, last_pin, begin)

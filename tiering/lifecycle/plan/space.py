@@ -53,7 +53,8 @@ class CopyProfile:
 
 def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_bytes: float) -> SpaceCost:
     """Estimate taking rows out of the hot tier and into one lake file. `size_bytes` stands in for unknown sizes."""
-    table_bytes, key_bytes = row_count * sizes.table_bytes or size_bytes, row_count * sizes.key_bytes
+    table_bytes = row_count * sizes.table_bytes or size_bytes
+    key_bytes = row_count * sizes.key_bytes
     child_bytes = row_count * sizes.child_bytes
     # Child rows wait in their late table, from which their own move takes them by another DELETE.
     copied_bytes = profile.hot_copies * (table_bytes + child_bytes) + child_bytes
@@ -91,7 +92,8 @@ def estimate_move(
     rows = estimate_rows(profile, sizes, move.row_count, move.size_bytes)
     extra_bytes = wal_bytes = 0
     if move.transition is Transition.HOT_TO_WARM and not dataset.parent:
-        extra_bytes, wal_bytes = rows.extra_bytes, rows.wal_bytes
+        extra_bytes = rows.extra_bytes
+        wal_bytes = rows.wal_bytes
         if dataset.policy.skips_warm:
             extra_bytes += profile.export_copies * move.size_bytes
     elif move.transition is Transition.WARM_TO_COLD and not dataset.policy.skips_warm:
@@ -135,7 +137,9 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
     """Admit moves in order until a budget is used up. No unit overtakes an older one that could ever fit."""
     moves: list[Move] = []
     oversized: list[Move] = []
-    disk_bytes, wal_bytes, reason = use.disk_bytes, use.wal_bytes, ""
+    disk_bytes = use.disk_bytes
+    wal_bytes = use.wal_bytes
+    reason = ""
     for move, cost in costs.items():
         if move.unit.begin in use.begun or not (cost.extra_bytes or cost.wal_bytes):
             moves.append(move)
@@ -157,7 +161,8 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
             )
         else:
             moves.append(move)
-            disk_bytes, wal_bytes = disk_bytes + cost.extra_bytes, wal_bytes + cost.wal_bytes
+            disk_bytes = disk_bytes + cost.extra_bytes
+            wal_bytes = wal_bytes + cost.wal_bytes
     return Admission(tuple(moves), _oversize_reason(oversized, costs) if oversized else reason, bool(oversized))
 
 

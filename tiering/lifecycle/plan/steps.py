@@ -38,12 +38,14 @@ def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
     groups: list[tuple[Move, ...]] = []
     rows = size = 0
     for move in moves:
-        rows, size = rows + move.row_count, size + move.size_bytes
+        rows = rows + move.row_count
+        size = size + move.size_bytes
         if groups and len(groups[-1]) < units_max and rows <= ROWS_MAX and size <= BYTES_MAX:
             groups[-1] += (move,)
         else:
             groups.append((move,))
-            rows, size = move.row_count, move.size_bytes
+            rows = move.row_count
+            size = move.size_bytes
     return groups
 
 
@@ -72,8 +74,11 @@ class MoveGroup:
     """
 
     def __init__(self, units: Mapping[int, Unit], now: datetime, owner: str) -> None:
-        self.units, self.now, self.owner = units, now, owner
-        self.name, self.size = name_units(units.values()), len(units)
+        self.units = units
+        self.now = now
+        self.owner = owner
+        self.name = name_units(units.values())
+        self.size = len(units)
         self.dataset = next(iter(units.values())).dataset
         self.failed: Mapping[str, str] = {}
         self.leased: Mapping[str, str] = {}

@@ -23,7 +23,8 @@ from tiering.model.migration import (
 )
 from tiering.model.table_time import is_epoch
 
-GROUP_ROWS_MIN, BULK_ROWS_MIN = 3, 8
+GROUP_ROWS_MIN = 3
+BULK_ROWS_MIN = 8
 """Fewer changed rows are no evidence: with a change in the catalog, and without one."""
 
 
@@ -50,7 +51,8 @@ class ColumnComparison:
 
     def is_systematic(self, share: float) -> bool:
         """Return whether more than a share of the values changed, or all rows with one value, older ones among them."""
-        changed, groups = set(self.changed), defaultdict(list)
+        changed = set(self.changed)
+        groups = defaultdict(list)
         for position, (old, _, _) in enumerate(self.cells):
             groups[old].append(position)
         return len(changed.difference(groups[None])) > share * self.value_count or any(
@@ -73,7 +75,8 @@ class ColumnComparison:
     @property
     def is_bulk_update(self) -> bool:
         """Whether a few transactions changed rows systematically, and regardless of their age."""
-        changed, count = self.changed, len(self.cells)
+        changed = self.changed
+        count = len(self.cells)
         if len(changed) < BULK_ROWS_MIN or changed[0] > count / 4 or changed[-1] < count * 3 / 4:
             return False
         return len({self.cells[position][2] for position in changed}) <= len(changed) / 4 and self.is_systematic(0.9)
@@ -120,13 +123,15 @@ class TableComparison:
                     yield ValueChange(ChangeKind.VALUES, field_id, cause)
             if field_id in self.retyped:
                 is_unconfirmed = self._has_new_type(field_id) and not self._compare(field_id).value_count
-                cause, is_certain = f"is no longer {column.pg_type}", bool(before.columns) and not is_unconfirmed
+                cause = f"is no longer {column.pg_type}"
+                is_certain = bool(before.columns) and not is_unconfirmed
                 yield known.get((ChangeKind.TYPE, field_id), ValueChange(ChangeKind.TYPE, field_id, cause, is_certain))
 
     def list_newly_required(self) -> Iterator[Column]:
         """Yield the columns that have become NOT NULL, except new ones for which returning rows get a default."""
         for column in self.stored if self.state.facts.columns else ():
-            old, new = self.state.facts.columns.get(column.field_id), self.facts.columns.get(column.field_id)
+            old = self.state.facts.columns.get(column.field_id)
+            new = self.facts.columns.get(column.field_id)
             if new and new.is_not_null and not (old.is_not_null if old else new.has_default):
                 yield column
 
@@ -177,26 +182,31 @@ class TableComparison:
         return values.value_count > 0 and not values.is_systematic(0.5)
 
     def _has_new_type(self, field_id: int) -> bool:
-        old, new = self.state.facts.columns.get(field_id), self.facts.columns.get(field_id)
+        old = self.state.facts.columns.get(field_id)
+        new = self.facts.columns.get(field_id)
         return bool(old and new and old.pg_type != new.pg_type)
 
     def _is_rewritten(self, field_id: int) -> bool:
         """Return whether a column was altered while the table was rewritten, or has another attnum."""
-        old, new = self.state.facts.columns.get(field_id), self.facts.columns.get(field_id)
+        old = self.state.facts.columns.get(field_id)
+        new = self.facts.columns.get(field_id)
         if not old or not new or old.version == new.version:
             return False
         has_other_attnum = old.version.partition("/")[0] != new.version.partition("/")[0]
         return has_other_attnum or self.state.facts.file_number != self.facts.file_number
 
     def _is_relabelled(self, field_id: int) -> bool:
-        old, new = self.state.facts.types.get(field_id), self.facts.types.get(field_id)
+        old = self.state.facts.types.get(field_id)
+        new = self.facts.types.get(field_id)
         change = find_text_change(field_id, old, new) if old and new else None
         return change is not None and change.is_relabelling
 
     def _explain_values(self, column: Column) -> str:
         """Say why a column's moved values are in doubt; empty if they are not."""
-        field_id, before = column.field_id, self.state.facts
-        old, values = before.columns.get(field_id), self._compare(field_id)
+        field_id = column.field_id
+        before = self.state.facts
+        old = before.columns.get(field_id)
+        values = self._compare(field_id)
         predecessor = find_predecessor(column, self.stored)
         has_taken_name = old.name != column.name if old else bool(values.changed or not self.pairs)
         settled_ids = {*self.state.discarded, self.state.copied_from.get(field_id)}

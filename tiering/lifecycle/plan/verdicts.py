@@ -59,7 +59,9 @@ def verdict_of(plan: Plan, residences: Sequence[Residence], checked_begins: Coll
     """Classify a plan's units. `checked_begins` has the start of each unit whose open move is past its checkpoint."""
     reasons = {move.unit.begin: f"{move.transition} is due" for move in plan.moves}
     reasons |= {stay.unit.begin: "; ".join(reason.text for reason in stay.reasons) for stay in plan.stays}
-    passed, quarantined, pending = [], {}, {}
+    passed = []
+    quarantined = {}
+    pending = {}
     for residence in residences:
         if residence.unit.begin not in reasons:
             continue

@@ -88,7 +88,8 @@ def without_tied_rows(
     """Discount the rows that links have kept back from moved units. No merge could take them."""
     if not links.list_links(connection, dataset):
         return list(counts.items())
-    moved_ranges, free_counts = set(stores.ledger.unit_bounds(dataset.name)), dict(counts)
+    moved_ranges = set(stores.ledger.unit_bounds(dataset.name))
+    free_counts = dict(counts)
     for unit in (unit for unit in counts if (unit.begin, unit.end) in moved_ranges):
         where = times.unit_condition(unit, dataset)
         count_query = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(dataset.table), where)
@@ -102,7 +103,8 @@ def add_unsealed_rows(
 ) -> list[Residence]:
     """Add the rows of the owner's table to the sealed units, and the units whose open move has lost all its rows."""
     with stores.hot.transaction("survey", dataset.name) as connection:
-        table, size = partitions.late_partition(connection, dataset), catalog.row_bytes(connection, dataset.table)
+        table = partitions.late_partition(connection, dataset)
+        size = catalog.row_bytes(connection, dataset.table)
         if size is None:
             size = partitions.size_bytes(connection, table) / max(1, sum(count for _, count in counts))
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)

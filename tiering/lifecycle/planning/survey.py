@@ -194,7 +194,8 @@ def _join_ledger(
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
         records = list_unit_records(connection, dataset.name)
         leases = lease_owners(connection, dataset.name) if open_moves else {}
-        copies, kept = read_copy_expiries(connection, dataset.name), kept_ranges(connection, dataset.name)
+        copies = read_copy_expiries(connection, dataset.name)
+        kept = kept_ranges(connection, dataset.name)
         backup_times = backup_rows.newest_backup_times(connection) if dataset.wait_for_backup else {}
     if any(record.tier is Tier.EXPIRED and record.unit.begin in late for record in records):
         # The location of an expired unit is that of its trash, as long as there is any.
@@ -371,7 +372,8 @@ def count_late_rows(connection: Connection, dataset: Dataset, grid: UnitGrid) ->
 
 def _list_hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
     """List the hot partitions that have rows, oldest first. An empty partition is not a unit yet."""
-    names, filled_names = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
+    names = [part.name for part in parts if part.is_bounded and part.size_bytes]
+    filled_names = set[str]()
     for start in range(0, len(names), PARTITIONS_AT_ONCE):
         filled_names |= (
             _query_existing_tables(stores, names[start : start + PARTITIONS_AT_ONCE], tables_with_rows) or set()

@@ -112,7 +112,8 @@ class DocumentExpiry(UnitExpiry):
         """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
         if context.unit_record().tier is not Tier.EXPIRED:
             return super().copy(context)
-        source, trash = collections.hot_collection(context), collections.trash_collection(context)
+        source = collections.hot_collection(context)
+        trash = collections.trash_collection(context)
         tally = collections.DocumentTally()
         for batch in tally.tally_batches(source.read(context.unit)):
             record_format(context.stores, context.dataset, context.unit, batch)

@@ -71,7 +71,8 @@ def review_plan(stores: Stores, plan: Plan) -> None:
             stores, connection, dataset, [m for m in moves if m.unit.begin not in expired_begins], at
         )
         reason = reason or _overdue_arrival_reason(connection, dataset, moves, expired_begins, plan.now)
-        retention, current = _refresh_retention(connection, dataset, server_now), dataset.policy.retention
+        retention = _refresh_retention(connection, dataset, server_now)
+        current = dataset.policy.retention
         due_until = subtract_span(plan.reference or plan.now, retention.usual) if retention.usual else None
         if retention.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
             reason = f"its retention was shortened from {retention.usual or 'unlimited'} to {current}"
@@ -141,7 +142,9 @@ def format_warning(stores: Stores, move_ids: Sequence[int]) -> str:
     move = next((move for move in stores.ledger.read_moves(move_ids) if move.details.unusual_reason), None)
     if move is None:
         return ""
-    name, reason, until = move.unit.dataset, move.details.unusual_reason, move.details.keep_until
+    name = move.unit.dataset
+    reason = move.details.unusual_reason
+    until = move.details.keep_until
     return (
         f"The expiry of {name} is unusual: {reason}. Its trash is kept until {until:%Y-%m-%d}. If it "
         f"is a mistake, correct the policy and run `tiering undo {name} --expired`. If it is intended, run "

@@ -30,12 +30,15 @@ from tiering.stores.progress import Progress
 BATCH_SECONDS = 0.025
 """The time for which a batch should hold its row locks. The number of rows adapts to it."""
 
-ROWS_MIN, ROWS_FIRST, ROWS_MAX = 20, 200, 20_000
+ROWS_MIN = 20
+ROWS_FIRST = 200
+ROWS_MAX = 20_000
 
 BYTES_MAX = 16 << 20
 """Long rows can follow the short ones to which the number has adapted. Child rows and linked groups do not count."""
 
-ROW_LOCK_MS, TABLE_LOCK_MS = 10, 250
+ROW_LOCK_MS = 10
+TABLE_LOCK_MS = 250
 """The longest waits for a lock. Both are below `deadlock_timeout`, so a deadlock fails the batch, not the writer."""
 
 
@@ -74,7 +77,8 @@ class BatchConnection:
             CommitConflict: a lock was not granted in time, or a definition has changed. Open the batches again.
         """
         self.pacer.wait()
-        tables, requested_at = [member.table for member in self.members], time.perf_counter()
+        tables = [member.table for member in self.members]
+        requested_at = time.perf_counter()
         with self.transaction() as connection:
             # A batch that a server crash loses has moved nothing, so its locks need not wait for the WAL flush.
             execute_format(
@@ -127,7 +131,8 @@ class BatchConnection:
                    WINDOW earlier AS (ROWS UNBOUNDED PRECEDING)) totals
                WHERE total > {5} AND number > 1 LIMIT 1"""
         )
-        order, limits = sql.Identifier(self.dataset.time_column), map(sql.Literal, (self.size, BYTES_MAX))
+        order = sql.Identifier(self.dataset.time_column)
+        limits = map(sql.Literal, (self.size, BYTES_MAX))
         with self.transaction() as connection:
             size = _row_size(connection, table)
             rows = fetch(connection, statement.format(size, identifier(table), where, order, *limits))
@@ -135,13 +140,15 @@ class BatchConnection:
 
     def pack_groups(self, groups: Iterable[list[str]]) -> Iterator[list[list[str]]]:
         """Yield groups of linked rows, a batch at a time. A group is never split, however large it is."""
-        batch, row_count = [], 0
+        batch = []
+        row_count = 0
         for group in groups:
             batch.append(group)
             row_count += len(group)
             if row_count >= self.size:
                 yield batch
-                batch, row_count = [], 0
+                batch = []
+                row_count = 0
         if batch:
             yield batch
 
@@ -166,7 +173,8 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count:
     with closing(stores.hot.connect(f"move rows of {dataset.table}")) as connection:
         with map_errors("move rows of", dataset.table), connection:
             execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
-            signature, unknown_columns = _schema_signature(connection, dataset), set()
+            signature = _schema_signature(connection, dataset)
+            unknown_columns = set()
             for member in datasets_in_batch(dataset):
                 require_converted(stores, member)
                 layout = record_layout(stores, member)

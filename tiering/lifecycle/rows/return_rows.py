@@ -179,7 +179,8 @@ def seal_takes_rows(context: MoveContext) -> bool:
 
 def return_quarantined_rows(context: MoveContext) -> MoveRecord:
     """Give back what a leased, quarantined move has sealed. Rows that stay are named in the move's problem."""
-    stores, return_problem = context.stores, ""
+    stores = context.stores
+    return_problem = ""
     if not (table := _find_sealed_table(context)):
         return context.record
     try:

@@ -86,7 +86,9 @@ def _report_tied_rows(context: MoveContext, rows: links.LinkedRows, *, is_whole_
 
 def _open_sealed_table(context: MoveContext) -> str:
     """Create the sealed table, or reopen that of an earlier attempt. A run that has lost its lease can do neither."""
-    stores, dataset, unit = context.stores, context.dataset, context.unit
+    stores = context.stores
+    dataset = context.dataset
+    unit = context.unit
     with (
         stores.warm.transaction("seal", str(unit)) as ledger,
         stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
@@ -103,11 +105,9 @@ def _open_sealed_table(context: MoveContext) -> str:
 
 def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[bool, links.LinkedRows]:
     """Move the unit's rows. Return whether none was left behind that could leave, and those that links connect."""
-    dataset, root, movable_rows = (
-        context.dataset,
-        batches.members[0],
-        movable_rows_condition(context.dataset, context.unit),
-    )
+    dataset = context.dataset
+    root = batches.members[0]
+    movable_rows = movable_rows_condition(context.dataset, context.unit)
     with batches.transaction() as connection:
         is_heap = catalog.is_heap(connection, root.table)
         is_by_time = not is_heap or catalog.has_index(connection, root.table, [dataset.time_column])
@@ -144,9 +144,11 @@ def _position_conditions(batches: BatchConnection, where: sql.Composable) -> Ite
 
 def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bool) -> Iterator[sql.Composable]:
     """Yield consecutive time ranges of one batch each, so that no batch passes the dead index entries of another."""
-    table, time = batches.members[0].table, sql.Identifier(context.dataset.time_column)
+    table = batches.members[0].table
+    time = sql.Identifier(context.dataset.time_column)
     begin, end = (times.bound_literal(context.dataset, at) for at in (context.unit.begin, context.unit.end))
-    rest, previous = sql.SQL("{} >= {}").format(time, begin), None
+    rest = sql.SQL("{} >= {}").format(time, begin)
+    previous = None
     nth_time_query = sql.SQL(
         "SELECT at::text FROM (SELECT {0} FROM {1} WHERE {2} ORDER BY 1 OFFSET {3} LIMIT 1) n (at)"
     )
@@ -167,7 +169,8 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
             yield from _position_conditions(batches, tied) if is_heap else [tied]
         else:
             yield sql.SQL("{} AND {}").format(rest, before)
-        rest, previous = after if at == previous else since, at
+        rest = after if at == previous else since
+        previous = at
 
 
 def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:

@@ -236,7 +236,8 @@ def _build_layout(
     not_null = {name for _, name, _, is_not_null in table_columns if is_not_null}
     live = plan_columns([(name, pg_type, flag) for _, name, pg_type, flag in table_columns], ids)
     stored = plan_columns([(c.name, c.pg_type, c.is_live and c.name in not_null) for c in lineage.columns], ids)
-    live, stored = _with_history(live, lineage), _with_history(stored, lineage)
+    live = _with_history(live, lineage)
+    stored = _with_history(stored, lineage)
     return ColumnLayout(dataset.name, live, stored, lineage.problems, _identifying_names(dataset))
 
 

@@ -51,10 +51,12 @@ def resolve_initial_defaults(
         return tuple(columns)
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         values = initial_values(connection, dataset, [column.attnum for column in pending_columns])
-    known_ids, resolved_columns = {column.field_id for column in known_columns}, {}
+    known_ids = {column.field_id for column in known_columns}
+    resolved_columns = {}
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
         for column in pending_columns:
-            value, is_new = values.get(column.attnum), column.field_id not in known_ids
+            value = values.get(column.attnum)
+            is_new = column.field_id not in known_ids
             is_lost = column.attnum not in values or (value is not None and not is_new)
             until = (
                 moved_without_column_until(connection, dataset.name, column.field_id, is_new=is_new)

@@ -22,7 +22,8 @@ from tiering.stores.postgres.rows.children import hot_relation
 
 def may_hide_late_rows(helpers: ViewFunctions, security: RowSecurity) -> bool:
     """Return whether policies limit what the view finds in an owner's table, or in the parents that give it a time."""
-    dataset, is_secured = helpers.dataset, security.is_enabled
+    dataset = helpers.dataset
+    is_secured = security.is_enabled
     if not dataset.table or dataset.append_only:
         return False
     while dataset.parent and not is_secured:
@@ -33,7 +34,8 @@ def may_hide_late_rows(helpers: ViewFunctions, security: RowSecurity) -> bool:
 
 def waiting_tables(helpers: ViewFunctions) -> list[str]:
     """List the tables with rows that have left the hot table but not its database, newest versions first."""
-    dataset, sealed = helpers.dataset, partitions.sealed_parent(helpers.dataset.name)
+    dataset = helpers.dataset
+    sealed = partitions.sealed_parent(helpers.dataset.name)
     return [partitions.late_partition(helpers.connection, dataset), sealed] if dataset.parent else [sealed]
 
 
@@ -41,7 +43,8 @@ def warm_row_condition(
     helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column], *, has_ledger: bool
 ) -> sql.Composable:
     """Return the condition for a waiting or warm row that no row of the hot table replaces."""
-    dataset, time = helpers.dataset, sql.Identifier(helpers.dataset.time_column)
+    dataset = helpers.dataset
+    time = sql.Identifier(helpers.dataset.time_column)
     ends = [sql.SQL("(SELECT max({}) FROM {})").format(time, identifier(table)) for table in waiting_tables(helpers)]
     if has_ledger:
         newest = sql.SQL("(SELECT {} FROM tiering.unit WHERE dataset = {})")
@@ -101,7 +104,8 @@ def _as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Com
 def _select_keys(
     helpers: ViewFunctions, columns: Sequence[Column], keys: sql.Composable, schema: str
 ) -> sql.Composable:
-    by_name, key = {column.name: column for column in columns}, helpers.dataset.key
+    by_name = {column.name: column for column in columns}
+    key = helpers.dataset.key
     definition = sql.SQL(
         """() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE ROWS 10 SECURITY DEFINER
            SET search_path = pg_catalog, pg_temp SET row_security = off SET timezone = 'UTC' SET jit = off AS {}"""

@@ -112,7 +112,8 @@ def _is_installed(connection: Connection, dataset: Dataset, view: _ViewDefinitio
 
 def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, view: _ViewDefinition) -> None:
     columns = view.columns
-    name, has_marker = f"live.{dataset.name}", dataset.cold_rows is not ColdRows.OMIT
+    name = f"live.{dataset.name}"
+    has_marker = dataset.cold_rows is not ColdRows.OMIT
     if dataset.cold_rows is ColdRows.READ:
         release_tables(connection, dataset)
         slices.create_cold_table(connection, dataset, columns)
@@ -226,14 +227,16 @@ def _define_view(
             sql.SQL(" AND ").join([*tests, is_current, condition]),
         )
 
-    all_rows, within = build_select(build_union(), columns), build_select(build_union(within=True), columns)
+    all_rows = build_select(build_union(), columns)
+    within = build_select(build_union(within=True), columns)
     history_rows = None
     text = (all_rows + within).as_string(connection)
     # A view stays bound to a retired column, although the same text now means its successor.
     text += "".join(f" {column.field_id}" for column in columns if column.field_id > len(columns))
     if dataset.cold_rows is ColdRows.READ:
         table_columns = [column for column in columns if column.name not in dataset.inherited]
-        is_lake_known, is_permitted = sql.SQL("tiering_cold.require_lake_known()"), privilege_condition(dataset)
+        is_lake_known = sql.SQL("tiering_cold.require_lake_known()")
+        is_permitted = privilege_condition(dataset)
         all_rows = build_select(build_union(), columns, is_lake_known)
         history_rows = build_select(build_union(as_reader=True), table_columns, is_permitted, is_lake_known)
         text += history_rows.as_string(connection) + tiering.sql.read("cold_rows")
@@ -284,7 +287,8 @@ def _add_hot_rows(
     has_ledger: bool,
 ) -> list[sql.Composable]:
     """Return the SELECTs of the hot, waiting and warm rows, each without the rows that an earlier one replaces."""
-    dataset, parts = helpers.dataset, [hot_rows]
+    dataset = helpers.dataset
+    parts = [hot_rows]
     same_key = columns_equal("o", dataset.key, "w")
 
     def is_absent_from(relation: sql.Composable) -> sql.Composable:
@@ -312,10 +316,8 @@ def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
     name = sql.Identifier(column.name)
     if column.unknown_until is None:
         return name
-    until, texts = (
-        bound_literal(dataset, column.unknown_until),
-        (describe_unknown_default(dataset.name, column), UNKNOWN_REMEDY),
-    )
+    until = bound_literal(dataset, column.unknown_until)
+    texts = (describe_unknown_default(dataset.name, column), UNKNOWN_REMEDY)
     select = "CASE WHEN {0} IS NULL AND {1} < {2} AND (SELECT live.warn({3}, {4})) THEN {0} ELSE {0} END AS {0}"
     return sql.SQL(select).format(name, sql.Identifier(dataset.time_column), until, *map(sql.Literal, texts))
 

@@ -68,7 +68,8 @@ class TableLayout:
 
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
         """Yield why the table does not fit its dataset, including `time_problems`, the most basic first."""
-        parent, late = partitions.hot_parent(self.dataset), partitions.late_partition(connection, self.dataset)
+        parent = partitions.hot_parent(self.dataset)
+        late = partitions.late_partition(connection, self.dataset)
         if partitions.partition_column(connection, parent) != self.dataset.time_column:
             cause = f"{parent} is not partitioned by range of {self.dataset.time_column}"
             yield cause, "Create it with PARTITION BY RANGE on the dataset's time column."
@@ -132,7 +133,8 @@ class TableLayout:
 
     def lock_for_detach(self, connection: Connection, parent: str) -> None:
         """Take the locks for turning a partition of `parent` into late rows."""
-        sealed, late = partitions.sealed_parent(self.dataset.name), partitions.late_partition(connection, self.dataset)
+        sealed = partitions.sealed_parent(self.dataset.name)
+        late = partitions.late_partition(connection, self.dataset)
         lock_exclusively(connection, self.dataset.hot_table, sealed, late)
 
 
@@ -142,7 +144,8 @@ class ManagedPartitions(TableLayout):
     def create_companions(self, connection: Connection, columns: tuple[Column, ...]) -> list[str]:
         """Create the late partition and the sealed parent."""
         parent = partitions.hot_parent(self.dataset)
-        late, sealed = partitions.late_partition(connection, self.dataset), partitions.sealed_parent(self.dataset.name)
+        late = partitions.late_partition(connection, self.dataset)
+        sealed = partitions.sealed_parent(self.dataset.name)
         if not partitions.relation_exists(connection, late):
             lock_exclusively(connection, parent)
             execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)

@@ -75,10 +75,8 @@ def inspect_table(
         has_policy_columns = {c.name for c in layout.live}.issuperset(dataset.key)
         if sample is None or layout.is_dropped or not state.conversion.is_finished or not has_policy_columns:
             return TableEvidence(version, state, sample or [])
-        horizon, tiers = (
-            ledger.read_horizon(connection, dataset.root.name),
-            ledger.list_stored_tiers(connection, dataset.name),
-        )
+        horizon = ledger.read_horizon(connection, dataset.root.name)
+        tiers = ledger.list_stored_tiers(connection, dataset.name)
     with stores.hot.transaction("sample", dataset.name, read_only=True, lock_timeout_ms=lock_timeout_ms) as connection:
         execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", dataset.hot_table)
         if [column[1:3] for column in hot_columns(connection, dataset)] != [(c.name, c.pg_type) for c in layout.live]:
@@ -156,7 +154,8 @@ def _is_representative(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
 def _next_state(
     stores: Stores, dataset: Dataset, comparison: TableComparison, *, has_lake_files: bool
 ) -> MigrationState:
-    changes, types = list(comparison.find_changes()), dict(comparison.facts.types)
+    changes = list(comparison.find_changes())
+    types = dict(comparison.facts.types)
     doubted_ids = {change.field_id for change in changes if change.kind is ChangeKind.VALUES}
     for column in comparison.list_newly_required():
         if column.field_id not in doubted_ids and _has_moved_nulls(stores, dataset, column):
@@ -204,7 +203,8 @@ def record_changes(
 ) -> tuple[ColumnLayout, TableEvidence]:
     """Record the table's columns, the changes that `inspect_table` finds, and a new sample."""
     while True:
-        layout, old_state = record_layout(stores, dataset), read_state(stores, dataset)
+        layout = record_layout(stores, dataset)
+        old_state = read_state(stores, dataset)
         evidence = inspect_table(stores, dataset, layout, lock_timeout_ms)
         if not evidence.state.conversion.is_finished:
             return layout, evidence
@@ -213,7 +213,8 @@ def record_changes(
                 continue
             is_relabelled = False
             for field_id in old_state.facts.types:
-                old, new = _present_labels(old_state, field_id), _present_labels(evidence.state, field_id)
+                old = _present_labels(old_state, field_id)
+                new = _present_labels(evidence.state, field_id)
                 if renamed := {label: new[oid] for oid, label in old.items() if new.get(oid, label) != label}:
                     is_relabelled |= relabel_initial_default(connection, dataset.name, field_id, renamed)
         if warns and any(change not in old_state.changes for change in evidence.state.changes):
@@ -240,10 +241,8 @@ def require_converted(
     Rows are read only if the catalog has changed, or if sampled rows are about to move.
     """
     with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
-        state, horizon = (
-            ledger.read_state(connection, dataset.name)[1],
-            ledger.read_horizon(connection, dataset.root.name),
-        )
+        state = ledger.read_state(connection, dataset.name)[1]
+        horizon = ledger.read_horizon(connection, dataset.root.name)
     if horizon != state.horizon or is_altered(stores, dataset, state):
         state = record_changes(stores, dataset, LOCK_TIMEOUT_MS)[1].state
     if not state.conversion.is_finished:
@@ -282,8 +281,10 @@ def describe_unfinished(dataset: Dataset) -> tuple[str, str]:
 
 def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[ValueChange]) -> tuple[str, str]:
     """Return the cause and the remedy for some changes."""
-    columns, causes = {column.field_id: column for column in layout.stored}, []
-    command, notes = [f"tiering convert {dataset.name}"], []
+    columns = {column.field_id: column for column in layout.stored}
+    causes = []
+    command = [f"tiering convert {dataset.name}"]
+    notes = []
     for change in changes:
         column = columns.get(change.field_id)
         if column is None:
@@ -300,7 +301,8 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
             command.append(f"--keep {shlex.quote(column.name)}")
             notes.append("That accepts the loss. Only a backup of the whole database has the values.")
         elif not change.is_certain:
-            predecessor, expression = find_predecessor(column, layout.stored), "EXPRESSION"
+            predecessor = find_predecessor(column, layout.stored)
+            expression = "EXPRESSION"
             if predecessor and change.cause.endswith(predecessor.name):
                 expression = _column_sql(predecessor)
             command.append(f"--set {shlex.quote(f'{column.name} = {expression}')}")
@@ -317,7 +319,8 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
 
 def list_return_obstacles(dataset: Dataset, layout: ColumnLayout, state: MigrationState) -> list[tuple[str, str]]:
     """Return the cause and the remedy for each column whose values `untier` would discard or leave NULL."""
-    obstacles, command = [], f"tiering convert {dataset.name}"
+    obstacles = []
+    command = f"tiering convert {dataset.name}"
     if names := [column.name for column in layout.retired if column.field_id not in state.discarded]:
         options = " ".join(f"--discard {shlex.quote(name)}" for name in names)
         cause = f"moved rows have the last values of columns that {dataset.hot_table} has lost: {', '.join(names)}"

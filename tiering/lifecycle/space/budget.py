@@ -31,7 +31,8 @@ STALLED_AFTER = timedelta(days=3)
 
 def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
     """Record those of a plan's moves that fit into the budgets, and return them with their ids. Idempotent."""
-    costs, budget = _estimate_plan(stores, plan), stores.policies.budget
+    costs = _estimate_plan(stores, plan)
+    budget = stores.policies.budget
     if not any(cost.extra_bytes for cost in costs.values()):
         return _open_moves(stores, plan)
     with stores.warm.transaction("reserve space for", plan.dataset) as connection:
@@ -119,7 +120,8 @@ def _count_cold_rows(stores: Stores, move: Move) -> int:
 
 
 def _read_use(stores: Stores, plan: Plan) -> BudgetUse:
-    policies, space = stores.policies, space_of(stores, require_dataset(stores, plan.dataset))
+    policies = stores.policies
+    space = space_of(stores, require_dataset(stores, plan.dataset))
     wal_bytes, wal_reader = space.find_wal_lag(plan.moves) if policies.budget.wal_bytes else (0, "")
     with stores.warm.transaction("list moves of", plan.dataset, read_only=True) as connection:
         begun = ledger.list_begun_units(connection, plan.dataset)

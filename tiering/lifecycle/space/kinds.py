@@ -113,7 +113,8 @@ class _TableSpace(DatasetSpace):
             return read_table_profile(connection, self.dataset, is_one_database=self.stores.is_one_database)
 
     def sample_rows(self, moves: Sequence[Move], *, with_lake: bool = False) -> RowSizes:
-        dataset, child_bytes = self.dataset, 0.0
+        dataset = self.dataset
+        child_bytes = 0.0
         database = self.stores.hot if _take_hot_rows(moves) else self.stores.warm
         with self._read(database) as connection:
             if not (table := self._choose_table(connection, moves)):
@@ -135,7 +136,8 @@ class _TableSpace(DatasetSpace):
 
     def _choose_table(self, connection: Connection, moves: Sequence[Move]) -> str:
         """Choose one partition where there are any: a scan of their parent would lock them all."""
-        dataset, unit = self.dataset, max(moves, key=lambda move: move.size_bytes).unit
+        dataset = self.dataset
+        unit = max(moves, key=lambda move: move.size_bytes).unit
         if not _take_hot_rows(moves):
             table = partitions.warm_partition(unit)
         elif moves_by_rows(connection, dataset):
@@ -198,9 +200,11 @@ class _TableSpace(DatasetSpace):
             table_rewrite.require_rewritable(connection, table)
             size_bytes, reusable_bytes = table_space.measure_table(connection, table)
             obstacle = table_rewrite.find_repack_obstacle(connection, table)
-        method, lock = "pg_repack", "blocks reads and writes briefly at its start and end, and DDL throughout"
+        method = "pg_repack"
+        lock = "blocks reads and writes briefly at its start and end, and DDL throughout"
         if obstacle:
-            method, lock = "VACUUM FULL", f"blocks all reads and writes until it ends (ACCESS EXCLUSIVE); {obstacle}"
+            method = "VACUUM FULL"
+            lock = f"blocks all reads and writes until it ends (ACCESS EXCLUSIVE); {obstacle}"
         # Beside the copy, pg_repack keeps a log of the writes meanwhile. Its manual asks for twice the size.
         needed_bytes = (size_bytes - reusable_bytes) * (1 if obstacle else 2)
         return ShrinkStep("hot", table, method, lock, size_bytes, reusable_bytes, needed_bytes)

@@ -75,7 +75,8 @@ def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep]
     from tiering.lifecycle.install import install_dataset  # a slow import
 
     marks.require_reconciled(stores, "shrink")
-    hint, new_sizes = "Run again when it has ended.", []
+    hint = "Run again when it has ended."
+    new_sizes = []
     with stores.warm.lock_operation("shrink", dataset.name, hint):
         with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
             for owner in lease_owners(connection, dataset.root.name).values():

@@ -16,7 +16,8 @@ from tiering.stores.mongo.errors import map_errors
 log = logging.getLogger(__name__)
 
 EXTRA_COMPACTIONS_MAX = 3
-FREE_SHARE_MAX, FREE_BYTES_MAX = 0.2, 1 << 20
+FREE_SHARE_MAX = 0.2
+FREE_BYTES_MAX = 1 << 20
 """A collection whose free space exceeds both after `compact` is compacted again."""
 
 
@@ -61,7 +62,8 @@ def compact_collection(server: MongoDatabase, collection: str) -> None:
 
 def _mark_files_changed(server: MongoDatabase, collection: str) -> None:
     """Roll back an insert, which no query and no oplog sees. One that a unique index rejects has the same effect."""
-    handle, bypass = server.writable_collection(collection), server.bypasses_validator(collection)
+    handle = server.writable_collection(collection)
+    bypass = server.bypasses_validator(collection)
     with handle.database.client.start_session() as session, suppress(DuplicateKeyError):
         session.start_transaction(ReadConcern("local"), WriteConcern(1))  # not the URL's
         handle.insert_one({}, bypass_document_validation=bypass, session=session)

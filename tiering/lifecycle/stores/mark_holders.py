@@ -172,7 +172,8 @@ def open_mark_holders(stores: Stores, needs: frozenset[str]) -> dict[str, MarkHo
     holders: dict[str, MarkHolder] = {LAKE: LakeHolder(objects)}
     if not stores.is_one_database:
         holders[HOT_POSTGRES] = PostgresHolder(stores.hot)
-    hot, warm = stores.hot_documents, stores.warm_documents
+    hot = stores.hot_documents
+    warm = stores.warm_documents
     if hot.is_configured:
         holders[HOT_MONGO] = MongoHolder(hot, "hot", None if HOT_MONGO in needs else WAIT_SECONDS)
     if warm.is_configured and warm.url.get_secret_value() != hot.url.get_secret_value():

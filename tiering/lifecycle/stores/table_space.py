@@ -12,10 +12,13 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.rows.catalog import TREE
 
-PAGE_BYTES, SAMPLE_PAGES = 8192, 512
-ROW_HEADER_BYTES, INDEX_HEADER_BYTES = 34, 12
+PAGE_BYTES = 8192
+SAMPLE_PAGES = 512
+ROW_HEADER_BYTES = 34
+INDEX_HEADER_BYTES = 12
 """With the line pointer, and for a row the usual padding."""
-INDEX_FILL, TOAST_CHUNK_BYTES = 0.9, 2000
+INDEX_FILL = 0.9
+TOAST_CHUNK_BYTES = 2000
 COMPRESSED_SAMPLE_ROWS = 5000
 ALL_ROWS = sql.SQL("true")
 

@@ -33,7 +33,8 @@ def sweep_lake(
     Raises:
         NotFound: a file of the Iceberg table is missing, so what it refers to is unknown. Nothing was deleted.
     """
-    stores, name = run.stores, dataset.name
+    stores = run.stores
+    name = dataset.name
     has_table = stores.lake.exists(name)
     if not has_table and not due_items:
         return []
@@ -110,7 +111,8 @@ def _find_locked_objects(stores: Stores, dataset: Dataset, locations: Iterable[s
 
 def _delete_superseded(run: SweepRun, superseded: Sequence[TrashRecord]) -> list[SweepResult]:
     """Delete the objects that no hold covers, in batches, and list them."""
-    objects, results = run.stores.objects, []
+    objects = run.stores.objects
+    results = []
     for start in range(0, len(superseded), OBJECTS_AT_ONCE):
         with run.claim_trash(superseded[start : start + OBJECTS_AT_ONCE]) as (connection, claimed_items):
             keys = [run.stores.key(item.location) for item in claimed_items]

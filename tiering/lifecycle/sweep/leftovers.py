@@ -67,7 +67,8 @@ def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_
     """
     if dataset.table:
         return _sweep_chunks(stores, dataset, dry_run)
-    parent, grace_begins = partitions.hot_parent(dataset), subtract_span(now, stores.policies.grace)
+    parent = partitions.hot_parent(dataset)
+    grace_begins = subtract_span(now, stores.policies.grace)
     with stores.hot.transaction("list empty partitions of", dataset.name, read_only=True) as connection:
         empty_since = list_empty(connection, parent)
         # Skip partitions that a user created with another name or length.
@@ -79,7 +80,9 @@ def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_
         }
     due_names = [name for name, at in noted_at.items() if at and at <= grace_begins]
     if not dry_run:
-        new_names, pending_names, due_names = [name for name, at in noted_at.items() if not at], iter(due_names), []
+        new_names = [name for name, at in noted_at.items() if not at]
+        pending_names = iter(due_names)
+        due_names = []
         if new_names:
             with stores.hot.transaction("mark empty partitions of", dataset.name) as connection:
                 mark_empty(connection, new_names, now)
@@ -100,7 +103,8 @@ def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[Sweep
         if not (begin and end and overlaps_any(begin, end, moved_ranges)):
             continue
         with stores.hot.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            size, is_empty = partitions.size_bytes(connection, name), not partitions.has_rows(connection, name)
+            size = partitions.size_bytes(connection, name)
+            is_empty = not partitions.has_rows(connection, name)
             if is_empty and (dry_run or owner_partitions.drop_empty_chunk(connection, dataset.table, name)):
                 results.append(SweepResult("hot", name, size, "empty chunk"))
     return results

@@ -67,7 +67,8 @@ def _find_retained_items(
     run: SweepRun, items: Sequence[TrashRecord], in_use: Collection[str]
 ) -> dict[TrashRecord, str]:
     """Return the items that are kept until a date after their undo window, each with the reason."""
-    policies, retained_items = run.stores.policies, {}
+    policies = run.stores.policies
+    retained_items = {}
     restorable = [item for item in items if item.location not in in_use and restorable_until(policies, item) > run.now]
     has_backups = bool(restorable and policies.backup_window) and has_database_backups(run.stores)
     for item in restorable:
@@ -185,7 +186,8 @@ def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence
 
 def _drop_files(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
     """Delete the objects of an expired unit in batches. An object that has been overwritten since is kept."""
-    files, end = run.stores.files, _unit_end(run, dataset, item)
+    files = run.stores.files
+    end = _unit_end(run, dataset, item)
     while True:
         with run.claim_trash([item]) as (connection, claimed_items):
             if not claimed_items:

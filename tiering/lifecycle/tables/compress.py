@@ -67,7 +67,9 @@ class TableCompression(TransitionEffects):
 
     def verify(self, context: MoveContext) -> MoveRecord:
         """Compare the decompressed copy with the fingerprint that was taken before compression."""
-        columns, subject, stores = context.stored_columns(), str(context.unit), context.stores
+        columns = context.stored_columns()
+        subject = str(context.unit)
+        stores = context.stores
         with stores.warm.transaction("find", subject) as connection:
             copy = stores.warm_tables.compressed_relation(connection, context.dataset, context.record.target, columns)
             # Taken before the scan, so that it cannot vouch for a later change. The export relies on it.

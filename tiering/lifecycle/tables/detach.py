@@ -40,7 +40,9 @@ Columns = list[tuple[int, str, str, bool]]
 
 def seal_partition(context: MoveContext) -> MoveRecord:
     """Seal what the owner's table has of a unit. That can be a partition in a merge too, if it was created again."""
-    hot, dataset, unit = context.stores.hot, context.dataset, context.unit
+    hot = context.stores.hot
+    dataset = context.dataset
+    unit = context.unit
     table = partitions.hot_partition(unit)
     with hot.transaction("seal", str(unit)) as connection:
         sealed = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
@@ -73,7 +75,8 @@ def seal_partition(context: MoveContext) -> MoveRecord:
 def follow_migration(stores: Stores, dataset: Dataset) -> Columns:
     """Apply the owner's latest migration to our tables. Return the columns for `require_unaltered`."""
     with stores.hot.transaction("describe", dataset.name) as connection:
-        columns, layout = partitions.numbered_columns(connection, dataset.hot_table), record_layout(stores, dataset)
+        columns = partitions.numbered_columns(connection, dataset.hot_table)
+        layout = record_layout(stores, dataset)
         layout.require_returnable()
         require_converted(stores, dataset)
         is_current = are_columns_synced(
@@ -110,7 +113,9 @@ def _prepare_partition(context: MoveContext, partition: str) -> None:
 
 def _take_partition(context: MoveContext, partition: str, table: str) -> None:
     """Make a partition, or else the unit's rows in the default partition, the sealed `table`."""
-    dataset, unit, sealed = context.dataset, context.unit, partitions.sealed_parent(context.dataset.name)
+    dataset = context.dataset
+    unit = context.unit
+    sealed = partitions.sealed_parent(context.dataset.name)
     columns = follow_migration(context.stores, dataset)
     with (
         context.stores.warm.transaction("seal", str(unit)) as ledger,

@@ -38,12 +38,10 @@ class TableHotToWarm(CheckedTransitionEffects):
     def check(self, context: MoveContext) -> CheckpointReport:
         """Validate the sealed rows with one scan in the hot database."""
         require_converted(context.stores, context.dataset, [ChangeKind.TEXT])
-        source, dataset, columns, previous_count = (
-            context.record.source,
-            context.dataset,
-            context.columns(),
-            context.row_count_before(),
-        )
+        source = context.record.source
+        dataset = context.dataset
+        columns = context.columns()
+        previous_count = context.row_count_before()
         with context.stores.hot.transaction("check", str(context.unit), read_only=True) as connection:
             is_unique = partitions.unique_key_covers(connection, source, dataset.key)
         split = split_relation(context.stores.hot, identifier(source), str(context.unit))
@@ -64,7 +62,8 @@ class TableHotToWarm(CheckedTransitionEffects):
         """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
         if context.stores.is_one_database:
             return context.advance_and_commit(State.VERIFIED)
-        columns, subject = context.columns(), str(context.unit)
+        columns = context.columns()
+        subject = str(context.unit)
         source, target = run_concurrently(
             lambda: fingerprint_relation(
                 context.stores.hot, identifier(context.record.source), context.dataset, columns, subject

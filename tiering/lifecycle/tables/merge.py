@@ -108,7 +108,8 @@ class TableMerge(CheckedTransitionEffects):
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Replace the old copy with the merged one and retire the late rows."""
-        old_copy, stage = context.unit_record(), context.record.details.stage_table
+        old_copy = context.unit_record()
+        stage = context.record.details.stage_table
         trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
         with context.commit() as connection:
             # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.

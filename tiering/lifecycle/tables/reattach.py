@@ -173,7 +173,8 @@ def _copy_rows(
 
 def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, causes: list[str]) -> str:
     """Make the rows that were set aside the unit's sealed table, and say why they stay."""
-    stage, table = _refused_table(unit), partitions.hot_partition(replace(unit, generation=2))
+    stage = _refused_table(unit)
+    table = partitions.hot_partition(replace(unit, generation=2))
     if not (count := fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))):
         partitions.drop(connection, stage)
         return ""

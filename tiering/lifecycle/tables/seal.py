@@ -84,7 +84,8 @@ class _ManagedPartitionSealer(TableSealer):
 
     def seal_late_rows(self, context: MoveContext) -> MoveRecord:
         table = partitions.hot_partition(context.unit)
-        parent, sealed = partitions.hot_parent(context.dataset), partitions.sealed_parent(context.dataset.name)
+        parent = partitions.hot_parent(context.dataset)
+        sealed = partitions.sealed_parent(context.dataset.name)
         with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             if not partitions.relation_exists(connection, table):
                 require_detachable(connection, context.dataset)
@@ -113,7 +114,8 @@ def _prepare_partition(context: MoveContext) -> None:
 
 
 def _seal_partition(context: MoveContext) -> partitions.Partition | None:
-    hot, sealed = partitions.hot_parent(context.dataset), partitions.sealed_parent(context.dataset.name)
+    hot = partitions.hot_parent(context.dataset)
+    sealed = partitions.sealed_parent(context.dataset.name)
     with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = partitions.find_partition(connection, context.dataset, hot, context.unit)
         if partition:

@@ -61,7 +61,8 @@ def find_stored_rows(
         InDeepArchive: a unit must be restored first; the restore has been requested.
     """
     table_layout_of(connection, dataset).block_seals(connection)
-    layout, sealed = read_layout(stores, dataset), partitions.sealed_parent(dataset.name)
+    layout = read_layout(stores, dataset)
+    sealed = partitions.sealed_parent(dataset.name)
     create = "CREATE TEMP TABLE {} ON COMMIT DROP AS TABLE {} WITH NO DATA"
     execute_format(connection, create, result_table, partitions.hot_parent(dataset))
     live_ids = {column.field_id for column in layout.require_compatible()}

@@ -23,7 +23,8 @@ from tiering.stores.postgres.rows.transfer import datasets_in_batch
 from tiering.stores.postgres.value_sizes import VARIABLE_KINDS, has_toast_data, value_size
 from tiering.stores.progress import Progress
 
-VALUE_BYTES_MAX, ROW_BYTES_MAX = 64 << 20, 256 << 20
+VALUE_BYTES_MAX = 64 << 20
+ROW_BYTES_MAX = 256 << 20
 _STORED_BYTES_MIN = VALUE_BYTES_MAX // 2048
 """TOAST shrinks a value at most 255 times, and escapes make its text at most six times as long."""
 _PIECE_BYTES = 256 << 20

@@ -88,7 +88,8 @@ class TableUndo:
 
     def cancel(self, context: MoveContext, connection: Connection) -> None:
         """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
-        name, sealed = context.dataset.name, partitions.hot_partition(context.unit)
+        name = context.dataset.name
+        sealed = partitions.hot_partition(context.unit)
         trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
         with open_hot_transaction(context, connection) as hot:
             if context.unit.generation > 1 and _is_sealed(hot, sealed, name):
@@ -103,7 +104,8 @@ class TableUndo:
         With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
         """
         warn_of_unconverted_trash(context.stores, context.dataset, plan.move.details.delete_number or plan.move.move_id)
-        sources, count = {move.move_id: move.source for move in plan.moves}, 0
+        sources = {move.move_id: move.source for move in plan.moves}
+        count = 0
         for item in plan.late:
             with open_hot_transaction(context, connection) as hot:
                 if not partitions.relation_exists(hot, item.location):
@@ -120,7 +122,9 @@ class TableUndo:
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
         """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
         assert plan.copy is not None, "a table's unit returns to the warm tier only with a copy"
-        table, dataset, warm = plan.copy.location, context.dataset, context.stores.warm_tables
+        table = plan.copy.location
+        dataset = context.dataset
+        warm = context.stores.warm_tables
         columns = wanted_columns(context.stored_columns())
         present_names = {name for name, _, _ in partitions.described_columns(connection, table)}
         is_compressed = {"unit_begin", "segment", "row_count"} <= present_names - {column.name for column in columns}

@@ -57,7 +57,10 @@ class TableWarmToCold(SinglePassTransitionEffects):
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Export the rows, and upload them if they pass. A forced move, or one without a unique key, only validates."""
         require_converted(context.stores, context.dataset, [ChangeKind.TEXT])  # all lake files have the same labels
-        warm, dataset, unit, columns = context.stores.warm, context.dataset, context.unit, context.stored_columns()
+        warm = context.stores.warm
+        dataset = context.dataset
+        unit = context.unit
+        columns = context.stored_columns()
         relation = warm_relation(context, columns)
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
         keyed_table = (

@@ -79,10 +79,8 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
     if not plans:
         return []
     residences, newest = survey_dataset(stores, dataset)
-    held_begins, pins = (
-        {residence.unit.begin for residence in residences if residence.hold},
-        read_active_pins(stores, dataset, now),
-    )
+    held_begins = {residence.unit.begin for residence in residences if residence.hold}
+    pins = read_active_pins(stores, dataset, now)
     policy = _PlannerInputs(dataset, now, newest, pins)
     return [_describe_undo(stores, policy, plan, plan.present.unit.begin in held_begins) for plan in plans]
 
@@ -102,7 +100,8 @@ class _PlannerInputs:
 
     def would_repeat_move(self, plan: UndoPlan) -> bool:
         transition = plan.move.transition
-        is_merge, is_compressed = transition is Transition.MERGE, transition is not Transition.COMPRESS
+        is_merge = transition is Transition.MERGE
+        is_compressed = transition is not Transition.COMPRESS
         residence = Residence(
             plan.present.unit, plan.tier, "", is_compressed, late_count=int(is_merge), hold="not expired"
         )
@@ -111,7 +110,8 @@ class _PlannerInputs:
 
 
 def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_held: bool) -> UndoableMove:
-    unit, move = plan.present.unit, plan.move
+    unit = plan.present.unit
+    move = plan.move
     ends = (add_span(item.trashed_at, stores.policies.undo_window) for item in plan.items)
     until = min(max(end, item.keep_until or end) for end, item in zip(ends, plan.items, strict=True))
     refusal = warning = ""

@@ -163,13 +163,16 @@ def _trashed_object_record(
         return None
     if not copies or stat.size != item.size_bytes or stat.sha256 not in (None, "", copies[0].sha256):
         return None
-    rows, sha256, fingerprint = copies[0].row_count, copies[0].sha256, fingerprint_from_json(copies[0].fingerprint)
+    rows = copies[0].row_count
+    sha256 = copies[0].sha256
+    fingerprint = fingerprint_from_json(copies[0].fingerprint)
     kind = nearest_class(stat.storage_class)
     return UnitRecord(unit, Tier.COLD, item.location, False, rows, stat.size, fingerprint, sha256, kind)
 
 
 def _written_copy(move: MoveRecord) -> SupersededCopy:
-    sha256, fingerprint = move.details.sha256, move.details.fingerprint
+    sha256 = move.details.sha256
+    fingerprint = move.details.fingerprint
     return SupersededCopy(tier=Tier.COLD, row_count=move.row_count, sha256=sha256, fingerprint=fingerprint)
 
 
@@ -190,7 +193,9 @@ class _UnitUndo:
         reason: str,
     ) -> UndoResult:
         """Bring the copies back and record the result."""
-        context, connection, plan = self.context, self.connection, self.plan
+        context = self.context
+        connection = self.connection
+        plan = self.plan
         open_moves = [move for move in moves if move.move_id == open_id]
         latest_unit = max([plan.present.unit, *(move.unit for move in open_moves)])
         unit = replace(latest_unit, generation=latest_unit.generation + 1)
@@ -198,7 +203,9 @@ class _UnitUndo:
             record, late_count = self._undo_rows(effects, unit, moves, items, open_moves)
             rows = record.row_count if record else 0
         else:
-            record, rows, late_count = self._undo_files(unit), plan.move.row_count, 0
+            record = self._undo_files(unit)
+            rows = plan.move.row_count
+            late_count = 0
         if record:
             context.stores.ledger.put_unit(connection, record)
         else:
@@ -216,7 +223,8 @@ class _UnitUndo:
     def _undo_files(self, unit: Unit) -> UnitRecord | None:
         """Keep the objects of an expired unit, which are all still in place. A unit in STANDARD has no record."""
         trash.remove_from_trash(self.connection, self.plan.items)
-        move, kind = self.plan.move, self.plan.present.storage_class
+        move = self.plan.move
+        kind = self.plan.present.storage_class
         location = self.plan.present.location
         record = UnitRecord(unit, tier_of(kind), location, False, move.row_count, move.bytes_before, storage_class=kind)
         return None if kind is StorageClass.STANDARD else record
@@ -230,7 +238,9 @@ class _UnitUndo:
         open_moves: Sequence[MoveRecord],
     ) -> tuple[UnitRecord | None, int]:
         """Return the unit of a table or collection. The hot tier is changed first, as readers lock it first."""
-        context, connection, plan = self.context, self.connection, self.plan
+        context = self.context
+        connection = self.connection
+        plan = self.plan
         cold_copy = self._verified_object(unit, moves) if plan.tier is Tier.COLD else None
         if not plan.is_missing:
             effects.require_complete(context, plan)
@@ -254,7 +264,8 @@ class _UnitUndo:
 
     def _announce_restored_rows(self, late_count: int) -> None:
         """Make running queries start again, and a later restore of the hot store noticeable. Commits at once."""
-        stores, unit = self.context.stores, self.plan.present.unit
+        stores = self.context.stores
+        unit = self.plan.present.unit
         with stores.warm.transaction("undo", unit.name) as connection:
             append_audit(
                 connection, self.context.owner, trash.GIVE_BACK, unit.dataset, unit.begin, {"rows": late_count}
@@ -273,7 +284,9 @@ class _UnitUndo:
 
     def _switch_objects(self, restored_copy: UnitRecord | None) -> None:
         """Exchange the present object for the returning one, in the trash and in the Iceberg table."""
-        stores, name, present_copy = self.context.stores, self.context.dataset.name, self.plan.present
+        stores = self.context.stores
+        name = self.context.dataset.name
+        present_copy = self.plan.present
         if restored_copy and self.plan.copy:
             trash.remove_from_trash(self.connection, [self.plan.copy])
         is_cold = present_copy.tier is Tier.COLD

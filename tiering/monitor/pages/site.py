@@ -25,10 +25,13 @@ from tiering.monitor.plan.groups import GROUPS, group_of
 from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.polling import Poller
 
-PAGE_ROWS, POINTS = 50, 60
+PAGE_ROWS = 50
+POINTS = 60
 FRESH_SECONDS = 30.0
 """Older data is shown with times instead of ages, which would read as if they were current."""
-RETRY_SECONDS, RELOAD_SECONDS_MIN, RELOAD_SECONDS_MAX = 3, 60, 900
+RETRY_SECONDS = 3
+RELOAD_SECONDS_MIN = 60
+RELOAD_SECONDS_MAX = 900
 RELOAD_FACTOR = 20
 """A page reloads after this many times as long as its data took to collect, so one left open cannot load a store."""
 RANGES = {"15m": 900, "1h": 3600, "6h": 21_600, "24h": 86_400}
@@ -75,11 +78,14 @@ class MonitorSite:
             deadline = min(deadline, time.monotonic() + RETRY_SECONDS)
         match [unquote(part) for part in path.split("/")]:
             case [""]:
-                page, values = "overview", self._overview_context(deadline)
+                page = "overview"
+                values = self._overview_context(deadline)
             case ["datasets", name] if self.sources:
-                page, values = "dataset", _dataset_context(self.sources, name, options, deadline)
+                page = "dataset"
+                values = _dataset_context(self.sources, name, options, deadline)
             case ["stores", group] if group in GROUPS:
-                page, values = "metrics", self._metrics_context(group, options)
+                page = "metrics"
+                values = self._metrics_context(group, options)
             case _:
                 raise errors.NotFound("show", "this page", "it does not exist", "Try /, /metrics or /data-docs/.")
         snapshots = [value for value in values.values() if isinstance(value, CollectedValue)]
@@ -129,8 +135,10 @@ class MonitorSite:
     def _metrics_context(self, group: str, options: Mapping[str, str]) -> dict[str, Any]:
         range_name = options["range"] if options.get("range") in RANGES else "1h"
         with self.poller.lock:
-            state, history = self.poller.state, self.poller.history
-            begin, all_series = state.now - RANGES[range_name], sorted({*history, *state.values})
+            state = self.poller.state
+            history = self.poller.history
+            begin = state.now - RANGES[range_name]
+            all_series = sorted({*history, *state.values})
             lines = {key: history.downsample(key, POINTS, begin) for key in all_series if group_of(key) == group}
         lines = {key: line for key, line in lines.items() if line or key in state.values}
         cards = []
@@ -161,9 +169,11 @@ def _reload_seconds(snapshots: Sequence[CollectedValue[Any]]) -> int:
 
 def _dataset_context(sources: PageSources, name: str, options: Mapping[str, str], deadline: float) -> dict[str, Any]:
     refreshes = sources.units(name).refresh(), sources.data.refresh()
-    units, data = refreshes[0].wait(deadline), refreshes[1].wait(deadline)
+    units = refreshes[0].wait(deadline)
+    data = refreshes[1].wait(deadline)
     matching = {label: list(filter(test, units.value or ())) for label, test in UNIT_FILTERS.items()}
-    show, page_text = options["show"] if options.get("show") in matching else "all", options.get("page", "")
+    show = options["show"] if options.get("show") in matching else "all"
+    page_text = options.get("page", "")
     pages = max(1, -(-len(matching[show]) // PAGE_ROWS))
     number = min(max(int(page_text[:9]), 1), pages) if page_text.isdecimal() else 1
     own_map = (

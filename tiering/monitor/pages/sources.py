@@ -48,10 +48,12 @@ class CachedCollection(Generic[T]):
     """A value that is collected in a thread of its own, by one collection at a time."""
 
     def __init__(self, collect: Callable[[datetime], T], is_reused: bool = True) -> None:
-        self._collect, self._is_reused = collect, is_reused
+        self._collect = collect
+        self._is_reused = is_reused
         self._snapshot: CollectedValue[T] = CollectedValue()
         self._expires_at = float("-inf")
-        self._lock, self._idle = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._idle = threading.Event()
         self._idle.set()
 
     def refresh(self) -> CachedCollection[T]:
@@ -107,7 +109,9 @@ class PageSources:
     """What the pages show besides the metrics. Without `is_reused`, every request collects it again."""
 
     def __init__(self, settings: Settings, stores: Stores, is_reused: bool = True) -> None:
-        self._settings, self._opened, self._is_reused = settings, stores, is_reused
+        self._settings = settings
+        self._opened = stores
+        self._is_reused = is_reused
         self._units: dict[str, CachedCollection[list[UnitRow]]] = {}
         self.data = CachedCollection(self._collect_data, is_reused)
         self.coverage = CachedCollection(CoverageCollector(settings), is_reused)
@@ -136,7 +140,8 @@ class PageSources:
         dataset = require_dataset(stores, name)
         residences, newest = survey_dataset(stores, dataset, is_routine=True)
         plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
-        moves, stays = {move.unit.begin: move for move in plan.moves}, {stay.unit.begin: stay for stay in plan.stays}
+        moves = {move.unit.begin: move for move in plan.moves}
+        stays = {stay.unit.begin: stay for stay in plan.stays}
         results = validation_results.newest_by_unit(stores.warm, name)
         with stores.warm.transaction("list moves of", name, read_only=True) as connection:
             runs = last_runs(connection, name)

@@ -15,7 +15,9 @@ from tiering.model.watched import Series
 GAP_SECONDS = 300.0
 """The same as the lookback delta of Prometheus."""
 
-HOUR, DAY, WEEK = 3600.0, 86_400.0, 7 * 86_400.0
+HOUR = 3600.0
+DAY = 86_400.0
+WEEK = 7 * 86_400.0
 BAR_AGE_MAX = 6 * HOUR
 
 

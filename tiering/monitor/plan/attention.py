@@ -17,7 +17,8 @@ from tiering.monitor.plan.notices import shorten_detail
 from tiering.monitor.plan.schedules import SchedulePause, StalledUnits
 from tiering.monitor.plan.state import MonitorState
 
-CRITICAL, WARNING = AlertSeverity.CRITICAL, AlertSeverity.WARNING
+CRITICAL = AlertSeverity.CRITICAL
+WARNING = AlertSeverity.WARNING
 CHECK_SERVERS = BY_NAME["StoreSilent"].remedy
 
 
@@ -51,7 +52,8 @@ def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
     """Report firing alerts, unreachable stores, and what keeps the monitor from doing its job."""
     by_remedy = groupby(firing_keys(state.alerts), key=lambda key: (key[0], BY_NAME[key[0]].remedy_for(key[1])))
     for (name, remedy), grouped in by_remedy:
-        alert, keys = BY_NAME[name], list(grouped)
+        alert = BY_NAME[name]
+        keys = list(grouped)
         duration = format_seconds(max(1.0, *(state.now - state.alerts[key].since for key in keys)))
         silenced = ", silenced" if state.silenced.get(name, 0.0) > state.now else ""
         detail = f"{'; '.join(label for _, label in keys)} ({name} for {duration}{silenced})"
@@ -81,10 +83,12 @@ def data_issues(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
         yield AttentionItem(CRITICAL, f"The hot tier of {subject} cannot be read", problem, CHECK_SERVERS)
     for data_map in maps:
         if data_map.conflict_count:
-            title, name = f"{plural(data_map.conflict_count, 'document')} in conflict", data_map.dataset.name
+            title = f"{plural(data_map.conflict_count, 'document')} in conflict"
+            name = data_map.dataset.name
             yield AttentionItem(WARNING, title, name, conflict_hint(name))
         if data_map.quarantined:
-            title, name = plural(len(data_map.quarantined), "quarantined unit"), data_map.dataset.name
+            title = plural(len(data_map.quarantined), "quarantined unit")
+            name = data_map.dataset.name
             remedy = "Correct the rows or the suite, then run `tiering release UNIT`."
             yield AttentionItem(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined", "UnitQuarantined")
 
@@ -124,7 +128,8 @@ def recovery_issues(coverage: RecoveryCoverage) -> Iterator[AttentionItem]:
 
     if not coverage.stores:
         yield AttentionItem(WARNING, "Nothing is backed up", "", "Add a `backup_strategy` to the policy file.")
-    back_up, inspect = "Run `tiering backup {}`.", "`tiering backups` has the details. "
+    back_up = "Run `tiering backup {}`."
+    inspect = "`tiering backups` has the details. "
     remedy = "The first backups start after `tiering install`. To take one now, run `tiering backup {}`."
     yield from report(WARNING, "No backup yet", remedy, lambda store: not store.entries, "BackupOverdue")
     yield from report(CRITICAL, "The newest backup failed", inspect + back_up, has_failed)
@@ -145,7 +150,8 @@ def recovery_issues(coverage: RecoveryCoverage) -> Iterator[AttentionItem]:
         yield AttentionItem(WARNING, "Backups share the data's disk", "a lost disk loses both", remedy)
     for drill in coverage.drills:
         if drill.report and not drill.report["passed"]:
-            tier, causes = drill.objective.tier, ", ".join(drill.report["failed_by"])
+            tier = drill.objective.tier
+            causes = ", ".join(drill.report["failed_by"])
             remedy = f"See docs/runbooks/drill.md, then run `tiering drill --tier {tier}`."
             yield AttentionItem(CRITICAL, f"The last drill of recovery tier {tier} failed", causes, remedy)
     untested = [str(drill.objective.tier) for drill in coverage.drills if not drill.report]

@@ -23,8 +23,10 @@ from tiering.model import Dataset, Prices, Span, StorageClass, Tier, Transition
 from tiering.monitor.plan.data_map import TIERS, UNIT, DatasetMap, LifecycleStage, Units, unix_time
 from tiering.policy.spans import add_span, subtract_span
 
-MONTHS, DAY = 12, 86_400
-RATE_DAYS, STALLED_DAYS = 90, 14
+MONTHS = 12
+DAY = 86_400
+RATE_DAYS = 90
+STALLED_DAYS = 14
 """New rows are assumed to arrive as in the last RATE_DAYS, unless the newest unit ended over STALLED_DAYS ago."""
 
 
@@ -62,11 +64,15 @@ def forecast_costs(maps: Iterable[DatasetMap], prices: Prices, now: datetime) ->
 
 def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) -> list[list[float]]:
     """For each time, return a dataset's cost in each tier, and if it were all hot."""
-    dataset, now = data_map.dataset, times[0]
-    arrivals, row_bytes = _predict_arrivals(data_map, now, times[-1]), _row_bytes(data_map)
+    dataset = data_map.dataset
+    now = times[0]
+    arrivals = _predict_arrivals(data_map, now, times[-1])
+    row_bytes = _row_bytes(data_map)
     units = np.concatenate((data_map.units, arrivals))
     hottest = LifecycleStage.of(dataset, Tier.HOT, StorageClass.STANDARD, is_compressed=False)
-    rows, sizes, stages = units["rows"], units["bytes"].astype(float), units["stage"]
+    rows = units["rows"]
+    sizes = units["bytes"].astype(float)
+    stages = units["stage"]
     by_end = np.argsort(units["end"], kind="stable")
     sorted_ends = units["end"][by_end]
     is_new = np.arange(len(units)) >= len(data_map.units)
@@ -82,8 +88,11 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
     per_byte = np.array([_stage_price(prices, stage) for stage in LifecycleStage]) / GIB
     in_tier = np.array([[stage.tier(dataset) is tier for stage in LifecycleStage] for tier in TIERS])
     assert data_map.span
-    keeps_size, ages = stages >= LifecycleStage.STANDARD, _stage_ages(dataset)
-    costs, reached, due_before = [], stages.copy(), dict.fromkeys(LifecycleStage, 0)
+    keeps_size = stages >= LifecycleStage.STANDARD
+    ages = _stage_ages(dataset)
+    costs = []
+    reached = stages.copy()
+    due_before = dict.fromkeys(LifecycleStage, 0)
     for at in times:
         # As in the planner, a dataset that gets no new rows does not age.
         reference = at if len(arrivals) else min(now, data_map.newest or data_map.span[1])
@@ -143,14 +152,17 @@ def _row_bytes(data_map: DatasetMap) -> NDArray[np.float64]:
 
 def _predict_arrivals(data_map: DatasetMap, now: datetime, until: datetime) -> Units:
     """Predict each day's new rows. `begin` is the day, and `end` the end of the unit that they will belong to."""
-    units, start = data_map.units, unix_time(now)
+    units = data_map.units
+    start = unix_time(now)
     is_recent = (units["end"] > start - RATE_DAYS * DAY) & (units["begin"] < start)
     recent = units[is_recent & (units["stage"] != LifecycleStage.EXPIRED)]
     if not len(recent) or (last := recent["end"][-1]) < start - STALLED_DAYS * DAY:
         return np.zeros(0, UNIT)
     per_day = recent["rows"].sum() / max(1.0, (min(start, last) - recent["begin"][0]) / DAY)
-    days, length = np.arange(start, unix_time(until), DAY), last - recent["begin"][-1]
+    days = np.arange(start, unix_time(until), DAY)
+    length = last - recent["begin"][-1]
     arrivals = np.zeros(len(days), UNIT)
-    arrivals["begin"], arrivals["end"] = days, last + ((days - last) // length + 1) * length
+    arrivals["begin"] = days
+    arrivals["end"] = last + ((days - last) // length + 1) * length
     arrivals["rows"] = np.diff(np.round(per_day * np.arange(len(days) + 1)))
     return arrivals

@@ -77,7 +77,8 @@ class StoreCoverage:
             ranges = [("window", first, self.window.ends), *(("hole", max(first, low), high) for low, high in holes)]
         marks = {}
         for entry in self.entries:
-            kind, at = "failed" if entry.state is BackupState.FAILED else "backup", entry.backup.began_at
+            kind = "failed" if entry.state is BackupState.FAILED else "backup"
+            at = entry.backup.began_at
             marks[kind, round(TICKS * ((at - begin) / (now - begin)))] = kind, at, at
         clipped = ((kind, max(low, begin), min(high, now)) for kind, low, high in (*ranges, *marks.values()))
         return [
@@ -101,7 +102,8 @@ class TierDrill:
 
     def has_restored(self, store: StoreCoverage) -> bool:
         """Return whether the drill restored a source and found no defect in it."""
-        report, subject = self.report or {}, f"{store.strategy.store}/{store.source}"
+        report = self.report or {}
+        subject = f"{store.strategy.store}/{store.source}"
         is_restored = any(phase["subject"] == subject for phase in report.get("phases", ()))
         return is_restored and all(defect["subject"] != subject for defect in report.get("defects", ()))
 

@@ -8,7 +8,8 @@ from typing import Any
 from tiering.monitor.plan.alerts import ALERTS
 from tiering.monitor.plan.metrics import METRICS, MetricDefinition
 
-COLUMNS, HEIGHT = 3, 7
+COLUMNS = 3
+HEIGHT = 7
 UNITS = {"share": "percentunit", "seconds": "s", "bytes": "bytes", "per second": "ops", "count": "short"}
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 

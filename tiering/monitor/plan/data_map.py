@@ -167,7 +167,8 @@ class DatasetMap:
         """Draw the strip with `SYMBOLS`. A hold on the whole dataset is left out, because it would hide the tiers."""
         cells = [""] * length
         for piece in self.strip(1 / length):
-            first, last = round(piece.left * length), round((piece.left + piece.width) * length)
+            first = round(piece.left * length)
+            last = round((piece.left + piece.width) * length)
             if piece.kind in ("hold", "quarantined"):
                 first = min(first, length - 1)
                 last = max(last, first + 1)

@@ -16,7 +16,8 @@ from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisF
 from tiering.model.text import plural
 from tiering.policy.backups import longest_backup_gap
 
-POSTGRES_MIN, POSTGRES_INCREMENTAL_MIN = 14, 17
+POSTGRES_MIN = 14
+POSTGRES_INCREMENTAL_MIN = 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
 WAL_SENDERS_MIN = 3
@@ -168,7 +169,8 @@ def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
 
 def check_mongo(server: str, facts: MongoFacts) -> Iterator[DoctorRemark]:
     """Check a MongoDB server's version, and whether it supports moves and backups."""
-    name, major = f"MongoDB {facts.version}", int(facts.version.split(".")[0])
+    name = f"MongoDB {facts.version}"
+    major = int(facts.version.split(".")[0])
     if major < MONGO_MIN:
         yield DoctorRemark(server, "version", DoctorVerdict.LIMIT, name, f"The oldest tested version is {MONGO_MIN}.")
     else:

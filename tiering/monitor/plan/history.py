@@ -65,11 +65,13 @@ class PollHistory:
         Raises:
             KeyError, ValueError: the arrays are malformed.
         """
-        times, values = columns["times"].astype("f8"), columns["values"].astype("f4")
+        times = columns["times"].astype("f8")
+        values = columns["values"].astype("f4")
         is_recent = (now - DAY_SECONDS <= times) & (times <= now)
         series = [Series(str(name), str(label)) for name, label in columns["series"]]
         by_series = {key: array("f", row[is_recent].tobytes()) for key, row in zip(series, values, strict=True)}
-        self._times, self._values = array("d", times[is_recent].tobytes()), by_series
+        self._times = array("d", times[is_recent].tobytes())
+        self._values = by_series
 
     def values_since(self, series: Series, begin: float) -> list[tuple[float, float]]:
         """List the times and values of a series from `begin` on."""
@@ -87,10 +89,13 @@ class PollHistory:
         """Reduce a series from `begin` on to about `count` maxima. None marks where it was not reported."""
         if series not in self._values:
             return []
-        times, values = np.array(self._times), np.array(self._values[series])
+        times = np.array(self._times)
+        values = np.array(self._values[series])
         is_wanted = (times >= begin) & ~np.isnan(values)
-        times, values = times[is_wanted], values[is_wanted]
-        step, points = math.ceil(len(times) / count), list[tuple[float, float | None]]()
+        times = times[is_wanted]
+        values = values[is_wanted]
+        step = math.ceil(len(times) / count)
+        points = list[tuple[float, float | None]]()
         breaks = np.flatnonzero(np.diff(times) > BREAK_SECONDS) + 1
         for low, high in pairwise([0, *breaks, len(times)] if step else ()):
             maxima = np.maximum.reduceat(values[low:high], np.arange(0, high - low, step))

@@ -81,7 +81,8 @@ def format_notification(
     title = ", ".join(names) if notification.firing else f"resolved: {', '.join(names)}"
     lines = []
     for name, label in notification.firing:
-        alert, state = BY_NAME[name], states[name, label]
+        alert = BY_NAME[name]
+        state = states[name, label]
         detail = (
             details.get(series_of((name, label)))
             or f"Current value: {format_metric(METRICS_BY_NAME[alert.metric], state.value)}."

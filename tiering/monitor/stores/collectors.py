@@ -125,7 +125,8 @@ class RedisCollector:
     """Collects INFO from every master, and the reports that access clients append to a stream. Not thread-safe."""
 
     def __init__(self, url: SecretStr, timeout_seconds: float) -> None:
-        self._url, self._timeout_seconds = url, timeout_seconds
+        self._url = url
+        self._timeout_seconds = timeout_seconds
         self._client: Any = None
         self._reports: deque[tuple[float, ClientReport]] = deque()
         self._last_id = ""
@@ -140,8 +141,10 @@ class RedisCollector:
             nodes = (
                 client.execute_command("CLUSTER NODES", target_nodes=client.get_primaries()[0]) if is_cluster else {}
             )
-        masters, now = {"": info} if "redis_version" in info else info, time.time()
-        sample, lags = _parse_info(masters), _connected_replicas(masters)
+        masters = {"": info} if "redis_version" in info else info
+        now = time.time()
+        sample = _parse_info(masters)
+        lags = _connected_replicas(masters)
         lags = {**self._lost_nodes(nodes, now), **lags} if is_cluster else self._replicas.with_missing(lags, now)
         self._read_reports(now)
         values = {**sample.values, **self._replicas.observe(lags, now), **aggregate_reports(self._reports, now)}
@@ -151,7 +154,8 @@ class RedisCollector:
         """List the nodes of a cluster that should be replicating. A master that was failed over is one of them."""
         lags: dict[str, float | None] = {}
         for address, node in nodes.items():
-            flags, heard_at = node["flags"].split(","), int(node["last_pong_rcvd"]) / 1000
+            flags = node["flags"].split(",")
+            heard_at = int(node["last_pong_rcvd"]) / 1000
             if "fail" in flags and not node["slots"]:
                 lags[address] = max(0.0, now - heard_at) if heard_at else None
             elif "slave" in flags and address in self._replicas:
@@ -177,7 +181,9 @@ class RedisCollector:
 
 
 def _parse_info(masters: dict[str, dict[str, Any]]) -> Sample:
-    shares, values, counts = [], {}, {}
+    shares = []
+    values = {}
+    counts = {}
     for name, info in masters.items():
         if limit := int(info.get("maxmemory", 0)):
             shares.append(int(info["used_memory"]) / limit)
@@ -202,7 +208,8 @@ class BucketCollector:
     """Measures the latency of a HeadBucket request, or of finding the marker of a backup directory."""
 
     def __init__(self, bucket: S3Objects | BackupDirectory, name: str) -> None:
-        self._bucket, self._name = bucket, name
+        self._bucket = bucket
+        self._name = name
         self._has_client = False
 
     def __call__(self) -> Sample:
@@ -218,7 +225,8 @@ class BucketCollector:
 
 def collect_disks(directories: Iterable[Path]) -> Sample:
     """Collect free space, I/O and fsync latency of the disks of these directories, or of their nearest parents."""
-    values, counts = {}, {}
+    values = {}
+    counts = {}
     devices = {part.mountpoint: part.device for part in psutil.disk_partitions(all=True)}
     traffic = psutil.disk_io_counters(perdisk=True)
     mounts = {_mount_of(directory): directory for directory in directories}

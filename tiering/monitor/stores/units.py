@@ -19,7 +19,8 @@ _UNITS = """
 SELECT tier, storage_class, is_compressed, array_send(array_agg(begin_at)), array_send(array_agg(end_at)),
        array_send(array_agg(row_count)), array_send(array_agg(size_bytes))
 FROM tiering.unit WHERE dataset = %s GROUP BY 1, 2, 3"""
-_ARRAY_HEADER_BYTES, _ELEMENT = 20, np.dtype([("length", ">i4"), ("value", ">i8")])
+_ARRAY_HEADER_BYTES = 20
+_ELEMENT = np.dtype([("length", ">i4"), ("value", ">i8")])
 
 _WHEN_HOT = """
 SELECT count(*), coalesce(sum(row_count), 0)::bigint, coalesce(sum(bytes_before), 0)::bigint
@@ -48,8 +49,10 @@ def moved_units(connection: Connection, dataset: Dataset) -> list[Units]:
     for tier, storage_class, is_compressed, *arrays in fetch(connection, _UNITS, (dataset.name,)):
         begins, ends, rows, sizes = (np.frombuffer(a, _ELEMENT, offset=_ARRAY_HEADER_BYTES)["value"] for a in arrays)
         units = np.empty(len(begins), UNIT)
-        units["begin"], units["end"] = begins // 10**6 + POSTGRES_EPOCH, ends // 10**6 + POSTGRES_EPOCH
-        units["rows"], units["bytes"] = rows, sizes
+        units["begin"] = begins // 10**6 + POSTGRES_EPOCH
+        units["end"] = ends // 10**6 + POSTGRES_EPOCH
+        units["rows"] = rows
+        units["bytes"] = sizes
         units["stage"] = LifecycleStage.of(dataset, Tier(tier), storage_class, is_compressed)
         by_stage.append(units)
     return by_stage

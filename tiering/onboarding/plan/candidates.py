@@ -104,7 +104,8 @@ def dataset_name(source: str, taken_names: Collection[str]) -> str:
 def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCandidate]:
     """Leave each table in at most one family that is ready. A child of a blocked table may move on its own."""
     ready_roots: dict[str, TieringCandidate] = {}
-    listed, redundant = set[str](), set[str]()
+    listed = set[str]()
+    redundant = set[str]()
     tables = [candidate for candidate in candidates if candidate.kind == "table"]
     for table in sorted(tables, key=lambda table: -len(table.family)):
         if table.name in ready_roots or (table.name in listed and not table.is_ready):
@@ -139,7 +140,8 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
     def share_before(before: datetime) -> float:
         return sum(part for day, part in days.items() if day < before)
 
-    size, unit = sum(member.size_bytes for member in candidate.family), unit_length(candidate)
+    size = sum(member.size_bytes for member in candidate.family)
+    unit = unit_length(candidate)
     due_before = unit_bounds(subtract_span(reference, after), unit)[0]
     due_days = [day for day in days if day < due_before and day not in candidate.stuck_days]
     due_share = sum(days[day] for day in due_days)
@@ -151,7 +153,8 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
         copies = member.profile.hot_copies + member.profile.export_copies + (member is not candidate)
         profile = replace(member.profile, hot_copies=copies)
         cost += estimate_rows(profile, sizes, member.row_count * due_share, member.data_bytes * due_share)
-    freed_bytes, lake = round(size * due_share), cost.lake_bytes
+    freed_bytes = round(size * due_share)
+    lake = cost.lake_bytes
     price = dict(prices.gib_month)
     per_month = (freed_bytes * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB
     return SavingEstimate(

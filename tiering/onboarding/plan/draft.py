@@ -13,7 +13,8 @@ from tiering.model import Prices, Span
 from tiering.model.text import format_bytes, one_line, plural
 from tiering.onboarding.plan.candidates import TieringCandidate, estimate_saving
 
-CLASS_NAME, RETENTION = "history", "1000y"
+CLASS_NAME = "history"
+RETENTION = "1000y"
 RESTORE_WINDOW = "35d"
 """The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116

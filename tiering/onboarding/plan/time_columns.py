@@ -20,7 +20,9 @@ from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidat
 OUTLIER_SHARE = 0.02
 """The share of sampled rows that may contradict a conclusion."""
 
-_HOUR, _DAY, _WEEK = 3600, 86_400, 7 * 86_400
+_HOUR = 3600
+_DAY = 86_400
+_WEEK = 7 * 86_400
 _YEAR_2008 = 1_199_145_600
 _CREATION_WORDS = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
 _TIME_WORD = re.compile(r"^(at|on|ts|epoch|ms|millis|clock|date|created|inserted|occurred|recorded|logged)$|time|stamp")

@@ -63,7 +63,8 @@ _DEPENDENTS = f"""
 
 def own_names_pattern(datasets: Collection[str], foreign_names: Collection[str]) -> str:
     """Return a regular expression for the qualified names of our objects. Dataset names need no escaping."""
-    name, foreign = f"({'|'.join(datasets)})", "|".join(map(re.escape, foreign_names))
+    name = f"({'|'.join(datasets)})"
+    foreign = "|".join(map(re.escape, foreign_names))
     live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|{'|'.join(LIVE_FUNCTIONS)})"
     ours = rf"({'|'.join(OWN_SCHEMAS)})\..*|hot\.{name}_sealed|warm\.{name}(_packed|_rls_[0-9a-f]{{8}})?|{live}"
     return f"^(?!({foreign})$)({ours})$"

@@ -19,7 +19,8 @@ from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
 
 COLLECTION = "tiering_untier"
-DOCUMENTS_AT_ONCE, BYTES_AT_ONCE = 500, 2 << 20
+DOCUMENTS_AT_ONCE = 500
+BYTES_AT_ONCE = 2 << 20
 
 
 class InsertJournal:
@@ -40,8 +41,11 @@ class InsertJournal:
         history: int,
         is_conflict: Callable[[bytes, bytes, bytes], bool],
     ) -> None:
-        self._is_conflict, self.conflicting_keys = is_conflict, set[bytes]()
-        self._server, self._target, self._entries = server, server.database[collection], server.database[COLLECTION]
+        self._is_conflict = is_conflict
+        self.conflicting_keys = set[bytes]()
+        self._server = server
+        self._target = server.database[collection]
+        self._entries = server.database[COLLECTION]
         self._bypasses_validator = server.bypasses_validator(collection)
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
         with map_errors("read", COLLECTION):
@@ -74,7 +78,8 @@ class InsertJournal:
                 self._insert_missing(session, documents)
 
     def _insert_missing(self, session: ClientSession, documents: dict[bytes, bytes]) -> None:
-        bodies, stored_keys = {id_key(key): body for key, body in documents.items()}, set[bytes]()
+        bodies = {id_key(key): body for key, body in documents.items()}
+        stored_keys = set[bytes]()
         for key, hot_version in self._find_by_ids(session, list(documents)):
             stored_keys.add(key)
             if key in bodies and self._is_conflict(key, hot_version, bodies[key]):

@@ -22,7 +22,8 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_v
 from tiering.stores.postgres.rows.catalog import TREE
 from tiering.stores.postgres.rows.children import columns_equal
 
-SAMPLE_BYTES, SAMPLE_ROWS = 32 << 20, 2000
+SAMPLE_BYTES = 32 << 20
+SAMPLE_ROWS = 2000
 _INTEGER_TYPES = ("integer", "bigint")
 _NUMBER_TYPES = (*_INTEGER_TYPES, "double precision")
 
@@ -103,7 +104,9 @@ class DatabaseReflection:
     """One database. Each statement is a transaction of its own, so no lock is held for long."""
 
     def __init__(self, server: Postgres, connection: Connection, inspector: sqlalchemy.Inspector) -> None:
-        self.server, self.connection, self._inspector = server, connection, inspector
+        self.server = server
+        self.connection = connection
+        self._inspector = inspector
         self.tables = {row[0]: TieringCandidate("table", *row) for row in fetch(connection, _TABLES)}
         self._dimensions: dict[str, str] = {}
         self._time_columns: dict[str, list[TimeColumn]] = {}
@@ -187,11 +190,13 @@ class DatabaseReflection:
         self, table: str, *sources: tuple[Sequence[TableReference], TimeColumn]
     ) -> list[tuple[float, float]]:
         """Return two times in seconds for sampled rows. Each is in the row at the end of a path of foreign keys."""
-        joins, values = list[sql.Composable](), list[sql.Composable]()
+        joins = list[sql.Composable]()
+        values = list[sql.Composable]()
         for path, time in sources:
             alias = "t"
             for reference in path:
-                child_alias, alias = alias, f"t{len(joins)}"
+                child_alias = alias
+                alias = f"t{len(joins)}"
                 condition = columns_equal(child_alias, reference.columns, alias, reference.referenced)
                 join = sql.SQL("JOIN {} {} ON {}")
                 joins.append(join.format(identifier(reference.parent), sql.Identifier(alias), condition))

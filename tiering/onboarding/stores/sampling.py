@@ -11,7 +11,8 @@ from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 
 SAMPLE_SIZE = 2000
-_DEPTH_MAX, _NESTED_FIELDS_MAX = 3, 32
+_DEPTH_MAX = 3
+_NESTED_FIELDS_MAX = 32
 """These bound the sample's size, because a subdocument can be a map with any number of keys."""
 _TIME_CHARACTERS_MAX = 40
 
@@ -50,7 +51,8 @@ def sample_documents(server: MongoDatabase, collection: str) -> list[dict[str, A
 
 def _possible_times(document: str, depth: int) -> dict[str, Any]:
     """Express a document's possible times as a list of `{k, v}`, in which a subdocument is again such a list."""
-    kind, kinds = {"$type": "$$this.v"}, ["date", "int", "long", "double", "objectId"]
+    kind = {"$type": "$$this.v"}
+    kinds = ["date", "int", "long", "double", "objectId"]
     value: Any = "$$this.v"
     if depth > 1:
         kinds.append("object")

@@ -73,7 +73,8 @@ class WaitingRows:
         """
         if not self.count(dataset, where):
             return
-        parentless_count, trash = self._count_parentless(dataset), self._create_trash(dataset)
+        parentless_count = self._count_parentless(dataset)
+        trash = self._create_trash(dataset)
         execute_format(self.connection, "INSERT INTO {} SELECT * {}", trash, self._from(dataset, where))
         self._update(dataset, assignments, where)
         if self._count_parentless(dataset) > parentless_count:
@@ -113,7 +114,8 @@ class WaitingRows:
         return sql.SQL("({})").format(sql.SQL(" OR ").join(tests))
 
     def _count_parentless(self, dataset: Dataset) -> int:
-        count, statement = 0, sql.SQL("SELECT count(*) FROM {} WHERE NOT EXISTS (SELECT {})")
+        count = 0
+        statement = sql.SQL("SELECT count(*) FROM {} WHERE NOT EXISTS (SELECT {})")
         for child in (dataset, *dataset.children):
             if child.parent:
                 parents = self._from(child.parent, self._link(child))
@@ -122,8 +124,10 @@ class WaitingRows:
 
     def _link(self, child: Dataset) -> sql.Composed:
         assert child.parent is not None
-        key, parent = foreign_key(self.connection, child), child.parent
-        columns, referenced = [*key.columns, child.time_column], [*key.referenced, parent.time_column]
+        key = foreign_key(self.connection, child)
+        parent = child.parent
+        columns = [*key.columns, child.time_column]
+        referenced = [*key.referenced, parent.time_column]
         return columns_equal(child.name, columns, parent.name, referenced)
 
     def _table(self, dataset: Dataset) -> str:

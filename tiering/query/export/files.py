@@ -32,7 +32,8 @@ _DELIMITERS = {"csv": ",", "tsv": "\t"}
 # Source: https://owasp.org/www-community/attacks/CSV_Injection
 _FORMULA = "^([\t\r\n]| *[-=+@\uff0d\uff1d\uff0b\uff20])"
 _NEGATIVE_NUMBER = r"^-\d+(\.\d+)?([eE][-+]?\d+)?$"
-ROWS_AT_ONCE, ROW_GROUP_BYTES = 10_000, 16 << 20
+ROWS_AT_ONCE = 10_000
+ROW_GROUP_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +104,8 @@ def write_file(result: pa.Table | ResultSpool, path: Path, form: ExportFormat) -
 def write_stream(result: pa.Table | ResultSpool, file: IO[bytes], form: ExportFormat, subject: str) -> int:
     """Write all rows to an open file, and return the number of guarded cells. Raises BadArgument as `write_file`."""
     schema = _with_intervals_as_text(pa.Table.from_batches([], result.schema)).schema
-    parts, escaped_count = _split_result(result), 0
+    parts = _split_result(result)
+    escaped_count = 0
     try:
         with gzip.GzipFile("", "wb", 6, file, mtime=0) if form.is_compressed else nullcontext(file) as stream:
             if form.is_delimited:
@@ -130,7 +132,8 @@ def _split_result(result: pa.Table | ResultSpool) -> Iterator[pa.Table]:
 
 def _write_delimited(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any, form: ExportFormat) -> int:
     """Write CSV or TSV, and count the guarded cells. Arrow quotes all text, so an empty string differs from NULL."""
-    names, delimiter = pa.array(schema.names, pa.string()), _DELIMITERS[form.name]
+    names = pa.array(schema.names, pa.string())
+    delimiter = _DELIMITERS[form.name]
     names, total = (names, 0) if form.is_raw else _escape_formula_texts(names)
     header = pa.Table.from_batches([], schema).rename_columns(names.to_pylist())
     stream.write(codecs.BOM_UTF8 if form.has_bom else b"")
@@ -143,14 +146,16 @@ def _write_delimited(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any, 
 
 
 def _write_parquet(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any) -> None:
-    group, group_bytes = [], 0
+    group = []
+    group_bytes = 0
     with parquet.ParquetWriter(stream, schema, compression="zstd") as writer:
         for part in parts:
             group.append(part)
             group_bytes += part.nbytes
             if group_bytes >= ROW_GROUP_BYTES:
                 writer.write_table(pa.concat_tables(group))
-                group, group_bytes = [], 0
+                group = []
+                group_bytes = 0
         if group:
             writer.write_table(pa.concat_tables(group))
 
@@ -166,7 +171,8 @@ def _with_intervals_as_text(result: pa.Table) -> pa.Table:
 
 def _escape_formulas(result: pa.Table) -> tuple[pa.Table, int]:
     """Put an apostrophe before every text that a spreadsheet would take for a formula, and count them."""
-    columns, total = result.columns, 0
+    columns = result.columns
+    total = 0
     for index, field in enumerate(result.schema):
         kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
         if kind in (pa.string(), pa.large_string(), pa.binary()) and field.metadata != NUMBER_AS_TEXT:

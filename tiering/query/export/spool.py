@@ -22,13 +22,15 @@ class ResultSpool:
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        self.schema, self.num_rows = pa.schema([]), 0
+        self.schema = pa.schema([])
+        self.num_rows = 0
 
     def fill(self, batches: Iterable[pa.RecordBatch]) -> None:
         """Replace the rows with those of at least one batch. Raises StoreFull."""
         other_batches = iter(batches)
         first_batch = next(other_batches)
-        self.schema, self.num_rows = first_batch.schema, 0
+        self.schema = first_batch.schema
+        self.num_rows = 0
         options = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
         try:
             self._file.seek(0)

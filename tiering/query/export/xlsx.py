@@ -20,7 +20,10 @@ import pyarrow as pa
 from tiering.errors import BadArgument
 from tiering.query.export.values import NUMBER_AS_TEXT, exact_text, readable_values
 
-ROWS_MAX, COLUMNS_MAX, CHARACTERS_MAX, DIGITS_MAX = 1_048_576, 16_384, 32_767, 15
+ROWS_MAX = 1_048_576
+COLUMNS_MAX = 16_384
+CHARACTERS_MAX = 32_767
+DIGITS_MAX = 15
 BYTES_MAX = 2_000_000_000
 """A larger sheet needs ZIP64, which Excel does not read in the form that Python writes."""
 
@@ -82,7 +85,8 @@ def write_workbook(schema: pa.Schema, row_count: int, parts: Iterable[pa.Table],
 
 
 def _iter_sheet_xml(schema: pa.Schema, row_count: int, parts: Iterable[pa.Table], subject: str) -> Iterator[str]:
-    names, letters = schema.names, [_column_letters(index) for index in range(len(schema))]
+    names = schema.names
+    letters = [_column_letters(index) for index in range(len(schema))]
     yield f'{_DECLARATION}<worksheet {_MAIN}><dimension ref="A1:{letters[-1]}{row_count + 1}"/><cols>'
     for number, field in enumerate(schema, start=1):  # Excel shows ### for a time that does not fit
         width = 25 if pa.types.is_timestamp(field.type) else 18

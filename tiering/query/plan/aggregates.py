@@ -13,11 +13,13 @@ from tiering.model import Column, Kind
 from tiering.query.plan import nodes
 from tiering.query.plan.syntax import Node, walk_tree
 
-_SUM_DIGITS, _SUMMED_DIGITS_MAX = 38, 24
+_SUM_DIGITS = 38
+_SUMMED_DIGITS_MAX = 24
 _INTEGERS = (Kind.INT2, Kind.INT4, Kind.INT8)
 _ORDERED_KINDS = (*_INTEGERS, Kind.DECIMAL, Kind.FLOAT4, Kind.FLOAT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 _GROUPABLE_KINDS = (*_INTEGERS, Kind.TEXT, Kind.BOOL, Kind.UUID, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
-_WITH_SPECIALS, _EXTREMES = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ), ("min", "max")
+_WITH_SPECIALS = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+_EXTREMES = ("min", "max")
 _SCALAR_CLASSES = ("COLUMN_REF", "CONSTANT", "CAST", "COMPARISON", "CONJUNCTION", "OPERATOR", "CASE", "BETWEEN")
 _SCALAR_FUNCTIONS = ("+", "-", "*", "/", "//", "%", "||", "round", "abs", "greatest", "least", "nullif")
 
@@ -44,7 +46,8 @@ class AggregateSummary:
 
     def result_column(self, measure: ColumnAggregate) -> Column:
         """Return the column in which a part has a measure's value."""
-        name, column = f"tiering measure {self.measures.index(measure)}", measure.column
+        name = f"tiering measure {self.measures.index(measure)}"
+        column = measure.column
         if column is None or measure.function == "count":
             return Column(name, "bigint", Kind.INT8)
         if measure.function == "sum":
@@ -141,7 +144,8 @@ def _measure_of(node: Node, by_name: Mapping[str, Column]) -> ColumnAggregate | 
         return None
     if node["distinct"] or node["filter"] or node["order_bys"]["orders"]:
         return None
-    function, children = node["function_name"], node["children"]
+    function = node["function_name"]
+    children = node["children"]
     if function == "count_star":
         return ColumnAggregate("count", None)
     if len(children) != 1 or (column := _column_of(children[0], by_name)) is None:

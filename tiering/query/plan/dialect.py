@@ -96,7 +96,8 @@ def has_misread_json_operator(select: Node) -> bool:
 
 class _DialectChecker:
     def __init__(self, select: Node, text: str, columns: Iterable[Column]) -> None:
-        self._select, self._bytes = select, text.encode().lower()
+        self._select = select
+        self._bytes = text.encode().lower()
         self._words = _QUOTES_AND_COMMENTS.sub(" ", text.lower())
         self._types = StatementTypes(select, columns)
         # Each of these searches the whole statement, so it must not run for every expression.
@@ -118,7 +119,8 @@ class _DialectChecker:
 
     def check_data(self, node: Node, ancestors: Sequence[Node]) -> Iterator[DialectDifference]:
         """Yield the differences of everyday expressions, which only unusual data brings out."""
-        name, arguments = _function_name(node), node.get("children", [])
+        name = _function_name(node)
+        arguments = node.get("children", [])
         if name in _SPECIAL_CASING:
             yield from self._check_characters(arguments, _SPECIAL_CASING[name], LETTER_CASE)
         elif re.fullmatch(r"!?~~\*?", name):
@@ -158,7 +160,8 @@ class _DialectChecker:
         return self._has_outer_join or not columns or any(column.nullable for column in columns)
 
     def _check_arithmetic(self, node: Node, ancestors: Sequence[Node]) -> Iterator[str]:
-        name, types = _function_name(node), [self._types.of(argument) for argument in node["children"]]
+        name = _function_name(node)
+        types = [self._types.of(argument) for argument in node["children"]]
         if name == "/" and all(operand & INTEGERS for operand in types):
             yield INTEGER_DIVISION
         elif (name == "/" or AVERAGES.fullmatch(name)) and all(operand & EXACT_NUMBERS for operand in types):

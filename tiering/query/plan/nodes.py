@@ -60,7 +60,8 @@ class NameScope:
 
     def find(self, path: Sequence[str]) -> ResultField | None:
         """Resolve a column reference."""
-        name, table = path[-1].lower(), path[-2].lower() if len(path) > 1 else None
+        name = path[-1].lower()
+        table = path[-2].lower() if len(path) > 1 else None
         for candidate in (*self.fields, *self.aliases):
             if candidate.name.lower() == name and (candidate.table == table if table else not candidate.is_merged):
                 return candidate
@@ -184,7 +185,8 @@ def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
         return constant_text(node["child"], kind, statement) if is_same_type else None
     if node.get("class") != "CONSTANT" or is_null(node):
         return None
-    value_type, value = node["value"]["type"], node["value"]["value"]
+    value_type = node["value"]["type"]
+    value = node["value"]["value"]
     if value_type["id"] == "VARCHAR":
         is_number = is_numeric and _NUMBER.fullmatch(value.strip().removeprefix("-"))
         return f"{Decimal(value):f}" if is_number else str(value)

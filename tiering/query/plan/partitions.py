@@ -52,7 +52,10 @@ def choose_partitions(
     moved_ranges = merge_ranges((unit.begin, unit.end) for unit in moved_units)
     sealed_ranges = merge_ranges((partition.begin, partition.end) for partition in sealed)
     departed_ranges = merge_ranges([*moved_ranges, *sealed_ranges])
-    late, hot, moved, attached_begins = [], [], [], []
+    late = []
+    hot = []
+    moved = []
+    attached_begins = []
     for partition in attached:
         if overlaps_any(partition.begin, partition.end, departed_ranges if is_owners_table else sealed_ranges):
             late.append(partition.name)

@@ -33,7 +33,8 @@ def redirect_references(select: Node, targets: Sequence[tuple[Node, str]]) -> No
         BadQuery: only the schema tells the columns of two tables apart.
     """
     for reference, view in targets:
-        schema, name = reference["schema_name"].lower(), reference["table_name"].lower()
+        schema = reference["schema_name"].lower()
+        name = reference["table_name"].lower()
         if not schema and name == view:
             continue
         if not reference["alias"]:

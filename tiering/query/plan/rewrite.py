@@ -146,7 +146,8 @@ class StatementRewriter:
             for item, purpose in items + [
                 (target, MacroPurpose.EQUALITY) for target in modifier.get("distinct_on_targets", ())
             ]:
-                number, path = nodes.select_position(item), item.get("column_names", ())
+                number = nodes.select_position(item)
+                path = item.get("column_names", ())
                 output: ResultField | None
                 if number:
                     output = _field_at(outputs, number)
@@ -173,7 +174,9 @@ class StatementRewriter:
             for output in outputs:
                 self.operands.note_grouping(output.origin)
         if node["modifiers"] and any(column.origin for column in outputs):  # only a SELECT can sort by an expression
-            items, modifiers, node["modifiers"] = nodes.positional_items(outputs), node["modifiers"], []
+            items = nodes.positional_items(outputs)
+            modifiers = node["modifiers"]
+            node["modifiers"] = []
             outputs = [replace(column, node=item) for column, item in zip(outputs, items, strict=True)]
             nodes.select_from(node, items, modifiers)
             self._visit_modifiers(modifiers, outputs, NameScope(outer.tables, outputs, [], outer))
@@ -259,7 +262,8 @@ class StatementRewriter:
         self._convert_subtree(node["condition"], NameScope(outer.tables, [*left, *right], [], outer))
         is_natural = node["ref_type"] == "NATURAL"
         for name in [column.name for column in right if column.name] if is_natural else node["using_columns"]:
-            first, second = _find_field(left, name), _find_field(right, name)
+            first = _find_field(left, name)
+            second = _find_field(right, name)
             if first and second:
                 right = [replace(column, is_merged=True) if column is second else column for column in right]
                 if origin := first.origin or second.origin:
@@ -372,7 +376,8 @@ class StatementRewriter:
         return outputs[0].origin if node["subquery_type"] == "SCALAR" and outputs else None
 
     def _visit_function(self, node: Node, scope: NameScope) -> TextOrigin | None:
-        name, children = node["function_name"].lower(), node["children"]
+        name = node["function_name"].lower()
+        children = node["children"]
         self._visit_clauses(node, name, scope)
         if name in ("min", "max") and len(children) == 1:
             if origin := self._visit_expression(children[0], scope):

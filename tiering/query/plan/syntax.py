@@ -35,7 +35,8 @@ _IMMUTABLE_FUNCTIONS = (
 _TABLE_READERS = ("query_table", "histogram", "histogram_values")
 """The table functions that take a table's name."""
 
-VIEW_CATALOG, VIEW_SCHEMA = "temp", "main"
+VIEW_CATALOG = "temp"
+VIEW_SCHEMA = "main"
 """Where DuckDB keeps the views of the fetched rows."""
 
 _DATA_FUNCTIONS = (
@@ -221,7 +222,8 @@ def _filters_of(condition: Node, column_of: Any) -> Iterator[ColumnFilter]:
     kind = condition.get("type")
     if kind in _OPERATORS:
         operator = _OPERATORS[kind]
-        left, right = condition["left"], condition["right"]
+        left = condition["left"]
+        right = condition["right"]
         if column_of(left) is None:
             left, right, operator = right, left, _MIRRORED_OPERATORS[operator]
         yield from _comparison_filter(column_of(left), operator, right)
@@ -230,7 +232,8 @@ def _filters_of(condition: Node, column_of: Any) -> Iterator[ColumnFilter]:
         yield from _comparison_filter(column, ">=", condition["lower"])
         yield from _comparison_filter(column, "<=", condition["upper"])
     elif kind == "COMPARE_IN":
-        column, values = column_of(condition["children"][0]), condition["children"][1:]
+        column = column_of(condition["children"][0])
+        values = condition["children"][1:]
         if column and values and all(_is_constant(value) for value in values):
             yield ColumnFilter(column, "=", tuple(values))
 
@@ -255,7 +258,8 @@ def _is_constant(node: Node, with_now: bool = False) -> bool:
         return _is_constant(node["child"], with_now)
     if kind != "FUNCTION":
         return False
-    name, children = node["function_name"], node["children"]
+    name = node["function_name"]
+    children = node["children"]
     if name in _NOW_FUNCTIONS:
         return with_now and not children
     if name in _ARITHMETIC and len(children) == 2:

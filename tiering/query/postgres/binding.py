@@ -152,9 +152,11 @@ def _evaluate_time_limits(session: QuerySession, dataset: Dataset, comparison: C
     upper_operator = "<" if comparison.operator == "<" else "<="
     if not is_epoch(dataset):
         if upper_operator == "<":
-            upper_operator, high = "<=", high - 1
+            upper_operator = "<="
+            high = high - 1
         try:
-            low, high = EPOCH + low * _MICROSECOND, EPOCH + high * _MICROSECOND
+            low = EPOCH + low * _MICROSECOND
+            high = EPOCH + high * _MICROSECOND
         except OverflowError:
             return
     if comparison.operator in ("=", ">", ">="):

@@ -61,7 +61,8 @@ def _is_view_suitable(stores: Stores, need: TableNeed, options: QueryOptions) ->
     if dataset.cold_rows is not ColdRows.READ or need.is_scanned_repeatedly:
         return False
     require_definition(stores, dataset)
-    scan, layout = plan_scan(stores, need, options), read_layout(stores, dataset)
+    scan = plan_scan(stores, need, options)
+    layout = read_layout(stores, dataset)
     if layout.is_dropped or any(column.unknown_until for column in scan.columns):
         return False
     with report_value_changes(stores, scan), stores.hot.transaction("query", dataset.name) as connection:

@@ -67,7 +67,8 @@ class RowSource:
 
 def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableScan:
     """Return the scan that supplies a table's rows. Raises NotReconciled if it could be short."""
-    dataset, used_names = need.table.dataset, {column.name for column in need.table.columns}
+    dataset = need.table.dataset
+    used_names = {column.name for column in need.table.columns}
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name in used_names or c.name in dataset.key)
     if not used_names <= {column.name for column in columns}:
         raise errors.NotFound("query", dataset.name, "its columns have just changed")

@@ -61,7 +61,9 @@ def _parse_comparisons(condition: str) -> Iterator[Comparison]:
 
 def _split_conjunction(condition: str) -> list[str]:
     """Split `((a) AND (b))`. The server puts every operation in parentheses."""
-    conjuncts, depth, begin = [], 0, 1
+    conjuncts = []
+    depth = 0
+    begin = 1
     for token in _TOKEN.finditer(condition):
         depth += {"(": 1, ")": -1}.get(token[0], 0)
         if token[0] == " AND " and depth == 1:

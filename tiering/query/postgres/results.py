@@ -9,7 +9,9 @@ import pyarrow as pa
 from tiering.query.export.values import NUMBER_AS_TEXT
 
 _DIGITS_MAX = 38
-_BOOLEAN, _BYTEA, _NUMERIC = 16, 17, 1700
+_BOOLEAN = 16
+_BYTEA = 17
+_NUMERIC = 1700
 _TYPES = {
     20: pa.int64(),
     21: pa.int32(),
@@ -25,12 +27,15 @@ _TYPES = {
 
 def convert_result(texts: pa.Table, type_oids: Sequence[int]) -> pa.Table:
     """Convert each column. One stays text if Arrow lacks its type or one of its values, such as a date `infinity`."""
-    fields, columns = [], []
+    fields = []
+    columns = []
     for name, column, type_oid in zip(texts.column_names, texts.columns, type_oids, strict=True):
         try:
-            converted, metadata = _convert_column(column, type_oid), None
+            converted = _convert_column(column, type_oid)
+            metadata = None
         except pa.ArrowInvalid:
-            converted, metadata = column, NUMBER_AS_TEXT if type_oid == _NUMERIC else None
+            converted = column
+            metadata = NUMBER_AS_TEXT if type_oid == _NUMERIC else None
         fields.append(pa.field(name, converted.type, metadata=metadata))
         columns.append(converted)
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))

@@ -35,7 +35,8 @@ class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
 
     def __init__(self, objects: S3Objects) -> None:
         super().__init__()
-        self._objects, self._stat = objects, cache(objects.stat)
+        self._objects = objects
+        self._stat = cache(objects.stat)
 
     def glob(self, path: str, **_: Any) -> list[str]:
         """Return the path itself: queries name each file."""
@@ -61,7 +62,9 @@ class _OpenObject:
     """Has a position per thread, because DuckDB's threads may share a handle, and each seeks before it reads."""
 
     def __init__(self, objects: S3Objects, path: str, size: int) -> None:
-        self._objects, self._path, self._size = objects, path, size
+        self._objects = objects
+        self._path = path
+        self._size = size
         self._positions: dict[int, int] = {}
 
     def seek(self, position: int) -> None:

@@ -13,7 +13,8 @@ import pyarrow as pa
 
 from tiering.query.stores import duck
 
-_BATCH_ROWS, _ROW_BYTES = 8192, 256
+_BATCH_ROWS = 8192
+_ROW_BYTES = 256
 _LENGTHS = {
     "VARCHAR|JSON": "strlen({})",
     "BLOB": "octet_length({})",
@@ -32,7 +33,8 @@ def stream_result(
     with duck.map_stream_errors("query", "SQL"):
         if not types:
             description = connection.execute(f"FROM ({select}) LIMIT 0", parameters).description
-            names, types = [column[0] for column in description], [str(column[1]) for column in description]
+            names = [column[0] for column in description]
+            types = [str(column[1]) for column in description]
             aliases = [f"c{number}" for number in range(len(types))]
         statement = _pad_rows(select, dict(zip(aliases, types, strict=True)))
         reader = connection.execute(statement, parameters).to_arrow_reader(_BATCH_ROWS)

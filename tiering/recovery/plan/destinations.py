@@ -71,7 +71,9 @@ def choose_destinations(
     if is_side_copy and not stores and not into:
         stores = {status.store for status in statuses} & {StoreName.POSTGRESQL}
     is_full = recovery is Recovery.FULL
-    destinations, warnings, obstacles = dict(into), list[str](), list[str]()
+    destinations = dict(into)
+    warnings = list[str]()
+    obstacles = list[str]()
     for status in statuses:
         is_named = status.store in stores
         if status.store in into or status.subject in into or ((stores or into) and not is_named):

@@ -35,7 +35,8 @@ def scope_of(
         failed = max(stores, key=lambda store: sum(store in probe.stores for probe in probes))
         role = "a read copy of the busiest store"
     else:
-        failed, role = stores[seeded_index(seed, f"{incident} tier {objective.tier}", len(stores))], "the failed store"
+        failed = stores[seeded_index(seed, f"{incident} tier {objective.tier}", len(stores))]
+        role = "the failed store"
     affected = [probe for probe in probes if failed in probe.stores]
     needed_stores = {store for probe in affected for store in probe.stores}
     ordered = tuple(store for store in StoreName if store in needed_stores)
@@ -75,7 +76,8 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
     pitr_windows = [window for window in windows if not window.moments] or list(windows)
     if not pitr_windows:
         return ()
-    begins, ends = earliest_common_time(windows), min(window.ends for window in pitr_windows)
+    begins = earliest_common_time(windows)
+    ends = min(window.ends for window in pitr_windows)
     if any(window.moments and window.store is StoreName.POSTGRESQL for window in pitr_windows):
         ends = max(window.ends for window in windows)  # any earlier time would pass over some store's newest snapshot
     while hole := find_hole(windows, begins):

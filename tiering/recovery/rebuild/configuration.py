@@ -76,7 +76,9 @@ def read_saved_configuration(
     """
     snapshots = catalogue.backups(StoreName.CONFIGURATION, "main")
     at = target or cutoff or datetime.max.replace(tzinfo=UTC)
-    files, env, saved_at = dict[str, bytes](), b"", datetime.min.replace(tzinfo=UTC)
+    files = dict[str, bytes]()
+    env = b""
+    saved_at = datetime.min.replace(tzinfo=UTC)
     if snapshots:
         at_target = [snapshot for snapshot in snapshots if snapshot.began_at <= at][-1:] or snapshots[:1]
         paths = {"policies.yaml": POLICIES} | {INSTALLATION_PREFIX + name: name for name in INSTALLATION_FILES}
@@ -142,7 +144,8 @@ def restore_files(saved: SavedConfiguration) -> list[str]:
     """
     paths = []
     for name, data in saved.files.items():
-        path, shipped = Path(name), Path(PROJECT, name)
+        path = Path(name)
+        shipped = Path(PROJECT, name)
         if name in INSTALLATION_FILES and not path.exists() and shipped.exists() and shipped.read_bytes() == data:
             continue
         if (path.is_absolute() or ".." in path.parts) and not _is_path_usable(path, data):

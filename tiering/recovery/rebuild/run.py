@@ -167,7 +167,8 @@ class _RebuildRun:
 
     def restore(self) -> Settings:
         """Restore the stores that are still to do, start the servers, and return their settings."""
-        machine, steps = self.machine, self.journal.plan.steps
+        machine = self.machine
+        steps = self.journal.plan.steps
         if not (machine.directory / "postgres").exists():
             self._restore_configuration()
             has_backups = {name for name, store in OPTIONAL_SERVICES.items() if any(s.store == store for s in steps)}
@@ -192,7 +193,8 @@ class _RebuildRun:
         return settings
 
     def _restore_configuration(self) -> None:
-        machine, plan = self.machine, self.journal.plan
+        machine = self.machine
+        plan = self.journal.plan
         saved = configuration.read_saved_configuration(machine.restorable_catalogue, plan.target, plan.cutoff)
         configuration.restore_logins(self.stack.state, saved, plan, machine.kit)
         files = configuration.restore_files(saved)
@@ -201,7 +203,8 @@ class _RebuildRun:
             self._record_step(step, ", ".join([*files, *([str(ENV_FILE)] if saved.env else [])]))
 
     def _restore_postgres(self, step: RebuildStep) -> None:
-        report, backups = self.machine.report, self.machine.backups(step.store)
+        report = self.machine.report
+        backups = self.machine.backups(step.store)
         report(step.name, f"restoring to {format_point(step.at)}")
         with restored.stage_postgres_restore(self.stack) as data:
             text = backups.restore(self._restore_request(step, str(data))).contents
@@ -264,7 +267,8 @@ class _RebuildRun:
 
     def reconcile(self, settings: Settings, actor: str, erase_again: return_to_service.EraseAgain) -> Reconciled:
         """Reconcile and save the result, because a second reconcile would not report every loss again."""
-        machine, now = self.machine, datetime.now(UTC)
+        machine = self.machine
+        now = datetime.now(UTC)
         machine.report("reconcile", "comparing the ledger with the other stores")
         with return_to_service.open_configured_stores(settings) as stores:
             if lock_count := lake.lock_by_policy(stores, machine.restorable_catalogue, self.journal.plan, now):
@@ -320,10 +324,12 @@ class _RebuildRun:
 
     def _back_up_source(self, settings: Settings, store: StoreName, source: str, lease: timedelta) -> str:
         """Take one backup. The lease of a backup that died with the old machine or a killed run has to expire first."""
-        deadline, progress = time.monotonic() + 2 * lease.total_seconds(), self._progress_callback(str(store))
+        deadline = time.monotonic() + 2 * lease.total_seconds()
+        progress = self._progress_callback(str(store))
         while True:
             try:
-                now, catalogue = datetime.now(UTC), self.machine.catalogue
+                now = datetime.now(UTC)
+                catalogue = self.machine.catalogue
                 return backup.take_backup(settings, catalogue, store, BackupKind.FULL, source, now, progress).backup_id
             except errors.LeaseHeld as exc:
                 if time.monotonic() > deadline:

@@ -122,7 +122,8 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     sources = {store: current_sources(_newest_ids(machine.restorable_catalogue, store)) for store in StoreName}
     _require_no_archiver(machine)
     saved = configuration.read_saved_configuration(machine.restorable_catalogue, target, machine.cutoff)
-    steps, notes = [], []
+    steps = []
+    notes = []
     if machine.cutoff:
         notes.append(f"the backups after {format_point(machine.cutoff)} are not used: they belong to another cluster")
     store_sources = [(store, source) for store in StoreName for source in sources[store]]

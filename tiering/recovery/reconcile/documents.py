@@ -91,7 +91,8 @@ class DocumentReconcileRun(ReconcileRun):
             install_dataset(self.stores, self.dataset)
             _forget_read_copies(self)
         counts = locations.count_by_unit(locations.warm_collection(self.stores, self.dataset), self.dataset)
-        in_warm, trashed = Counter({unit.begin: count for unit, count in counts.items()}), _list_trash(self)
+        in_warm = Counter({unit.begin: count for unit, count in counts.items()})
+        trashed = _list_trash(self)
         unsettled = set(objects.units_to_repair())
         _repeat_undos(self, trashed)
         for begin in sorted({*in_warm, *trashed, *self.units, *unsettled}):
@@ -147,7 +148,8 @@ def _keep_delete_trash(run: ReconcileRun) -> set[str]:
 
 def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
     """Give the documents of undone moves back to the hot collection again, if it has gone back to before the undo."""
-    hot, undone = locations.hot_collection(run.stores, run.dataset), run.undone_sources(HOT_MONGO)
+    hot = locations.hot_collection(run.stores, run.dataset)
+    undone = run.undone_sources(HOT_MONGO)
     for copy in (copy for copies in trashed.values() for copy in copies if copy.location in undone):
         if run.report_repair(copy.unit, f"gave {copy.location} back to the hot collection again"):
             for batch in copy.read():
@@ -169,7 +171,8 @@ def _units_in(run: ReconcileRun, place: DatasetCollection) -> set[Unit]:
 
 def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     """List each unit's trashed documents, the latest first."""
-    stores, name = run.stores, run.dataset.name
+    stores = run.stores
+    name = run.dataset.name
     servers = {stores.hot_documents.url.get_secret_value(): ("hot", stores.hot_documents)}
     servers[stores.warm_documents.url.get_secret_value()] = ("warm", stores.warm_documents)
     by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
@@ -198,11 +201,12 @@ class _UnitRepair:
     def __init__(
         self, run: ReconcileRun, objects: DatasetObjects, begin: datetime, trashed: list[TrashedDocuments], in_warm: int
     ) -> None:
-        self.run, self.objects, self.trashed, self.in_warm = run, objects, trashed, in_warm
-        self.hot, self.warm = (
-            locations.hot_collection(run.stores, run.dataset),
-            locations.warm_collection(run.stores, run.dataset),
-        )
+        self.run = run
+        self.objects = objects
+        self.trashed = trashed
+        self.in_warm = in_warm
+        self.hot = locations.hot_collection(run.stores, run.dataset)
+        self.warm = locations.warm_collection(run.stores, run.dataset)
         record = run.units.get(begin)
         self.unit = record.unit if record else Unit(run.dataset.name, *unit_bounds(begin, run.dataset.unit))
         self.warm_range = trash.trash_location(self.warm, "warm", self.unit)
@@ -287,7 +291,8 @@ class _UnitRepair:
 
         A hot document does not stand for a moved version that it is in conflict with.
         """
-        count, finder = 0, ConflictFinder(self.run.stores, self.run.dataset)
+        count = 0
+        finder = ConflictFinder(self.run.stores, self.run.dataset)
         for full_batch in batches:
             batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
             seen_ids.update(document_keys(batch))
@@ -304,7 +309,8 @@ class _UnitRepair:
 
     def _update_ledger(self) -> None:
         """Make the ledger agree with the warm collection."""
-        run, record = self.run, self.record
+        run = self.run
+        record = self.record
         if record is None or record.tier is Tier.EXPIRED:
             # An open move or an undo leaves copies of hot documents here, which no reader needs.
             is_leftover = self.unit.begin in run.moving or run.trashed.get(("documents", self.warm_range)) is False
@@ -347,7 +353,8 @@ class _UnitRepair:
 
     def _make_warm(self) -> None:
         """Record the unit as warm with the documents that the collection has, or as hot if there are none."""
-        count, warm = self.in_warm, self.warm
+        count = self.in_warm
+        warm = self.warm
         if not count:
             self.run.replace_unit(self.unit, None, "is hot again")
             return

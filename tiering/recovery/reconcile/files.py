@@ -96,7 +96,8 @@ def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | No
 
 def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> LakeObject | None:
     """Write a unit's object again from the compacted file that has its rows; None if that is unreadable."""
-    stores, dataset = run.stores, run.dataset
+    stores = run.stores
+    dataset = run.dataset
     record = UnitRecord(unit, Tier.COLD, compacted.location, False, 0, compacted.size_bytes, sha256=compacted.sha256)
 
     def rows(file: IO[bytes], columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
@@ -119,10 +120,12 @@ def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
     Raises:
         SchemaMismatch: the table's columns cannot be matched with the files'. Nothing was changed.
     """
-    stores, dataset = run.stores, run.dataset
+    stores = run.stores
+    dataset = run.dataset
     objects = [lake_object for lake_object in objects if lake_object.columns]
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        described, defaults = hot_columns(connection, dataset), column_defaults(connection, dataset.hot_table)
+        described = hot_columns(connection, dataset)
+        defaults = column_defaults(connection, dataset.hot_table)
         source = table_identity(connection, dataset.hot_table)
     if not objects or not described or count_dependent_units(stores, dataset.name, all_trash=True):
         return

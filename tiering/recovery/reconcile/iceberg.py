@@ -23,7 +23,8 @@ from tiering.stores.lake.file import LakeFile
 
 def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Publish and withdraw files in one commit. A lost unit's file stays listed, so that other engines fail on it."""
-    stores, name = run.stores, run.dataset.name
+    stores = run.stores
+    name = run.dataset.name
     cold_units = {r.location: r for r in run.units.values() if r.tier is Tier.COLD and not is_deep_archived(r)}
     expected = {r.location: LakeFile(r.location, r.size_bytes, r.row_count) for r in cold_units.values()}
     with stores.warm.transaction("list compacted files of", name, read_only=True) as connection:
@@ -59,7 +60,8 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
 
 def _published_files(run: ReconcileRun) -> set[str] | None:
     """Return the table's files; None if metadata that a reader or the sweep needs is missing."""
-    stores, name = run.stores, run.dataset.name
+    stores = run.stores
+    name = run.dataset.name
     if not stores.lake.exists(name):
         return set()
     if not stores.lake.metadata_location(name).startswith(stores.location(stores.lake.metadata_prefix(name))):

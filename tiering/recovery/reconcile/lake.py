@@ -31,7 +31,8 @@ from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ports import ObjectStat
 
-SAMPLE_OBJECTS, SAMPLE_BYTES = 32, 32 << 20
+SAMPLE_OBJECTS = 32
+SAMPLE_BYTES = 32 << 20
 """How much of a dataset is read in search of damage. A failover waits for this; the scrub reads the rest."""
 
 
@@ -44,7 +45,9 @@ class DatasetObjects:
     """
 
     def __init__(self, run: ReconcileRun) -> None:
-        self._run, stores, name = run, run.stores, run.dataset.name
+        self._run = run
+        stores = run.stores
+        name = run.dataset.name
         with stores.warm.transaction("list objects of", name, read_only=True) as connection:
             self._targets = ledger.committed_targets(connection, name)
             self._erased = ledger.erased_objects(connection, name)
@@ -123,7 +126,8 @@ class DatasetObjects:
 
     def take_successor(self, begin: datetime) -> LakeObject | None:
         """Continue a unit with the latest unknown object that came after its recorded copy, and return that object."""
-        record, unknown = self._run.units.get(begin), self.unknown_objects(begin)
+        record = self._run.units.get(begin)
+        unknown = self.unknown_objects(begin)
         if record and record.tier is Tier.EXPIRED and self._run.has_expired(record.unit):
             return None
         candidates = successor_objects(unknown, record.unit if record else None, self.current_object(begin))
@@ -244,7 +248,8 @@ class DatasetObjects:
 
     def _restore_missing(self) -> None:
         """Write the missing and damaged objects of cold units again, from wherever an intact copy is."""
-        run, stores = self._run, self._run.stores
+        run = self._run
+        stores = self._run.stores
         records = [
             record for record in run.units.values() if self.is_missing(record) and not self._is_rewritten(record)
         ]

@@ -30,7 +30,8 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 LOCK_WAIT_MS = 10 * LOCK_TIMEOUT_MS
-LOSS_ACTION, RETURNED_ROWS_ACTION = "reconcile-loss", "reconcile-rows"
+LOSS_ACTION = "reconcile-loss"
+RETURNED_ROWS_ACTION = "reconcile-rows"
 """The audit rows from which a run takes over the counts of an interrupted one, whose repairs have hidden them."""
 
 

@@ -143,7 +143,8 @@ class TableReconcileRun(ReconcileRun):
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
         """Attach the trashed table again."""
-        stores, unit = self.stores, untier.unit
+        stores = self.stores
+        unit = untier.unit
         table = next((item for item in stores.ledger.trash(unit.dataset) if item.move_id == untier.move_id), None)
         if table and self.report_repair(unit, "is warm again, as it was before it was untiered"):
             with self.transaction() as connection:

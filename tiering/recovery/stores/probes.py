@@ -65,7 +65,8 @@ def write_to_redis(url: SecretStr) -> str:
             client.unlink(key)
         routing = {}
         if hasattr(client, "cluster_info"):
-            info, routing = client.cluster_info(), {"target_nodes": client.PRIMARIES}
+            info = client.cluster_info()
+            routing = {"target_nodes": client.PRIMARIES}
             node_info = info if "cluster_state" in info else next(iter(info.values()))
             slot_count = int(node_info["cluster_slots_ok"])
             if node_info["cluster_state"] != "ok" or slot_count != SLOTS:

@@ -29,7 +29,8 @@ from tiering.stores.mongo.errors import map_errors, translate_error
 from tiering.stores.postgres.connection import READ_ONLY, Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
-SUMMARY, SUMMARY_LENGTH_MAX = "summary", 200
+SUMMARY = "summary"
+SUMMARY_LENGTH_MAX = 200
 """The column or field whose value a report shows instead of the number of rows."""
 
 _REJECTED_STATES = ("0A", "21", "22", "3F", "42", READ_ONLY)

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import math
 
-FREE_INTERVAL, BILLED_INTERVAL = 2.0, 1800.0
-MINUTE, DORMANT_AFTER = 60.0, 3600.0
+FREE_INTERVAL = 2.0
+BILLED_INTERVAL = 1800.0
+MINUTE = 60.0
+DORMANT_AFTER = 3600.0
 PAGE_OBJECTS = 1_000
 SECONDS_PER_LISTING = 90.0
 """At this rate, the comparisons of one bucket cost 0.14 USD a month."""

@@ -101,7 +101,8 @@ def _evaluate_copies(
     for store in stores:
         role = store.role or (Role.PRIMARY if is_primary else Role.COPY)
         reached = store.beats[-1].at if store.beats else None
-        lag, obstacle = None, store.problem
+        lag = None
+        obstacle = store.problem
         if role is Role.COPY:
             source = primary_stores.get(store.store)
             if source is not None and source.role is not Role.SILENT and source.beats:
@@ -145,6 +146,7 @@ def _replica_problems(region: Region, policy: RegionPolicy) -> list[str]:
         if copy.why_not:
             problems.append(f"{region.name}: {copy.store}: {copy.why_not}")
         elif copy.lag is not None and copy.lag > policy.lag:
-            lag, limit = copy.lag.total_seconds(), policy.lag.total_seconds()
+            lag = copy.lag.total_seconds()
+            limit = policy.lag.total_seconds()
             problems.append(f"{region.name}: {copy.store} is {lag:.0f} s behind; the limit is {limit:.0f} s")
     return problems

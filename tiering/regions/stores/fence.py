@@ -21,7 +21,8 @@ from tiering.stores.postgres.startup import open_session
 from tiering.stores.postgres.urls import parse_url
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
-TIMEOUT_SECONDS, POLL_SECONDS = 5, 0.02
+TIMEOUT_SECONDS = 5
+POLL_SECONDS = 0.02
 _FENCE_VALUE = "yes"
 """Our spelling of `on`, which distinguishes a fence from a server that an administrator made read-only."""
 
@@ -64,7 +65,8 @@ class PostgresFence(WriteFence):
     """
 
     def __init__(self, name: str, url: SecretStr) -> None:
-        self.name, self._url = name, url
+        self.name = name
+        self._url = url
 
     @override
     def fencing_obstacle(self) -> str:
@@ -108,7 +110,9 @@ class OperatedFence(WriteFence):
     """Fences through an operator, where ALTER SYSTEM is unavailable. Superuser sessions, such as its own, stay."""
 
     def __init__(self, name: str, url: SecretStr, operator: PostgresOperator) -> None:
-        self.name, self._url, self._operator = name, url, operator
+        self.name = name
+        self._url = url
+        self._operator = operator
 
     @override
     def fencing_obstacle(self) -> str:
@@ -136,7 +140,8 @@ class ManualFence(WriteFence):
     """The fence of a managed server that only a person can make read-only. Older sessions are then terminated."""
 
     def __init__(self, name: str, url: SecretStr) -> None:
-        self.name, self._url = name, url
+        self.name = name
+        self._url = url
 
     @override
     def fencing_obstacle(self) -> str:
@@ -233,7 +238,10 @@ class RedisFence(WriteFence):
     def __init__(
         self, name: str, url: SecretStr, is_copy: Callable[[], bool] | None = None, is_shared: bool = False
     ) -> None:
-        self.name, self._url, self._is_copy, self._is_shared = name, url, is_copy, is_shared
+        self.name = name
+        self._url = url
+        self._is_copy = is_copy
+        self._is_shared = is_shared
 
     @override
     def block_writes(self) -> None:

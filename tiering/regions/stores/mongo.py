@@ -28,11 +28,13 @@ CONNECT_SECONDS = 2.0
 TIMEOUT_SECONDS = 10
 """A member that hangs must not delay the guard's lease renewal."""
 
-ELECTIONS, RETRY_SECONDS = 120, 0.25
+ELECTIONS = 120
+RETRY_SECONDS = 0.25
 FENCE_SECONDS = 365 * 86_400
 VOTERS_MAX = 7  # MongoDB's own limit
 RIGHTS = frozenset({"replSetConfigure", "replSetGetConfig", "replSetStateChange"})
-_NOT_SECONDARY, _NOT_ELECTED = 95, 125
+_NOT_SECONDARY = 95
+_NOT_ELECTED = 125
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +71,8 @@ class RegionMembers:
     """The members that a URL lists; also implements `WriteFence`. Connects on first use."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
-        self.name, self._url = name, url
+        self.name = name
+        self._url = url
         self._servers: dict[SecretStr, MongoServer] = {}
 
     def close(self) -> None:
@@ -159,7 +162,8 @@ def direct_urls(url: SecretStr) -> list[SecretStr]:
 
 def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, Any]:
     """Return a configuration in which only `voters` vote and are electable. Arbiters must vote, so they are removed."""
-    voter, non_voter = {"votes": 1, "priority": 1, "hidden": False}, {"votes": 0, "priority": 0}
+    voter = {"votes": 1, "priority": 1, "hidden": False}
+    non_voter = {"votes": 0, "priority": 0}
     members = [
         member | (voter if member["host"] in voters[:VOTERS_MAX] else non_voter)
         for member in config["members"]

@@ -23,8 +23,10 @@ from tiering.stores.servers.heartbeat import RedisBeats
 NO_REPLICA_MIGRATION = ("cluster-migration-barrier", "99")
 """Prevents replica migration: a replica would move to a newly promoted master, and its region would lack a shard."""
 
-TIMEOUT_SECONDS, POLL_SECONDS = 5.0, 0.05
-ATTEMPTS, FAILOVER_SECONDS = 5, 6.0
+TIMEOUT_SECONDS = 5.0
+POLL_SECONDS = 0.05
+ATTEMPTS = 5
+FAILOVER_SECONDS = 6.0
 """Slightly longer than a node's own timeout for a manual failover."""
 
 GOSSIP_SECONDS = 30.0
@@ -85,7 +87,8 @@ class RegionRedis:
             if copies:
                 self._promote(max(copies, key=self._replication_offset), is_planned)
             elif is_planned:
-                cause, hint = "it has no replica here", f"On a spare node here, run CLUSTER REPLICATE {owner.node_id}."
+                cause = "it has no replica here"
+                hint = f"On a spare node here, run CLUSTER REPLICATE {owner.node_id}."
                 raise errors.HeldError("take over from", f"Redis {owner.host}:{owner.port}", cause, hint)
 
     def stop_replicating(self) -> None:

@@ -85,11 +85,14 @@ def _wait_decision(nodes: int, reason: str, now: datetime, minutes: int) -> Deci
 
 def _consecutive_minutes(samples: Sequence[Sample], now: datetime, condition: Callable[[float], bool]) -> int:
     """Count the consecutive minutes before `now` in which every sample meets a condition."""
-    minutes, next_at, counted_at = 0, now, None
+    minutes = 0
+    next_at = now
+    counted_at = None
     for sample in reversed(samples):
         if next_at - sample.at > GAP_MAX or not condition(sample.use):
             break
         if counted_at is None or counted_at - sample.at >= SPACING:
-            minutes, counted_at = minutes + 1, sample.at
+            minutes = minutes + 1
+            counted_at = sample.at
         next_at = sample.at
     return minutes

@@ -52,7 +52,8 @@ def measure_memory(url: SecretStr, topology: ClusterTopology) -> tuple[MemoryUse
     for master in topology.masters:
         with connect_master(url, master) as node:
             info = node.info()
-            limit, allocated = int(info["maxmemory"]), int(info["used_memory"])
+            limit = int(info["maxmemory"])
+            allocated = int(info["used_memory"])
             if not limit:
                 hint = "Set maxmemory: utilization is measured against it."
                 raise errors.PermanentError("measure", f"Redis {master.address}", "it has no memory limit", hint)

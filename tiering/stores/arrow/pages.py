@@ -23,10 +23,21 @@ GROUP_ROWS_MAX = 1 << 24
 PAGE_BYTES_MAX = 65 << 20
 """Decompressed size allowed at any compression ratio. A page of this size holds one value of 64 MiB."""
 _HEADER_BYTES = (512, 1 << 16, 1 << 24)
-_PLAIN_BYTES, _STORED_BYTES, _CHECKSUM = 2, 3, 4
-_DATA, _DICTIONARY, _DATA_2 = 5, 7, 8
-_VALUES, _ENCODING = 1, 2
-_TRUE, _FALSE, _BYTE, _INTEGERS, _DOUBLE, _BINARY, _STRUCT = 1, 2, 3, (4, 5, 6), 7, 8, 12
+_PLAIN_BYTES = 2
+_STORED_BYTES = 3
+_CHECKSUM = 4
+_DATA = 5
+_DICTIONARY = 7
+_DATA_2 = 8
+_VALUES = 1
+_ENCODING = 2
+_TRUE = 1
+_FALSE = 2
+_BYTE = 3
+_INTEGERS = (4, 5, 6)
+_DOUBLE = 7
+_BINARY = 8
+_STRUCT = 12
 
 
 class Page(NamedTuple):
@@ -73,16 +84,20 @@ def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
 def iter_pages(file: IO[bytes], chunk: pq.ColumnChunkMetaData, subject: str) -> Iterator[Page]:
     """Yield the pages of a column chunk; CorruptCopy unless they match it and the limits."""
     offset = min(filter(None, (chunk.dictionary_page_offset, chunk.data_page_offset)), default=0)
-    end, rows, values_seen = offset + chunk.total_compressed_size, chunk.num_values, 0
+    end = offset + chunk.total_compressed_size
+    rows = chunk.num_values
+    values_seen = 0
     while offset < end and values_seen < rows:
         page, header_bytes = _read_page_header(file, offset, subject)
-        stored_bytes, plain_bytes = _integer_field(page, _STORED_BYTES), _integer_field(page, _PLAIN_BYTES)
+        stored_bytes = _integer_field(page, _STORED_BYTES)
+        plain_bytes = _integer_field(page, _PLAIN_BYTES)
         if stored_bytes < 0 or plain_bytes < 0 or offset + header_bytes + stored_bytes > end:
             raise CorruptCopy("read parquet", subject, f"a page of {stored_bytes:,} bytes does not fit its column")
         if plain_bytes > (limit := decompressed_limit(stored_bytes, LOG_RATIO_MAX, PAGE_BYTES_MAX)):
             raise over_limit_error("read parquet", subject, "bytes in a page", plain_bytes, limit)
         content = page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY)
-        values, encoding = _integer_field(content, _VALUES), _integer_field(content, _ENCODING)
+        values = _integer_field(content, _VALUES)
+        encoding = _integer_field(content, _ENCODING)
         values_seen += values if _DICTIONARY not in page else 0
         if not 0 <= values <= rows or values_seen > rows:
             raise over_limit_error("read parquet", subject, "values in a column", max(values, values_seen), rows)

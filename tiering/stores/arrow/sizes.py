@@ -12,7 +12,8 @@ import pyarrow.compute as pc
 from tiering.stores.arrow.buffers import numpy_values, validity_mask
 
 BATCH_BYTES = 4 << 20
-_LONG_WORDS_MAX, _SHORT_WORD_BYTES = 1_024, 48
+_LONG_WORDS_MAX = 1_024
+_SHORT_WORD_BYTES = 48
 FIXED_BYTES = 8
 """What a value of any fixed-width type counts."""
 
@@ -44,7 +45,8 @@ def row_sizes(batch: pa.RecordBatch) -> Any:
 
 def split_by_size(sizes: Any, bytes_max: int, rows_max: int | None = None) -> Iterator[slice]:
     """Yield the longest consecutive ranges of rows within the limits. A row above `bytes_max` is alone in its range."""
-    totals, begin = np.cumsum(sizes), 0
+    totals = np.cumsum(sizes)
+    begin = 0
     while begin < len(sizes):
         fitting_end = int(totals.searchsorted(totals[begin] - sizes[begin] + bytes_max, side="right"))
         end = min(max(fitting_end, begin + 1), begin + (rows_max or len(sizes)))

@@ -13,7 +13,9 @@ import pyarrow as pa
 from tiering.errors import CorruptCopy
 from tiering.stores.limits import over_limit_error
 
-_HEADER, _COMPRESSION, _BATCH = 2, 3, 1
+_HEADER = 2
+_COMPRESSION = 3
+_BATCH = 1
 
 
 def read_stream(data: bytes, subject: str) -> pa.Table:

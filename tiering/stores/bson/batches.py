@@ -154,13 +154,15 @@ def locate_values(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
 def _encode_path_tree(paths: Sequence[str]) -> tuple[Array, Array]:
     """Encode the paths as a tree for the kernel: one row per node, and the concatenated names."""
     nodes: dict[tuple[bytes, ...], int] = {(): 0}
-    rows, names = [[-1, -1, -1, 0, 0]], bytearray()
+    rows = [[-1, -1, -1, 0, 0]]
+    names = bytearray()
     for field, path in enumerate(paths):
         parts = tuple(path.encode().split(b"."))
         for depth in range(1, len(parts) + 1):
             if parts[:depth] in nodes:
                 continue
-            parent, node = nodes[parts[: depth - 1]], len(rows)
+            parent = nodes[parts[: depth - 1]]
+            node = len(rows)
             names += parts[depth - 1]
             rows.append([-1, rows[parent][0], -1, len(names) - len(parts[depth - 1]), len(names)])
             rows[parent][0] = node
@@ -184,8 +186,10 @@ def document_ids(batch: RawBatch) -> list[bytes]:
         CorruptCopy: a document is malformed or has no `_id`.
     """
     cells = _locate_ids(batch)
-    data, kinds = batch.data, cells.kinds[0].tobytes()
-    starts, ends = cells.starts[0].tolist(), (cells.starts[0] + cells.lengths[0]).tolist()
+    data = batch.data
+    kinds = cells.kinds[0].tobytes()
+    starts = cells.starts[0].tolist()
+    ends = (cells.starts[0] + cells.lengths[0]).tolist()
     return [kinds[i : i + 1] + data[a:b] for i, (a, b) in enumerate(zip(starts, ends, strict=True))]
 
 
@@ -209,7 +213,8 @@ def document_digests(batch: RawBatch) -> Array:
 
     The digest is this long because a document is deleted when its digest matches that of the copy.
     """
-    view, ends = memoryview(batch.data), batch.offsets.tolist()
+    view = memoryview(batch.data)
+    ends = batch.offsets.tolist()
     hashes = [hashlib.blake2b(view[a:b], digest_size=DIGEST_BYTES).digest() for a, b in pairwise(ends)]
     return np.frombuffer(b"".join(hashes), np.uint8).reshape(len(batch), DIGEST_BYTES)
 
@@ -227,7 +232,8 @@ def hash_batches(batches: Iterable[RawBatch]) -> Fingerprint:
     """
     from tiering.stores.bson import kernels
 
-    count, total = 0, 0
+    count = 0
+    total = 0
     for batch in batches:
         if len(batch):
             cells = _locate_ids(batch)

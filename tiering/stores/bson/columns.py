@@ -8,7 +8,9 @@ ID_COLUMN = "_id"
 RAW_COLUMN = "_raw"
 MD5_COLUMN = "_md5"
 """MD5 of the raw bytes, for queries that name it: compares documents without holding their contents in memory."""
-RAW_FIELD_ID, TIME_FIELD_ID, _FIRST_FIELD_ID = 2, 3, 4
+RAW_FIELD_ID = 2
+TIME_FIELD_ID = 3
+_FIRST_FIELD_ID = 4
 _PG_TYPES = {
     Kind.TEXT: "text",
     Kind.FLOAT8: "double precision",

@@ -21,8 +21,16 @@ Element: TypeAlias = bytes
 Fields: TypeAlias = dict[bytes, Element]
 """A document's fields in order, with UTF-8 names."""
 
-DOUBLE, STRING, DOCUMENT, ARRAY, BOOL, DATE, NULL = 1, 2, 3, 4, 8, 9, 10
-INT32, TIMESTAMP, INT64 = 16, 17, 18
+DOUBLE = 1
+STRING = 2
+DOCUMENT = 3
+ARRAY = 4
+BOOL = 8
+DATE = 9
+NULL = 10
+INT32 = 16
+TIMESTAMP = 17
+INT64 = 18
 _INT = struct.Struct("<i")
 _FIXED_SIZES = {1: 8, 6: 0, 7: 12, 8: 1, 9: 8, 10: 0, 16: 4, 17: 8, 18: 8, 19: 16, 127: 0, 255: 0}
 _LENGTH_FIRST = {2: 4, 3: 0, 4: 0, 5: 5, 12: 16, 13: 4, 14: 4, 15: 0}
@@ -33,7 +41,8 @@ _PADDING_MAX = 1_500_001  # MongoDB's own limit
 def split_fields(document: bytes) -> Fields:
     """Split a document into fields; of duplicate names the last counts. CorruptCopy if it is not valid BSON."""
     fields: Fields = {}
-    offset, end = 4, len(document) - 1
+    offset = 4
+    end = len(document) - 1
     try:
         while offset < end:
             kind = document[offset]
@@ -213,7 +222,8 @@ class _PathEditor:
         head, _, rest = path.partition(b".")
         if not head.isdigit():
             return container
-        values, index = split_array(container), int(head)
+        values = split_array(container)
+        index = int(head)
         if rest:
             if index < len(values):
                 values[index] = self.edit_path(values[index], rest, value, new_size)

@@ -11,7 +11,8 @@ from tiering.stores.bson.text import format_id, parse_id
 HAS_NUMBER = r'^\{(.*\{)?"\$(number|bson)'
 """Matches the text of every `_id` that has other spellings."""
 
-_INT, _LONG = '{"$numberInt": "', '{"$numberLong": "'
+_INT = '{"$numberInt": "'
+_LONG = '{"$numberLong": "'
 _WHOLE_DOUBLE = r'^\{"\$numberDouble": "(-?[1-9]\d{0,14})\.0"\}$'
 _NEEDS_PARSING = r'^\{(.*\{)?"\$(numberD|bson)'
 

@@ -16,7 +16,8 @@ from tiering.stores.native.memory import copy_memory, load_u8, load_u32, load_u6
 
 DOUBLE, STRING, DOCUMENT, ARRAY, BINARY, UNDEFINED, OBJECT_ID, BOOL, DATE, NULL = range(1, 11)
 REGEX, POINTER, CODE, SYMBOL, SCOPED_CODE, INT32, TIMESTAMP, INT64, DECIMAL = range(11, 20)
-MIN_KEY, MAX_KEY = 255, 127
+MIN_KEY = 255
+MAX_KEY = 127
 
 MISSING, FOUND, UNTYPED = range(3)
 """Cell states: missing or null, a value of the column's type, or a value that the type cannot hold."""
@@ -109,7 +110,8 @@ def _skip_value(kind, address, end):
 @compiled
 def count_documents(data):
     """Count the concatenated documents; -1 if they do not fill the data exactly."""
-    address, count = np.int64(data.ctypes.data), 0
+    address = np.int64(data.ctypes.data)
+    count = 0
     end = address + data.size
     while address < end:
         address = _skip_document(address, end)
@@ -142,7 +144,8 @@ def check_documents(data, offsets):
 @compiled
 def gather_documents(data, offsets, indices, out, ends):
     """Concatenate the chosen documents into `out`, at the offsets already in `ends`."""
-    source, target = np.int64(data.ctypes.data), np.int64(out.ctypes.data)
+    source = np.int64(data.ctypes.data)
+    target = np.int64(out.ctypes.data)
     for i in range(indices.size):
         first = offsets[indices[i]]
         copy_memory(target + ends[i], source + first, offsets[indices[i] + 1] - first)
@@ -165,14 +168,18 @@ def _locate_in_document(base, address, end, row, tree, names, seen, kinds, start
     Of fields with the same name only the first counts, as in MongoDB's queries.
     """
     seen[:] = 0
-    depth, node = 0, np.int64(0)
-    address, end = address + 4, end - 1
+    depth = 0
+    node = np.int64(0)
+    address = address + 4
+    end = end - 1
     while True:
         if address == end:
             if depth == 0:
                 return True
             depth -= 1
-            node, address, end = stack[depth, 0], stack[depth, 1], stack[depth, 2]
+            node = stack[depth, 0]
+            address = stack[depth, 1]
+            end = stack[depth, 2]
             continue
         kind = np.int64(load_u8(address))
         name = address + 1
@@ -194,9 +201,13 @@ def _locate_in_document(base, address, end, row, tree, names, seen, kinds, start
                 starts[field, row] = value - base
                 lengths[field, row] = value_end - value
             if tree[child, 0] >= 0 and kind == DOCUMENT:
-                stack[depth, 0], stack[depth, 1], stack[depth, 2] = node, value_end, end
+                stack[depth, 0] = node
+                stack[depth, 1] = value_end
+                stack[depth, 2] = end
                 depth += 1
-                node, next_address, end = child, value + 4, value_end - 1
+                node = child
+                next_address = value + 4
+                end = value_end - 1
         address = next_address
 
 
@@ -209,13 +220,15 @@ def locate_paths(data, offsets, tree, names, kinds, starts, lengths):
     by field × document.
     """
     base = np.int64(data.ctypes.data)
-    seen, stack = np.zeros(tree.shape[0], np.uint8), np.zeros(tree.shape, np.int64)
+    seen = np.zeros(tree.shape[0], np.uint8)
+    stack = np.zeros(tree.shape, np.int64)
     for row in range(offsets.size - 1):
         for field in range(kinds.shape[0]):
             kinds[field, row] = 0
             starts[field, row] = 0
             lengths[field, row] = 0
-        first, last = base + offsets[row], base + offsets[row + 1]
+        first = base + offsets[row]
+        last = base + offsets[row + 1]
         if not _locate_in_document(base, first, last, row, tree, names, seen, kinds, starts, lengths, stack):
             return np.int64(row)
     return np.int64(-1)
@@ -224,7 +237,8 @@ def locate_paths(data, offsets, tree, names, kinds, starts, lengths):
 @compiled
 def hash_documents(data, offsets, id_kinds, id_starts, id_lengths):
     """Sum the documents' hashes, each seeded by the hash of its `_id`."""
-    base, total = np.int64(data.ctypes.data), uint64(0)
+    base = np.int64(data.ctypes.data)
+    total = uint64(0)
     for row in range(offsets.size - 1):
         seed = hash_bytes(base + id_starts[row], id_lengths[row], uint64(id_kinds[row]))
         total += hash_bytes(base + offsets[row], offsets[row + 1] - offsets[row], seed)
@@ -242,7 +256,8 @@ def to_float8(data, kinds, starts, values, states):
     base = np.int64(data.ctypes.data)
     bits = values.view(np.int64)
     for row in range(kinds.size):
-        kind, address = kinds[row], base + starts[row]
+        kind = kinds[row]
+        address = base + starts[row]
         bits[row] = 0
         states[row] = MISSING if _is_null_kind(kind) else UNTYPED
         if kind == DOUBLE:
@@ -265,7 +280,8 @@ def to_int8(data, kinds, starts, values, states):
     base = np.int64(data.ctypes.data)
     number = np.zeros(1, np.int64)
     for row in range(kinds.size):
-        kind, address = kinds[row], base + starts[row]
+        kind = kinds[row]
+        address = base + starts[row]
         values[row] = 0
         states[row] = MISSING if _is_null_kind(kind) else UNTYPED
         if kind == INT64:
@@ -311,7 +327,8 @@ def to_timestamp(data, kinds, starts, values, states):
 @compiled
 def to_uuid(data, kinds, starts, lengths, values, states):
     """Convert 16-byte binaries of subtype 4."""
-    base, target = np.int64(data.ctypes.data), np.int64(values.ctypes.data)
+    base = np.int64(data.ctypes.data)
+    target = np.int64(values.ctypes.data)
     values[:] = 0
     for row in range(kinds.size):
         address = base + starts[row]
@@ -343,7 +360,8 @@ def _is_utf8(address, end):
         if tail_bytes == 0 or address + tail_bytes >= end:
             return False
         second = np.int64(load_u8(address + 1))
-        low, high = 0x80, 0xBF
+        low = 0x80
+        high = 0xBF
         if lead == 0xE0:
             low = 0xA0
         elif lead == 0xF0:
@@ -364,9 +382,11 @@ def _is_utf8(address, end):
 @compiled
 def measure_text(data, kinds, starts, lengths, ends, states):
     """Find the text cells and their lengths: valid UTF-8 strings, and ObjectIds as 24 hex digits."""
-    base, total = np.int64(data.ctypes.data), np.int64(0)
+    base = np.int64(data.ctypes.data)
+    total = np.int64(0)
     for row in range(kinds.size):
-        kind, address = kinds[row], base + starts[row]
+        kind = kinds[row]
+        address = base + starts[row]
         states[row] = MISSING if _is_null_kind(kind) else UNTYPED
         if kind == OBJECT_ID:
             states[row] = FOUND
@@ -381,9 +401,11 @@ def measure_text(data, kinds, starts, lengths, ends, states):
 @compiled
 def write_text(data, kinds, starts, ends, out):
     """Write the text that `measure_text` measured."""
-    base, target = np.int64(data.ctypes.data), np.int64(out.ctypes.data)
+    base = np.int64(data.ctypes.data)
+    target = np.int64(out.ctypes.data)
     for row in range(kinds.size):
-        address, destination = base + starts[row], target + ends[row]
+        address = base + starts[row]
+        destination = target + ends[row]
         if ends[row + 1] == ends[row]:
             continue
         if kinds[row] == OBJECT_ID:
@@ -401,7 +423,8 @@ def mark_quoted_ids(data, kinds, starts, lengths, states):
     """Mark as untyped the string `_id`s that need quoting: 24 hex digits, or a leading brace or quote."""
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
-        address, length = base + starts[row] + 4, lengths[row] - 5
+        address = base + starts[row] + 4
+        length = lengths[row] - 5
         if kinds[row] != STRING or length == 0:
             continue
         if load_u8(address) in (34, 123):

@@ -22,7 +22,8 @@ from tiering.stores.bson.edit import (
     split_fields,
 )
 
-OBJECT_ID, DECIMAL = 7, 19
+OBJECT_ID = 7
+DECIMAL = 19
 RESPELLED_TYPES = (DOUBLE, DOCUMENT, ARRAY, INT64, DECIMAL)
 """The types whose values can differ from their key."""
 

@@ -17,7 +17,8 @@ from tiering.errors import CorruptCopy
 from tiering.stores.bson.edit import join_fields, split_fields
 from tiering.stores.bson.keys import id_key
 
-_OBJECT_ID, _STRING = 7, 2
+_OBJECT_ID = 7
+_STRING = 2
 _HEX24 = re.compile(r"[0-9a-fA-F]{24}")
 _JSON_STARTS = ("{", '"')
 _RAW_BSON_PREFIX = '{"$bson": "'

@@ -62,7 +62,8 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
 
 def narrowest_field(batch: RawBatch, field: TimeField) -> TimeField:
     """Return the field without the zone, or without the format, if none of these dated documents needs it."""
-    cells, zoneless = locate_values(batch, [field.name]), replace(field, zone="")
+    cells = locate_values(batch, [field.name])
+    zoneless = replace(field, zone="")
     if (cells.kinds[0] == kernels.DATE).all():
         return TimeField(field.name)
     return field if field.zone and (_convert_times(batch, cells, 0, zoneless)[1] != kernels.FOUND).any() else zoneless
@@ -70,12 +71,15 @@ def narrowest_field(batch: RawBatch, field: TimeField) -> TimeField:
 
 def _convert_times(batch: RawBatch, cells: ValueLocations, path: int, field: TimeField) -> tuple[Array, Array]:
     """Return the documents' times in microseconds since 1970, and the state of each cell. Dates need no Python."""
-    micros, states, kinds = np.empty(len(batch), np.int64), np.empty(len(batch), np.uint8), cells.kinds[path]
+    micros = np.empty(len(batch), np.int64)
+    states = np.empty(len(batch), np.uint8)
+    kinds = cells.kinds[path]
     kernels.to_timestamp(batch.bytes_view, kinds, cells.starts[path], micros, states)
     states[(micros < FIRST) | (micros >= END)] = kernels.UNTYPED
     if field.format is not TimeFormat.DATE:
         rows = np.flatnonzero(np.isin(kinds, list(_TIME_DECODERS)))
-        data, starts = bytes(batch.data), cells.starts[path][rows]
+        data = bytes(batch.data)
+        starts = cells.starts[path][rows]
         spans = zip(kinds[rows].tolist(), starts.tolist(), (starts + cells.lengths[path][rows]).tolist(), strict=True)
         times = [field.micros(_TIME_DECODERS[kind](data[begin:end])) for kind, begin, end in spans]
         micros[rows] = [time or 0 for time in times]
@@ -112,7 +116,8 @@ def _fixed_width_converter(
 
     def convert_column(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
         count = len(batch)
-        values, states = np.empty(count, dtype), np.empty(count, np.uint8)
+        values = np.empty(count, dtype)
+        states = np.empty(count, np.uint8)
         convert(batch.bytes_view, cells.kinds[path], cells.starts[path], values, states)
         if pa.types.is_boolean(arrow):
             values = np.packbits(values, bitorder="little")
@@ -125,7 +130,8 @@ def _fixed_width_converter(
 
 def _convert_uuid(batch: RawBatch, cells: ValueLocations, path: int, arrow: Any) -> tuple[pa.Array, Array]:
     count = len(batch)
-    values, states = np.empty(16 * count, np.uint8), np.empty(count, np.uint8)
+    values = np.empty(16 * count, np.uint8)
+    states = np.empty(count, np.uint8)
     kernels.to_uuid(batch.bytes_view, cells.kinds[path], cells.starts[path], cells.lengths[path], values, states)
     storage = pa.Array.from_buffers(
         arrow.storage_type, count, [validity_bitmap(states == kernels.FOUND), pa.py_buffer(values)]
@@ -135,8 +141,11 @@ def _convert_uuid(batch: RawBatch, cells: ValueLocations, path: int, arrow: Any)
 
 def _convert_text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
     count = len(batch)
-    ends, states = np.zeros(count + 1, np.int32), np.empty(count, np.uint8)
-    view, kinds, starts = batch.bytes_view, cells.kinds[path], cells.starts[path]
+    ends = np.zeros(count + 1, np.int32)
+    states = np.empty(count, np.uint8)
+    view = batch.bytes_view
+    kinds = cells.kinds[path]
+    starts = cells.starts[path]
     total = int(kernels.measure_text(view, kinds, starts, cells.lengths[path], ends, states))
     out = np.empty(total, np.uint8)
     kernels.write_text(view, kinds, starts, ends, out)

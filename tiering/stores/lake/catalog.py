@@ -158,7 +158,8 @@ def manifest_may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> b
     summaries = manifest.partitions or []
     if manifest.partition_spec_id != table.metadata.default_spec_id or len(summaries) != 1:
         return True
-    bounds, value = (summaries[0].lower_bound, summaries[0].upper_bound), file.partition[0]
+    bounds = (summaries[0].lower_bound, summaries[0].upper_bound)
+    value = file.partition[0]
     if not (isinstance(value, int) and bounds[0] and bounds[1]):
         return True
     low, high = (int.from_bytes(bound or b"", "little", signed=True) for bound in bounds)
@@ -171,7 +172,8 @@ def expire_old_snapshots(table: Table, older_than: datetime) -> None:
     pyiceberg scans all snapshots for each one that it removes, so most are removed here first. It only gets those that
     are still referenced, and the last one, so that there is a change to commit.
     """
-    metadata, cutoff_ms = table.metadata, datetime_to_millis(older_than)
+    metadata = table.metadata
+    cutoff_ms = datetime_to_millis(older_than)
     heads = {ref.snapshot_id for ref in metadata.refs.values()}
     old_ids = [
         snapshot.snapshot_id
@@ -315,7 +317,8 @@ _object_cache = _ObjectCache(16 << 20)
 class _File(InputFile, OutputFile):
     def __init__(self, location: str, objects: S3Objects) -> None:
         super().__init__(location)
-        self._objects, self._key = objects, objects.key(location)
+        self._objects = objects
+        self._key = objects.key(location)
         self._size: int | None = None
 
     def __len__(self) -> int:
@@ -360,7 +363,8 @@ class _Upload(io.BytesIO):
 
     def __init__(self, objects: S3Objects, key: str) -> None:
         super().__init__()
-        self._objects, self._key = objects, key
+        self._objects = objects
+        self._key = key
 
     def __exit__(self, *error: Any) -> None:
         if error[0] is not None:

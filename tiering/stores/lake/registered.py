@@ -30,7 +30,9 @@ class ExternalCatalog:
     """
 
     def __init__(self, name: str, namespace: str, lake: IcebergLake) -> None:
-        self._name, self._namespace, self._lake = name, namespace, lake
+        self._name = name
+        self._namespace = namespace
+        self._lake = lake
         with _map_errors("open catalog", name):
             try:
                 self._catalog = load_catalog(name)
@@ -42,7 +44,8 @@ class ExternalCatalog:
 
     def register(self, table: str) -> str:
         """Point a table's entry at its current metadata. Return "registered", "refreshed" or "unchanged"."""
-        identifier, location = (self._namespace, table), self._lake.metadata_location(table)
+        identifier = (self._namespace, table)
+        location = self._lake.metadata_location(table)
         with _map_errors("register", self._full_name(table)):
             old_location = self._read_entry(table)
             if old_location == location:

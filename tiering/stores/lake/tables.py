@@ -328,7 +328,8 @@ class IcebergLake:
         if older_than.tzinfo is None:
             raise ValueError("older_than needs a time zone: pyiceberg would take local time for UTC")
         table = self._load_table(dataset)
-        old_location, count = table.metadata_location, len(table.metadata.snapshots)
+        old_location = table.metadata_location
+        count = len(table.metadata.snapshots)
         with _map_errors("expire snapshots", dataset):
             expire_old_snapshots(table, older_than)
         if table.metadata_location == old_location:
@@ -442,7 +443,8 @@ def _metadata_for_file(table: Table, location: str) -> TableMetadata:
         return metadata
     fields = []
     for field in (field for field in table.schema().fields if field.field_id in file_fields):
-        name, kind = file_fields[field.field_id].name, file_fields[field.field_id].type
+        name = file_fields[field.field_id].name
+        kind = file_fields[field.field_id].type
         stored_type = DecimalType(kind.precision, kind.scale) if pa.types.is_decimal(kind) else field.field_type
         fields.append(field.model_copy(update={"name": name, "field_type": stored_type}))
     return metadata.model_copy(update={"schemas": [Schema(*fields, schema_id=metadata.current_schema_id)]})

@@ -54,11 +54,13 @@ _MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, transition, s
 TRASH_COLUMNS = "trash_id, move_id, dataset, begin_at, store, location, size_bytes, trashed_at, keep_until"
 
 # Calling an enum is slow enough to show when listing thousands of units.
-_TIERS, _CLASSES = {str(tier): tier for tier in Tier}, {str(name): name for name in StorageClass}
+_TIERS = {str(tier): tier for tier in Tier}
+_CLASSES = {str(name): name for name in StorageClass}
 
 
 def _move_from_row(row: Sequence[Any]) -> MoveRecord:
-    unit, details = Unit(row[1], row[2], row[3], row[4]), MoveDetails.from_json(row[9])
+    unit = Unit(row[1], row[2], row[3], row[4])
+    details = MoveDetails.from_json(row[9])
     return MoveRecord(row[0], unit, Transition(row[5]), State(row[6]), row[7], row[8], details, *row[10:])
 
 
@@ -463,7 +465,8 @@ def read_unit(connection: Connection, unit: Unit) -> UnitRecord | None:
 def unit_from_row(dataset: str, row: Sequence[Any]) -> UnitRecord:
     """Convert a row of tiering.unit whose columns are in the order of `UnitRecord`'s fields."""
     begin, end, generation, tier, location, is_compressed, rows, size, fingerprint, sha256, kind, at = row
-    unit, parsed = Unit(dataset, begin, end, generation), fingerprint_from_json(fingerprint)
+    unit = Unit(dataset, begin, end, generation)
+    parsed = fingerprint_from_json(fingerprint)
     return UnitRecord(unit, _TIERS[tier], location, is_compressed, rows, size, parsed, sha256, _CLASSES[kind], at)
 
 

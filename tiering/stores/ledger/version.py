@@ -9,7 +9,8 @@ from tiering import errors
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.postgres.connection import fetch
 
-NOT_INSTALLED, UNVERSIONED = 0, 1
+NOT_INSTALLED = 0
+UNVERSIONED = 1
 
 _HAS_LEDGER = "SELECT FROM pg_tables WHERE schemaname = 'tiering' AND tablename = 'unit'"
 

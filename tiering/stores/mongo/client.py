@@ -39,7 +39,9 @@ class LazyClient:
 
     def __init__(self, url: SecretStr, name: str, *, is_watched: bool = False, **options: Any) -> None:
         self._is_watched = is_watched
-        self._url, self._name, self._options = url, name, options
+        self._url = url
+        self._name = name
+        self._options = options
         self._lock = threading.Lock()
         self._opened: tuple[str, MongoClient[dict[str, Any]]] | None = None
 

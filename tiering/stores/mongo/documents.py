@@ -41,18 +41,21 @@ if TYPE_CHECKING:
 _Document = Mapping[str, Any]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MS, _HOUR = timedelta(milliseconds=1), timedelta(hours=1)
+_MS = timedelta(milliseconds=1)
+_HOUR = timedelta(hours=1)
 _TICK = timedelta(microseconds=1)
 
 _BATCH_BYTES = 3 << 19
 _ASSUMED_BYTES = 1536
 """Document size assumed until one is read, if the server reports none. A batch never exceeds 16 MiB anyway."""
-_INSERT_DOCUMENTS, _INSERT_BYTES = 4000, 8 << 20
+_INSERT_DOCUMENTS = 4000
+_INSERT_BYTES = 8 << 20
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
 _SKIPPED_INDEX_OPTIONS = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
 _INDEX_CONFLICTS = (85, 86)
 """The error codes for an index that exists with another name or other options."""
-_INDEX_NOT_FOUND, _NAMESPACE_EXISTS = 27, 48
+_INDEX_NOT_FOUND = 27
+_NAMESPACE_EXISTS = 48
 _ANY_TRASH = re.compile(TRASH_COLLECTION.format(dataset=r"\w+"))
 _WRITE_CONCERN = WriteConcern("majority", wtimeout=60_000)
 
@@ -248,7 +251,8 @@ class MongoDatabase:
 
     def first_value(self, collection: str, time_field: TimeField, query: Filter, direction: int = ASCENDING) -> Any:
         """Return the first value of the time field, in the server's sort order, that matches a filter; else None."""
-        fields, order = time_field.projection, [(time_field.name, direction)]
+        fields = time_field.projection
+        order = [(time_field.name, direction)]
         with map_errors("query", collection):
             document = self._collection(collection).find_one(query, fields, sort=order)
         return time_field.value_in(document)
@@ -306,7 +310,8 @@ class MongoDatabase:
         """Read the `_id`s of the documents of `[begin, end)`, as `document_keys` returns them."""
         from tiering.stores.bson.batches import document_keys
 
-        query, fields = time_field.filter(begin, end), list(time_field.projection)
+        query = time_field.filter(begin, end)
+        fields = list(time_field.projection)
         return map(document_keys, self.read_matching(collection, query, time_field.name, fields))
 
     def read_matching(
@@ -374,7 +379,8 @@ class MongoDatabase:
         """
         inserted = 0
         with map_errors("insert", collection):
-            target, bypasses = self._insert_target(collection), self.bypasses_validator(collection)
+            target = self._insert_target(collection)
+            bypasses = self.bypasses_validator(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 try:
                     documents = map(RawBSONDocument, part.documents())
@@ -404,7 +410,8 @@ class MongoDatabase:
 
         Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist.
         """
-        source, match = self.writable_collection(collection), {"$match": time_field.filter(begin, end)}
+        source = self.writable_collection(collection)
+        match = {"$match": time_field.filter(begin, end)}
         with map_errors("copy", collection):
             self._insert_target(into)
             try:

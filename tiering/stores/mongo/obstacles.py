@@ -52,7 +52,8 @@ def _is_gridfs(server: MongoDatabase, name: str) -> bool:
 
 
 def _index_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
-    name, existing = dataset.hot_collection, server.indexes(dataset.hot_collection)
+    name = dataset.hot_collection
+    existing = server.indexes(dataset.hot_collection)
     missing_names = {index["name"] for index in indexes.find_missing(indexes.dataset_indexes(dataset), existing)}
     for index in existing:
         if index["name"] in missing_names:

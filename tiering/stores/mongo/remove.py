@@ -20,8 +20,10 @@ from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, document_ids, locate_values
 from tiering.stores.bson.keys import has_text
 
-_DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
-_IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
+_DOCUMENTS_MAX = 500
+_BYTES_MAX = 8 << 20
+_IDS_MAX = 1000
+_IDS_BYTES_MAX = 4 << 20
 """Limits per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be almost that long."""
 _TRIES = 5
 _IN_DOUBT_MAX = 50
@@ -78,7 +80,8 @@ class ConditionalRemoval:
         cells = locate_values(batch, [self._time_field])
         if not (cells.kinds[0] == kernels.DATE).all():
             return batch, []
-        times, states = np.empty(len(batch), np.int64), np.empty(len(batch), np.uint8)
+        times = np.empty(len(batch), np.int64)
+        states = np.empty(len(batch), np.uint8)
         kernels.to_timestamp(batch.bytes_view, cells.kinds[0], cells.starts[0], times, states)
         if not (states == kernels.FOUND).all():
             return batch, []
@@ -222,7 +225,8 @@ def id_groups(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
     for key in keys:
         if group and (len(group) == _IDS_MAX or size + len(key) > _IDS_BYTES_MAX):
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(key)
         size += len(key)
     if group:

@@ -15,7 +15,8 @@ from tiering.stores.mongo.indexes import Index
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
 
-_DOCUMENTS_AT_ONCE, _BYTES_AT_ONCE = 10_000, 4 << 20
+_DOCUMENTS_AT_ONCE = 10_000
+_BYTES_AT_ONCE = 4 << 20
 
 
 def list_ttl_indexes(server: MongoDatabase, collection: str) -> list[Index]:
@@ -32,7 +33,8 @@ def count_expired(server: MongoDatabase, collection: str, index: Index, batch: R
 
     The server evaluates them, so that arrays, a partial index's filter and its collation count as they do there.
     """
-    path, partial_filter = next(iter(index["key"])), index.get("partialFilterExpression", {})
+    path = next(iter(index["key"]))
+    partial_filter = index.get("partialFilterExpression", {})
     candidates = _project(batch, [path, "_id", *_filter_paths(partial_filter)])
     count = 0
     with map_errors("check the TTL of", collection):
@@ -68,7 +70,8 @@ def _project(batch: RawBatch, paths: list[str]) -> RawBatch:
     from tiering.stores.bson.batches import RawBatch, locate_values  # listing the indexes needs no numba
 
     names = list(dict.fromkeys(path.partition(".")[0] for path in paths))
-    cells, documents = locate_values(batch, names), []
+    cells = locate_values(batch, names)
+    documents = []
     for row in cells.kinds[0].nonzero()[0].tolist():
         values = {name: cells.element(batch, i, row) for i, name in enumerate(names) if cells.kinds[i, row]}
         body = b"".join(value[:1] + name.encode() + b"\0" + value[1:] for name, value in values.items())

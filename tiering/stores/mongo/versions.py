@@ -15,7 +15,8 @@ from tiering.stores.mongo.remove import Replacement, binary_collation, same_docu
 
 def may_have_any(server: MongoDatabase, collection: str, keys: Sequence[bytes]) -> bool:
     """Rule out many `_id`s with one lookup, if they are ObjectIds, which grow with time."""
-    least, greatest = min(keys), max(keys)
+    least = min(keys)
+    greatest = max(keys)
     if not least[0] == greatest[0] == OBJECT_ID:
         return True
     span = {"$gte": ObjectId(least[1:]), "$lte": ObjectId(greatest[1:])}
@@ -26,7 +27,8 @@ def may_have_any(server: MongoDatabase, collection: str, keys: Sequence[bytes]) 
 def replace_unchanged(server: MongoDatabase, collection: str, key: bytes, old: bytes, new: bytes) -> bool:
     """Replace a document unless it has changed; return whether it was replaced."""
     with map_errors("write", collection):
-        target, query = server.writable_collection(collection), same_document_filter(key, old)
+        target = server.writable_collection(collection)
+        query = same_document_filter(key, old)
         return bool(target.replace_one(query, Replacement(new), collation=binary_collation(key)).matched_count)
 
 

@@ -38,7 +38,8 @@ class _Cache(FunctionCache):
 
     def __init__(self, function: Callable[..., object]) -> None:
         super().__init__(function)  # type: ignore[no-untyped-call]
-        source, locator = function.__code__.co_filename, self._impl.locator
+        source = function.__code__.co_filename
+        locator = self._impl.locator
         directories = [os.path.join(os.path.dirname(source), "__pycache__")]
         if _configured_cache_dir:
             directories.append(os.path.join(_configured_cache_dir, locator.get_suitable_cache_subpath(source)))

@@ -76,7 +76,8 @@ def call_function(typing_context: Any, function: Any, first: Any, second: Any, t
     """Call `int function(void *, void * or long, int)` by address: the signature of `PQgetCopyData` and `poll`."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        i64, i32 = ir.IntType(64), ir.IntType(32)
+        i64 = ir.IntType(64)
+        i32 = ir.IntType(32)
         function_type = ir.FunctionType(i32, [i64, i64, i32]).as_pointer()
         return builder.call(builder.inttoptr(args[0], function_type), [args[1], args[2], builder.trunc(args[3], i32)])
 

@@ -24,11 +24,15 @@ def open_backup_location(
     """
     if settings.backup_dir:
         return BackupDirectory(settings.backup_dir)
-    url, keys = settings.backup_s3_url or "", (settings.backup_s3_access_key, settings.backup_s3_secret_key)
-    has_keys, region = bool(keys[0].get_secret_value()), settings.backup_s3_region
+    url = settings.backup_s3_url or ""
+    keys = (settings.backup_s3_access_key, settings.backup_s3_secret_key)
+    has_keys = bool(keys[0].get_secret_value())
+    region = settings.backup_s3_region
     owner = settings.backup_s3_owner
     if url.rstrip("/") in ("", (settings.s3_url or "").rstrip("/")):
-        url, region, owner = settings.s3_url or "", region or settings.s3_region, owner or settings.s3_owner
+        url = settings.s3_url or ""
+        region = region or settings.s3_region
+        owner = owner or settings.s3_owner
         keys = keys if has_keys else (settings.s3_access_key, settings.s3_secret_key)
     elif not has_keys and not is_aws(url):
         hint = "Set TIERING_BACKUP_S3_ACCESS_KEY and TIERING_BACKUP_S3_SECRET_KEY; the lake's keys are not sent there."

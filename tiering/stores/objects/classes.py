@@ -174,7 +174,8 @@ class ClassedBucket(VersionedBucket):
             **address, **tagging, **self._acl_parameters(key), **_preserved_attributes(head, storage_class)
         )["UploadId"]
         try:
-            parts, size = [], head["ContentLength"]
+            parts = []
+            size = head["ContentLength"]
             for number, begin in enumerate(range(0, size, _COPY_PART_BYTES), start=1):
                 end = min(begin + _COPY_PART_BYTES, size) - 1
                 response = self._client.upload_part_copy(

@@ -200,13 +200,15 @@ class S3Bucket:
 
     def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:
         """Name the lifecycle rules that delete current, untagged objects under these prefixes, if they can be read."""
-        rules, names = [], []
+        rules = []
+        names = []
         with contextlib.suppress(PermanentError), map_errors("inspect bucket", self.bucket):
             rules = self._client.get_bucket_lifecycle_configuration(Bucket=self.bucket).get("Rules", [])
         paths = [split_location(self.bucket)[1] + prefix for prefix in prefixes]
         for rule in rules:
             scope = rule.get("Filter", {}).get("And") or rule.get("Filter") or rule
-            expiration, rule_path = rule.get("Expiration", {}), scope.get("Prefix", "")
+            expiration = rule.get("Expiration", {})
+            rule_path = scope.get("Prefix", "")
             deletes = rule.get("Status") == "Enabled" and (expiration.get("Days") or expiration.get("Date"))
             overlaps = any(path.startswith(rule_path) or rule_path.startswith(path) for path in paths)
             if deletes and overlaps and not (scope.get("Tag") or scope.get("Tags")):
@@ -252,7 +254,8 @@ class S3Bucket:
 
     def _verified_md5(self, key: str, file: IO[bytes], sha256: str) -> str:
         """Return a file's Content-MD5, and check its SHA-256, since the store will not."""
-        md5, digest = hashlib.md5(usedforsecurity=False), hashlib.sha256()
+        md5 = hashlib.md5(usedforsecurity=False)
+        digest = hashlib.sha256()
         while block := file.read(1 << 20):
             md5.update(block)
             digest.update(block)

@@ -77,7 +77,8 @@ class BackupDirectory(ObjectStore):
     def put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, *, locked_until: datetime | None = None
     ) -> None:
-        target, incoming = self._path(key), self.root / INCOMING / uuid.uuid4().hex
+        target = self._path(key)
+        incoming = self.root / INCOMING / uuid.uuid4().hex
         if locked_until:
             hint = "Use a bucket with Object Lock."
             raise errors.PermanentError("lock", str(target), "a directory cannot lock a file", hint)

@@ -126,7 +126,8 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
 
 def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError], str]:
     response = exc.response.get("Error", {})
-    code, message = str(response.get("Code", "")), str(response.get("Message", ""))
+    code = str(response.get("Code", ""))
+    message = str(response.get("Message", ""))
     status = int(exc.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     cause = f"{status} {code}: {message}"
     if details := response.get("Details"):  # Google Cloud Storage has the reason here

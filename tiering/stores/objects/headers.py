@@ -20,7 +20,8 @@ def reject_truncated_headers(client: Any) -> None:
 
 class _CompleteLines:
     def __init__(self, source: IO[bytes]) -> None:
-        self._source, self.close = source, source.close
+        self._source = source
+        self.close = source.close
 
     def readline(self, limit: int = -1) -> bytes:
         line = self._source.readline(limit)
@@ -34,7 +35,8 @@ class _Response(HTTPResponse):
 
     @override
     def begin(self) -> None:
-        source, self.fp = self.fp, _CompleteLines(self.fp)
+        source = self.fp
+        self.fp = _CompleteLines(self.fp)
         try:
             super().begin()
         finally:

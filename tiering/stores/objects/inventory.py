@@ -54,7 +54,8 @@ def pair_listings(source: Iterable[ObjectStat], target: Iterable[ObjectStat]) ->
     unmatched: tuple[dict[str, ObjectStat], dict[str, ObjectStat]] = {}, {}
     while heads[0] or heads[1]:
         index = int(heads[0] is None or (heads[1] is not None and _sort_key(heads[1]) < _sort_key(heads[0])))
-        stat, heads[index] = heads[index], next(sides[index], None)
+        stat = heads[index]
+        heads[index] = next(sides[index], None)
         assert stat is not None
         if match := unmatched[1 - index].pop(stat.key, None):
             yield (match, stat) if index else (stat, match)

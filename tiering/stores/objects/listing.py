@@ -78,11 +78,9 @@ def _parse_listing_xml(body: bytes) -> tuple[list[dict[str, str]], dict[str, str
             fields = page_fields
 
     parser = expat.ParserCreate()
-    parser.StartElementHandler, parser.CharacterDataHandler, parser.EndElementHandler = (
-        start_element,
-        texts.append,
-        end_element,
-    )
+    parser.StartElementHandler = start_element
+    parser.CharacterDataHandler = texts.append
+    parser.EndElementHandler = end_element
     parser.buffer_text = True
     parser.Parse(body, True)
     return entries, page_fields

@@ -26,7 +26,8 @@ def _add_prefix(params: dict[str, Any], model: Any, context: dict[str, Any], **_
     name, prefix = split_location(params.get("Bucket", ""))
     if not prefix:
         return
-    params["Bucket"], context[_PREFIX] = name, prefix
+    params["Bucket"] = name
+    context[_PREFIX] = prefix
     if "Key" in params:
         params["Key"] = prefix + params["Key"]
     elif "Prefix" in model.input_shape.members:

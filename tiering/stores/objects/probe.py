@@ -38,7 +38,8 @@ def probe_bucket(bucket: S3Objects, engine_read: EngineRead | None = None) -> No
         Unsupported: a capability is missing; the cause names it.
         TieringError: the store is unreachable, or denies a request.
     """
-    bucket, key = replace(bucket, guard=None), _PREFIX + secrets.token_hex(8)
+    bucket = replace(bucket, guard=None)
+    key = _PREFIX + secrets.token_hex(8)
     cutoff = datetime.now(UTC) - _ABANDONED_AFTER
     with _capability(bucket, "listings"):  # first, so that credentials that cannot delete pile nothing up
         bucket.delete([stat.key for stat in bucket.list(_PREFIX) if stat.modified_at < cutoff])

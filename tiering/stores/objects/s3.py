@@ -259,7 +259,8 @@ class S3Objects(ClassedBucket):
 
     def _fetch(self, key: str, file: IO[bytes], version_id: str = "", *, must_match: bool = True) -> tuple[Any, str]:
         """Download an object to `file`; return the server's response and the hash of the bytes read."""
-        digest, bytes_read = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        bytes_read = 0
         for attempt in itertools.count(1):
             try:
                 with self._map_read_errors("fetch", key):
@@ -354,7 +355,8 @@ class S3Objects(ClassedBucket):
     def _send_parts(self, upload: dict[str, str], file: IO[bytes], size: int) -> tuple[_Parts, str, int]:
         """Upload the parts with bounded read-ahead; return them with the hash and size of the bytes read."""
         part_bytes = max(PART_BYTES, -(-size // _PART_COUNT_MAX))
-        digest, bytes_read = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        bytes_read = 0
         parts: _Parts = []
         pending: set[Future[dict[str, Any]]] = set()
         with ThreadPoolExecutor(_PARTS_AT_ONCE, "s3-part") as senders:
@@ -402,7 +404,9 @@ class _RangedReader(io.RawIOBase):
 
     def __init__(self, objects: S3Objects, key: str, size: int) -> None:
         super().__init__()
-        self._objects, self._key, self._size = objects, key, size
+        self._objects = objects
+        self._key = key
+        self._size = size
         self._position = 0
 
     def readable(self) -> bool:

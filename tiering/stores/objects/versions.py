@@ -226,7 +226,8 @@ class VersionedBucket(S3Bucket, ObjectStore):
     def _refusal_error(self, operation: str, key: str, version_id: str) -> ObjectLocked | AccessDenied:
         """Distinguish a lock from missing permissions; the server returns AccessDenied for both."""
         head = self._head_with_lock(key, version_id)
-        until, subject = lock_expiry(head), self.location(key)
+        until = lock_expiry(head)
+        subject = self.location(key)
         if until is None:
             return AccessDenied(operation, subject, "access denied", "Check the permissions of TIERING_S3_ACCESS_KEY.")
         if head.get("ObjectLockLegalHoldStatus") == "ON":
@@ -246,7 +247,8 @@ def lock_expiry(head: Any) -> datetime | None:
 
 def _parse_version(entry: Any, is_marker: bool) -> ObjectVersion:
     size = 0 if is_marker else entry["Size"]
-    is_latest, modified_at = bool(entry.get("IsLatest")), entry["LastModified"]
+    is_latest = bool(entry.get("IsLatest"))
+    modified_at = entry["LastModified"]
     etag = entry.get("ETag", "").strip('"')
     return ObjectVersion(entry["Key"], entry["VersionId"], size, is_latest, is_marker, modified_at, etag)
 

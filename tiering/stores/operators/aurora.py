@@ -35,14 +35,17 @@ class Aurora(PostgresOperator):
     streams_log = False
 
     def __init__(self, name: OperatorName) -> None:
-        self._name, self._ours = name, f"{name.name}-tiering-"
-        self._rds, self._cloudwatch = AwsService("rds", name), AwsService("cloudwatch", name)
+        self._name = name
+        self._ours = f"{name.name}-tiering-"
+        self._rds = AwsService("rds", name)
+        self._cloudwatch = AwsService("cloudwatch", name)
 
     def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         """Return why the cluster cannot be promoted, or could not be fenced afterwards."""
         try:
             self._own_parameter_group()
-            database, version = self._global_database(), self._describe_cluster()["EngineVersion"]
+            database = self._global_database()
+            version = self._describe_cluster()["EngineVersion"]
         except errors.TieringError as exc:
             return f"Aurora: {exc.cause}"
         if _writer_arn(database) == self._name.text:

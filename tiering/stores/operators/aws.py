@@ -21,7 +21,8 @@ from tiering.stores.objects.errors import translate_error
 
 log = logging.getLogger(__name__)
 
-POLL_SECONDS, STALL_SECONDS = 2.0, 600.0
+POLL_SECONDS = 2.0
+STALL_SECONDS = 600.0
 _CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 2})
 _HINT = "docs/reference/operators.md lists the required settings and permissions."
 _BUSY_CODES = re.compile(r"Invalid(?!VPC)\w+State(Fault)?")
@@ -41,7 +42,8 @@ class AwsService:
     """The client of one service for one resource."""
 
     def __init__(self, service: str, name: OperatorName) -> None:
-        self._service, self._name = service, name
+        self._service = service
+        self._name = name
         self._clients: dict[str, Any] = {}
 
     def call(self, operation: str, **parameters: Any) -> Any:
@@ -82,10 +84,12 @@ class AwsService:
 
     def wait(self, pending_reason: Callable[[], str], seconds: float = STALL_SECONDS) -> None:
         """Poll until `pending_reason` returns no reason. Raises StoreUnavailable if the reason stops changing."""
-        last_reason, changed_at = "", time.monotonic()
+        last_reason = ""
+        changed_at = time.monotonic()
         while reason := pending_reason():
             if reason != last_reason:
-                last_reason, changed_at = reason, time.monotonic()
+                last_reason = reason
+                changed_at = time.monotonic()
                 record_store_call()
             elif time.monotonic() - changed_at > seconds:
                 raise errors.StoreUnavailable("wait for", self._name.text, reason, "Run this again to resume.")
@@ -101,7 +105,8 @@ class AwsService:
 def denial_reason(name: OperatorName, action: str, resource: str) -> str:
     """Ask IAM's policy simulator about an action, since RDS has no dry run. Empty unless it is clearly denied."""
     try:
-        iam, caller = AwsService("iam", name), AwsService("sts", name).call("get_caller_identity")["Arn"]
+        iam = AwsService("iam", name)
+        caller = AwsService("sts", name).call("get_caller_identity")["Arn"]
         if ":assumed-role/" in caller:
             caller = iam.call("get_role", RoleName=caller.split("/")[1])["Role"]["Arn"]
         request = {"PolicySourceArn": caller, "ActionNames": [action], "ResourceArns": [resource]}

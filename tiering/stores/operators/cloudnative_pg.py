@@ -18,7 +18,8 @@ from tiering.stores.operators.port import PostgresOperator, not_promoted_on
 
 KIND = "postgresql.cnpg.io/v1/clusters"
 HEALTHY = "Cluster in healthy state"
-_READ_ONLY, _FENCE_VALUE = "default_transaction_read_only", "yes"
+_READ_ONLY = "default_transaction_read_only"
+_FENCE_VALUE = "yes"
 
 
 class CloudNativePg(PostgresOperator):
@@ -27,7 +28,8 @@ class CloudNativePg(PostgresOperator):
     streams_log = restarts = may_scale_in = True
 
     def __init__(self, name: OperatorName) -> None:
-        self._name, self._cluster = name, CustomResource(name, KIND)
+        self._name = name
+        self._cluster = CustomResource(name, KIND)
 
     @override
     def promotion_obstacle(self, *, is_planned: bool = False) -> str:
@@ -78,7 +80,8 @@ class CloudNativePg(PostgresOperator):
     @override
     def busy_reason(self) -> str:
         cluster = self._cluster.read()
-        status, desired_count = cluster.get("status", {}), cluster["spec"]["instances"]
+        status = cluster.get("status", {})
+        desired_count = cluster["spec"]["instances"]
         if (ready_count := status.get("readyInstances", 0)) != desired_count:
             return f"{ready_count} of {desired_count} instances are ready"
         return "" if status.get("phase") == HEALTHY else f"CloudNativePG reports: {status.get('phase')}"

@@ -26,7 +26,8 @@ class ElastiCache(Resizer, Promoter):
     streams_log = False
 
     def __init__(self, name: OperatorName) -> None:
-        self._name, self._service = name, AwsService("elasticache", name)
+        self._name = name
+        self._service = AwsService("elasticache", name)
 
     def is_secondary(self) -> bool:
         """Return whether it is a secondary of a Global Datastore. Its nodes still report themselves as masters."""

@@ -31,7 +31,8 @@ class CustomResource:
 
     def __init__(self, name: OperatorName, kind: str) -> None:
         group, version, plural = kind.split("/")
-        self._name, self._path = name, (group, version, name.place, plural, name.name)
+        self._name = name
+        self._path = (group, version, name.place, plural, name.name)
         self._login = client.Configuration()
         self._login.retries = 0
         try:
@@ -54,11 +55,13 @@ class CustomResource:
 
     def measure_pods(self, labels: str, cpus: str | int) -> dict[str, float]:
         """Return the CPU usage of each pod with these labels, as a fraction of `cpus`."""
-        request, path = client.CustomObjectsApi.list_namespaced_custom_object, ("metrics.k8s.io", "v1beta1")
+        request = client.CustomObjectsApi.list_namespaced_custom_object
+        path = ("metrics.k8s.io", "v1beta1")
         try:
             pods = self._call("measure", request, *path, self._name.place, "pods", label_selector=labels)["items"]
         except errors.NotFound:
-            cause, hint = "its cluster has no pod metrics", "Install metrics-server."
+            cause = "its cluster has no pod metrics"
+            hint = "Install metrics-server."
             raise errors.Unsupported("measure", self._name.text, cause, hint) from None
         return {
             pod["metadata"]["name"]: float(

@@ -16,7 +16,8 @@ from tiering.stores.operators.kubernetes import CustomResource
 from tiering.stores.operators.port import Resizer
 
 KIND = "redis.redis.opstreelabs.in/v1beta2/redisclusters"
-_MASTERS, _REPLICAS = "redisLeader", "redisFollower"
+_MASTERS = "redisLeader"
+_REPLICAS = "redisFollower"
 
 
 class OpstreeRedis(Resizer):
@@ -32,7 +33,8 @@ class OpstreeRedis(Resizer):
     @override
     def busy_reason(self) -> str:
         cluster = self._cluster.read()
-        status, desired_pods = cluster.get("status", {}), _count_pods(cluster["spec"], _MASTERS)
+        status = cluster.get("status", {})
+        desired_pods = _count_pods(cluster["spec"], _MASTERS)
         if (ready_count := status.get("readyLeaderReplicas", 0)) != desired_pods:
             return f"{ready_count} of {desired_pods} masters are ready"
         return "" if status.get("state") == "Ready" else f"its operator reports: {status.get('reason')}"

@@ -25,7 +25,8 @@ class Patroni(Promoter):
     streams_log = True
 
     def __init__(self, url: SecretStr, name: str) -> None:
-        self._url, self._name = url, f"Patroni of {name}"
+        self._url = url
+        self._name = f"Patroni of {name}"
 
     @override
     def promotion_obstacle(self, *, is_planned: bool = False) -> str:

@@ -31,7 +31,8 @@ from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
 
-WRITE_SECONDS, DELETE_SECONDS = 10.0, 1.0
+WRITE_SECONDS = 10.0
+DELETE_SECONDS = 1.0
 """How long one check serves further writes and deletions. A take-over stops a running process within this time."""
 
 _ATTEMPTS = 5
@@ -59,7 +60,9 @@ class Ownership:
     """The claims of an installation's ledger and stores. Thread-safe; creating one makes no network call."""
 
     def __init__(self, warm: Postgres, hot: Postgres, holders: Mapping[str, ClaimHolder]) -> None:
-        self.warm, self.hot, self.holders = warm, hot, holders
+        self.warm = warm
+        self.hot = hot
+        self.holders = holders
         self.accepts_new_lake = False
         """An empty lake in a new place is about to be restored, so it is no sign of a wrong folder or setting."""
         self._installation_id = ""
@@ -167,7 +170,8 @@ class Ownership:
         self, operation: str, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]
     ) -> bool:
         """Bring the ledger, the lake and the named stores up to date. Return False if another process changed one."""
-        facts, claim = survey.ledger, survey.claim
+        facts = survey.ledger
+        claim = survey.claim
         if claim is None:
             if not facts.may_record or all(store.name != LAKE for store in survey.stores):
                 return True  # the lake may have the ID that this ledger had before it was restored
@@ -216,7 +220,9 @@ class WriteGuard:
     """Runs a check before the writes to one store, unless it has just passed. Thread-safe."""
 
     def __init__(self, check: Callable[[], object]) -> None:
-        self._check, self._passed_at, self._lock = check, -math.inf, threading.Lock()
+        self._check = check
+        self._passed_at = -math.inf
+        self._lock = threading.Lock()
 
     def __call__(self, is_deletion: bool) -> None:
         """Raise NotOwner unless the write may go ahead."""
@@ -234,12 +240,14 @@ class _StoreCheck:
     """
 
     def __init__(self, ownership: Ownership, name: str) -> None:
-        self._ownership, self._name = ownership, name
+        self._ownership = ownership
+        self._name = name
         self._passed_token: str | None = None
 
     def __call__(self) -> OwnerClaim | None:
         """Return the claim in force; NotOwner if it is not this database's."""
-        ownership, name = self._ownership, self._name
+        ownership = self._ownership
+        name = self._name
         if name not in ownership.holders:  # the write fails by itself
             return None
         claim = ownership.holders[name].read(is_needed=True).claim
@@ -272,7 +280,8 @@ def open_ownership(settings: Settings) -> Iterator[Ownership]:
 
 def _create_ownership(settings: Settings, exit_stack: ExitStack) -> Ownership:
     """MongoDB is rarely needed here, so it is opened for each request, and closed with `exit_stack`."""
-    warm, hot = Postgres(settings.warm_pg_url, "warm PostgreSQL"), Postgres(settings.hot_pg_url, "hot PostgreSQL")
+    warm = Postgres(settings.warm_pg_url, "warm PostgreSQL")
+    hot = Postgres(settings.hot_pg_url, "hot PostgreSQL")
     return Ownership(warm, hot, open_claim_holders(settings, lambda: open_documents(settings, exit_stack)))
 
 

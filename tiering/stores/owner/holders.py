@@ -29,7 +29,8 @@ from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WAR
 if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
-COLLECTION, DOCUMENT_ID = "tiering_marks", "owner"
+COLLECTION = "tiering_marks"
+DOCUMENT_ID = "owner"
 
 WAIT_SECONDS = 5
 """How long to wait for a store that the caller can do without."""
@@ -85,7 +86,8 @@ class BucketClaims:
             entries = [(int(match[1]), stat) for stat in objects.list(PREFIX) if (match := _KEY.fullmatch(stat.key))]
         except errors.NotFound:
             return StoreFacts(self.name, self.location, exists=False)
-        number, claim = 0, None
+        number = 0
+        claim = None
         if entries:
             number, stat = entries[-1]
             if (claim := self._parsed.get((stat.key, stat.etag))) is None:
@@ -99,7 +101,8 @@ class BucketClaims:
 
     def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
         """Create the next object. Of concurrent writers, one succeeds."""
-        data, key = claim.to_json().encode(), f"{PREFIX}{max(claim.epoch, facts.number + 1):010d}.json"
+        data = claim.to_json().encode()
+        key = f"{PREFIX}{max(claim.epoch, facts.number + 1):010d}.json"
         try:
             with _lock_claims(self.objects):
                 self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())

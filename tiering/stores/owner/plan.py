@@ -12,8 +12,11 @@ from tiering import errors
 PREFIX = "_owner/"
 """Of the claims in a bucket. They are written once, and never deleted."""
 
-LAKE, FILES, VAULT = "lake", "files bucket", "backup location"
-HOT_MONGO, WARM_MONGO = "hot MongoDB", "warm MongoDB"
+LAKE = "lake"
+FILES = "files bucket"
+VAULT = "backup location"
+HOT_MONGO = "hot MongoDB"
+WARM_MONGO = "warm MongoDB"
 """The lake and MongoDB have the same names among the high-water marks."""
 
 SETTINGS = {
@@ -205,7 +208,8 @@ class OwnerRefusal:
 
 def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
     """Return the ledger's claim, or a newer one that this database has made but not recorded."""
-    own_claim, database = ledger.claim, ledger.database
+    own_claim = ledger.claim
+    database = ledger.database
     for claim in sorted((store.claim for store in stores if store.claim), key=lambda claim: claim.epoch):
         if ledger.claim:  # a take-over was interrupted
             is_newer = claim.installation_id == ledger.claim.installation_id and claim.epoch > ledger.claim.epoch

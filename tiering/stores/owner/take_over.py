@@ -107,7 +107,8 @@ def take_over_for_rebuild(ownership: Ownership) -> None:
 def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
     """Return whether no database that the claims name can be in use: not on this server, nor on one that answers."""
     claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
-    epoch, this_database = max((claim.epoch for claim in claims), default=0), survey.ledger.database
+    epoch = max((claim.epoch for claim in claims), default=0)
+    this_database = survey.ledger.database
     for owner in {claim.database for claim in claims if claim.epoch == epoch}:
         if set(owner.addresses).isdisjoint(this_database.addresses):
             if any(map(ledger.is_listening, owner.addresses)):

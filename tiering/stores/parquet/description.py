@@ -47,7 +47,8 @@ def read_footer(file: IO[bytes]) -> tuple[LakeFileDescription | None, int]:
     """
     try:
         with open_parquet(file) as parquet:
-            text, row_count = (parquet.metadata.metadata or {}).get(KEY.encode()), parquet.metadata.num_rows
+            text = (parquet.metadata.metadata or {}).get(KEY.encode())
+            row_count = parquet.metadata.num_rows
         file.seek(0)
         if text is None:
             return None, row_count

@@ -35,7 +35,8 @@ from tiering.stores.progress import Progress
 
 ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
-_WIDE_ROW_BYTES, _WIDE_GROUP_BYTES = 512, 2 << 20
+_WIDE_ROW_BYTES = 512
+_WIDE_GROUP_BYTES = 2 << 20
 """Row groups of wide rows (whole documents) are smaller: a group is in memory several times while it is written."""
 _WIDE_GROUPS = 2_048
 """Beyond this many, the groups of wide rows grow instead, because the footer is in memory too."""
@@ -242,14 +243,16 @@ def _row_groups(rows: SortedRows, schema: pa.Schema, rows_max: int, bytes_max: i
         sizes = np.zeros(len(table), np.int64) if always_fits else np.concatenate((sizes, rows.row_sizes(part)))
         *full_groups, last_group = split_by_size(sizes, bytes_max, rows_max)
         yield from (build_group(table[group]) for group in full_groups)
-        pending, sizes = [table[last_group]], sizes[last_group]
+        pending = [table[last_group]]
+        sizes = sizes[last_group]
         del table, part
     yield from map(build_group, pending)
 
 
 def _find_unique_texts(groups: Iterator[pa.Table]) -> tuple[set[str], Iterator[pa.Table]]:
     """Name the columns of free text that never repeats in the first rows, and return all groups again."""
-    first_group, names = next(groups), set()
+    first_group = next(groups)
+    names = set()
     for field in first_group.schema:
         if field.type == pa.string():
             sample = first_group[field.name][:_SAMPLE_ROWS].drop_null()
@@ -261,7 +264,8 @@ def _find_unique_texts(groups: Iterator[pa.Table]) -> tuple[set[str], Iterator[p
 
 def _adapt_to_long_values(options: Mapping[str, Any], rows: SortedRows) -> dict[str, Any]:
     """Turn off statistics and dictionaries for the columns with long values, and keep huge pages readable."""
-    adapted, longest = dict(options), rows.longest_values
+    adapted = dict(options)
+    longest = rows.longest_values
     unbounded = {name for name, size in longest.items() if size > _STATISTICS_BYTES_MAX} - {*rows.sort, EXACT_COLUMN}
     adapted["write_statistics"] = [name for name in options["write_statistics"] if name not in unbounded]
     adapted["use_dictionary"] = [name for name in options["use_dictionary"] if longest[name] <= _DICTIONARY_BYTES_MAX]
@@ -330,7 +334,8 @@ def _read_file(
     file: BinaryIO, columns: Sequence[Column], subject: str, keeps_plain_text: bool
 ) -> Iterator[pa.RecordBatch]:
     with open_parquet(file) as parquet:
-        metadata, stored_names = parquet.metadata, _match_columns(parquet.schema_arrow, columns, subject)
+        metadata = parquet.metadata
+        stored_names = _match_columns(parquet.schema_arrow, columns, subject)
     check_pages(file, metadata, subject)
     text = [stored_names[c.name] for c in columns if c.kind in _DICTIONARY]
     if keeps_plain_text and metadata.num_row_groups:

@@ -18,7 +18,9 @@ import pyarrow as pa
 
 from tiering.stores.arrow.pages import Page, iter_pages
 
-_PLAIN, _DELTA_LENGTH_BYTE_ARRAY, _RLE_DICTIONARY = 0, 6, 8
+_PLAIN = 0
+_DELTA_LENGTH_BYTE_ARRAY = 6
+_RLE_DICTIONARY = 8
 _CHUNK_BYTES = 1 << 20
 
 
@@ -95,7 +97,9 @@ class _StoredPage(io.RawIOBase):
     """A page's compressed bytes, with a position of their own."""
 
     def __init__(self, file: IO[bytes], page: Page) -> None:
-        self._file, self._position, self._end = file, page.offset, page.offset + page.stored_bytes
+        self._file = file
+        self._position = page.offset
+        self._end = page.offset + page.stored_bytes
 
     def readable(self) -> bool:
         return True

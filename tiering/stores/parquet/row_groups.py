@@ -69,7 +69,8 @@ def _gather_rows(rows: Iterator[tuple[bytes | None, ...]]) -> Iterator[list[tupl
         size = sum(len(value) for value in row if value)
         if pending and pending_bytes + size > BATCH_BYTES:
             yield pending
-            pending, pending_bytes = [], 0
+            pending = []
+            pending_bytes = 0
         pending.append(row)
         pending_bytes += size
     if pending:

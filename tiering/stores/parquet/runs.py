@@ -73,7 +73,10 @@ class FixedRuns:
     def __init__(
         self, schema: pa.Schema, sort: Sequence[str], words: dict[str, ColumnDictionary], scratch: Path | None
     ) -> None:
-        self.schema, self.sort, self.words, self._scratch = schema, tuple(sort), words, scratch
+        self.schema = schema
+        self.sort = tuple(sort)
+        self.words = words
+        self._scratch = scratch
         self.counts = {name: np.zeros(WORDS_MAX + 1, np.int64) for name in words}
         self._kinds = [np.dtype(np.int16 if f.name in words else f"i{_value_width(f)}") for f in schema]
         self._columns = [np.empty(RUN_ROWS, kind) for kind in self._kinds]
@@ -122,7 +125,8 @@ class FixedRuns:
 
     def _append_column(self, i: int, array: pa.Array, mappings: dict[str, Any]) -> None:
         """Append a slice of one column to the current run."""
-        name, count = self.schema.names[i], len(array)
+        name = self.schema.names[i]
+        count = len(array)
         is_empty = array.null_count == count
         validity = validity_mask(array).view(np.uint8) if array.null_count else _ALL_PRESENT
         target = self._columns[i][self._used : self._used + count]
@@ -148,7 +152,8 @@ class FixedRuns:
         name = self.sort[0]
         codes = self._columns[self.schema.names.index(name)][: self._used]
         ranks = _word_ranks(self.words[name])
-        order, ends = np.empty(self._used, np.uint32), np.empty(ranks.size, np.int32)
+        order = np.empty(self._used, np.uint32)
+        ends = np.empty(ranks.size, np.int32)
         order_by_word(codes, ranks, order, ends)
         places = np.flatnonzero(np.diff(ends, prepend=np.int32(0)))
         by_place = np.argsort(ranks)
@@ -172,7 +177,8 @@ class FixedRuns:
         """Yield all rows in order, in tables of at least `rows` rows that never split a word. Call once, at the end."""
         if self._used:
             self._close_run()
-        self._columns, self._present = [], []
+        self._columns = []
+        self._present = []
         name = self.sort[0]
         ranks = {text: _word_ranks(words) for text, words in self.words.items()}
         for run in self._runs:
@@ -186,14 +192,16 @@ class FixedRuns:
             pending_rows += count
             if pending_rows >= rows or (place == counts.size and pending_rows):
                 yield self._read_sorted_range(first, place, pending_rows, ranks)
-                first, pending_rows = place, 0
+                first = place
+                pending_rows = 0
         self._close()
 
     def drain(self) -> Iterator[pa.RecordBatch]:
         """Yield all rows unsorted, one run at a time. The object is unusable afterwards."""
         if self._used:
             self._close_run()
-        self._columns, self._present = [], []
+        self._columns = []
+        self._present = []
         for run in self._runs:
             count = int(run.ends[-1])
             ranges = [(run, 0, count)]

@@ -20,7 +20,8 @@ def read_bounds(file: IO[bytes], column: str) -> tuple[Bounds, ...]:
     """Return a column's bounds in each row group. Reads only the footer. Raises CorruptCopy."""
     try:
         with open_parquet(file) as parquet:
-            index, groups = parquet.schema.names.index(column), range(parquet.num_row_groups)
+            index = parquet.schema.names.index(column)
+            groups = range(parquet.num_row_groups)
             statistics = [parquet.metadata.row_group(group).column(index).statistics for group in groups]
             return tuple(
                 (stats.min, stats.max) if stats is not None and stats.has_min_max else None for stats in statistics

@@ -55,10 +55,13 @@ class SortedRows:
     def __init__(
         self, schema: pa.Schema, sort: Sequence[str], scratch: Path | None = None, run_bytes: int = _RUN_BYTES
     ) -> None:
-        self.schema, self.sort, self._scratch = schema, tuple(sort), scratch
+        self.schema = schema
+        self.sort = tuple(sort)
+        self._scratch = scratch
         self.words = {f.name: ColumnDictionary() for f in schema if f.type == pa.string()}
         self.row_count = 0
-        self._run_bytes, self._block_bytes = run_bytes, run_bytes // _RUNS_PER_MERGE
+        self._run_bytes = run_bytes
+        self._block_bytes = run_bytes // _RUNS_PER_MERGE
         self._text_bytes = 0
         self._longest = {f.name: 0 for f in schema if is_variable_length(f.type)}
         self._fixed_bytes = (len(schema) - len(self._longest)) * FIXED_BYTES

@@ -45,9 +45,9 @@ def initial_values(connection: Connection, dataset: Dataset, numbers: Collection
     A column is omitted if the rows got different values (a volatile default, an identity or a generated column), or if
     a rewrite has removed the evidence.
     """
-    parent, late_table = (
-        partitions.regclass(partitions.hot_parent(dataset)),
-        partitions.regclass(dataset.table if dataset.parent else partitions.late_partition(connection, dataset)),
+    parent = partitions.regclass(partitions.hot_parent(dataset))
+    late_table = partitions.regclass(
+        dataset.table if dataset.parent else partitions.late_partition(connection, dataset)
     )
     rows = fetch(connection, _EVIDENCE, {"parent": parent, "late": late_table, "numbers": list(numbers)})
     values: dict[int, str | None] = {}

@@ -141,7 +141,8 @@ class RowConverter:
                              preview (key, name, before, after)
                ORDER BY before COLLATE "C" IS NOT DISTINCT FROM after, key LIMIT {}"""
         )
-        live_by_id, values = {column.field_id: column for column in live}, []
+        live_by_id = {column.field_id: column for column in live}
+        values = []
         for column in self.targets:
             statement = template.format(
                 column_list(dataset.table_key or dataset.key),
@@ -180,7 +181,8 @@ class RowConverter:
 
     def _inputs(self, text_ids: Collection[int]) -> sql.Composed:
         """Return the select list that expressions see. As in USING, a retyped column's name means its old value."""
-        by_id, select_list = {column.field_id: column for column in self.columns}, []
+        by_id = {column.field_id: column for column in self.columns}
+        select_list = []
         for column in self.columns:
             source = by_id[self.conversion.retyped.get(column.field_id, column.field_id)]
             value: sql.Composable = sql.Identifier(source.name)

@@ -33,7 +33,8 @@ _INFINITIES: dict[date, str] = {
 }  # fmt: skip
 """Python's extreme dates represent infinity, as in asyncpg."""
 
-_FIRST, _LAST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+_FIRST = datetime.min.replace(tzinfo=UTC)
+_LAST = datetime.max.replace(tzinfo=UTC)
 
 _PLAIN = frozenset({
     int, float, Decimal, time, UUID, IPv4Address, IPv6Address, IPv4Interface, IPv6Interface, IPv4Network, IPv6Network,
@@ -116,7 +117,8 @@ def _unescape_cell(text: str | None) -> str | None:
 
 def _encode_column(values: Sequence[Any], pg_type: str) -> Iterable[str]:
     """Encode a column, in bulk if all its values have one simple type."""
-    kinds, family = set(map(type, values)), _type_family(pg_type)
+    kinds = set(map(type, values))
+    family = _type_family(pg_type)
     if type(None) in kinds:
         texts = iter(_encode_column([value for value in values if value is not None], pg_type))
         return [_NULL if value is None else next(texts) for value in values]

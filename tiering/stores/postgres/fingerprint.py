@@ -173,7 +173,8 @@ def parse_fingerprint(
 ) -> Fingerprint:
     """Parse the row that `fingerprint_query` returns for the same arguments."""
     cells = iter(row)
-    row_count, key_sum = int(next(cells)), int(next(cells) or 0)
+    row_count = int(next(cells))
+    key_sum = int(next(cells) or 0)
     prints = {}
     for column in (c for c in columns if c.name not in key):
         prints[column.name] = int(next(cells)), int(next(cells) or 0)
@@ -245,18 +246,18 @@ def fingerprint_batches(
     is_key = np.array([c.name in key for c in columns], np.bool_)
 
     def hash_part(rows: pa.RecordBatch) -> tuple[int, Any, Any]:
-        part, counts, sums = (
-            ColumnMatrix(rows, columns),
-            np.zeros(len(columns), np.int64),
-            np.zeros(len(columns), np.uint64),
-        )
+        part = ColumnMatrix(rows, columns)
+        counts = np.zeros(len(columns), np.int64)
+        sums = np.zeros(len(columns), np.uint64)
         hash_kernels.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
         return part.row_count, counts, sums
 
     row_count, counts, sums = 0, np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
     parts = (batch.slice(begin, _HASH_ROWS) for batch in batches for begin in range(0, batch.num_rows, _HASH_ROWS))
     for more_rows, more_counts, more_sums in map_in_background(hash_part, parts, lanes=2):
-        row_count, counts, sums = row_count + more_rows, counts + more_counts, sums + more_sums
+        row_count = row_count + more_rows
+        counts = counts + more_counts
+        sums = sums + more_sums
     prints = tuple(_column_print(c.name, int(counts[i]), int(sums[i])) for i, c in enumerate(columns))
     return Fingerprint(row_count, prints, version)
 

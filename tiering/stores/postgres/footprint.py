@@ -35,7 +35,8 @@ def default_partition_problems(connection: Connection, table: str) -> Iterator[t
                          WHERE NOT pubviaroot AND c.oid = to_regclass(%(table)s)"""
     if partitions.default_partition(connection, table):
         return
-    quoted, default = partitions.regclass(table), partitions.regclass(f"{table}_default")
+    quoted = partitions.regclass(table)
+    default = partitions.regclass(f"{table}_default")
     for (name,) in fetch(connection, statement, {"table": quoted}):
         yield (
             f"{table} needs a default partition, which would stop a subscriber of the publication {name} that lacks it",

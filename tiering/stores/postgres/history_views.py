@@ -40,7 +40,8 @@ def list_views(connection: Connection, dataset: str = "") -> list[str]:
 
 def create_view(connection: Connection, dataset: Dataset, rows: sql.Composable, *, is_barrier: bool) -> None:
     """Create or replace a history view, and its schema. Raises SchemaMismatch if either name is not ours."""
-    schema, name = dataset.history_schema, view_name(dataset)
+    schema = dataset.history_schema
+    name = view_name(dataset)
     hint = f"Give the dataset {dataset.root.name} another `history_schema` in the policy file."
     listing = "SELECT obj_description(oid, 'pg_namespace') FROM pg_namespace WHERE nspname = %s"
     if (comment := fetch_one(connection, listing, (schema,))) is None:

@@ -94,7 +94,8 @@ def _row_time_sql(dataset: Dataset, kind: Kind, row: str) -> sql.Composable:
 
 
 def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> None:
-    late_table, moved_ranges = partitions.late_partition(connection, dataset), _moved_function(dataset.name)
+    late_table = partitions.late_partition(connection, dataset)
+    moved_ranges = _moved_function(dataset.name)
     parent = sql.Literal(regclass(partitions.hot_parent(dataset)))
     writer = sql.SQL(
         "set_config('tiering.late_writer', "

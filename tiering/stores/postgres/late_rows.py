@@ -28,10 +28,8 @@ BEFORE_INSERT_ROW = 0b111
 
 def has_late_rows(connection: Connection, unit: Unit, dataset: Dataset) -> bool:
     """Return whether the dataset's late partition contains rows of a unit."""
-    late_table, condition = (
-        identifier(partitions.late_partition(connection, dataset)),
-        partitions.unit_condition(unit, dataset),
-    )
+    late_table = identifier(partitions.late_partition(connection, dataset))
+    condition = partitions.unit_condition(unit, dataset)
     return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late_table, condition)))
 
 
@@ -46,7 +44,8 @@ def extract_late_rows(connection: Connection, table: str, unit: Unit, dataset: D
     """
     if not has_late_rows(connection, unit, dataset):
         return 0
-    late_table, condition = partitions.late_partition(connection, dataset), partitions.unit_condition(unit, dataset)
+    late_table = partitions.late_partition(connection, dataset)
+    condition = partitions.unit_condition(unit, dataset)
     columns_sql = column_list(
         [name for name, kind in partitions.generated_kinds(connection, table).items() if not kind]
     )

@@ -485,7 +485,8 @@ def late_counts(connection: Connection, dataset: Dataset, edges: Sequence[dateti
     sees them.
     """
     statement = sql.SQL("SELECT {}, count(*) FROM {} WHERE {} GROUP BY 1 ORDER BY 1")
-    time, late_table = sql.Identifier(dataset.time_column), identifier(late_partition(connection, dataset))
+    time = sql.Identifier(dataset.time_column)
+    late_table = identifier(late_partition(connection, dataset))
     return fetch(connection, statement.format(period_start(time, dataset, edges), late_table, dated_condition(dataset)))
 
 

@@ -14,7 +14,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import StoreUnavailable
 
-IDLE_MAX, OPEN_MAX = 4, 20
+IDLE_MAX = 4
+OPEN_MAX = 20
 _IS_WRITABLE = "SELECT NOT pg_is_in_recovery() AND current_setting('default_transaction_read_only') = 'off'"
 
 
@@ -36,7 +37,9 @@ class ConnectionPool:
         ping_seconds: float = 0.05,
         read_age_seconds: float = 10.0,
     ) -> None:
-        self._connect, self._wait_seconds, self._ping_seconds = connect, wait_seconds, ping_seconds
+        self._connect = connect
+        self._wait_seconds = wait_seconds
+        self._ping_seconds = ping_seconds
         self._read_age_seconds = read_age_seconds
         self._opened_at: WeakKeyDictionary[Connection, float] = WeakKeyDictionary()
         self._slots = threading.BoundedSemaphore(OPEN_MAX)
@@ -94,7 +97,8 @@ class ConnectionPool:
 
     def invalidate(self) -> None:
         """Reuse none of the current connections, including those in use: the primary has changed."""
-        stale_entries, self._idle = self._idle, []
+        stale_entries = self._idle
+        self._idle = []
         with suppress(IndexError):
             while True:
                 stale_entries.pop()[0].close()

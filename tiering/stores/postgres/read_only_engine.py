@@ -82,7 +82,8 @@ def read_rows(
     for row in _iter_sized_rows(connection, relation, names):
         if len(rows) >= batch_rows or size_bytes >= batch_bytes:
             yield names, rows
-            rows, size_bytes = [], 0
+            rows = []
+            size_bytes = 0
         size_bytes += row[0]
         rows.append(row[1:])
     yield names, rows
@@ -95,7 +96,8 @@ def _iter_sized_rows(connection: Connection, relation: sql.Composable, columns: 
     size = sql.SQL(" + ").join([sql.SQL("0::bigint"), *lengths])
     largest = fetch_value(connection, sql.SQL("SELECT coalesce(max({}), 0) FROM {}").format(size, relation))
     select = sql.SQL("SELECT {} FROM {} WHERE int8range({}, {}) @> ({})")
-    begin, end = 0, 4096
+    begin = 0
+    end = 4096
     while begin <= largest:
         with connection.cursor("tiering_guest") as cursor:
             register_default_json(cursor, loads=str)
@@ -104,4 +106,5 @@ def _iter_sized_rows(connection: Connection, relation: sql.Composable, columns: 
             select_list = sql.SQL(", ").join([size, *names])
             cursor.execute(select.format(select_list, relation, sql.Literal(begin), sql.Literal(end), size))
             yield from cursor
-        begin, end = end, 64 * end
+        begin = end
+        end = 64 * end

@@ -131,11 +131,13 @@ def _disable_foreign_paths(file: Path, directory: Path, depth: int = 0) -> bool:
     """
     if depth > _INCLUDE_DEPTH_MAX or not os.path.isfile(file) or not os.access(file, os.R_OK):
         return False
-    lines, is_set = _read_lines(file), False
+    lines = _read_lines(file)
+    is_set = False
     disable_in = partial(_disable_foreign_paths, directory=directory, depth=depth + 1)
     for number, line in enumerate(lines):
         if match := _PATH_SETTING.match(line):
-            name, path = match["name"].lower(), file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
+            name = match["name"].lower()
+            path = file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
             included_files = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
             if name == "data_directory" or (name.startswith("include") and any(map(disable_in, included_files))):
                 lines[number], is_set = f"# {line}  # disabled by `tiering restore`: it sets data_directory", True
@@ -163,11 +165,14 @@ def remove_restore_settings(directory: Path) -> None:
 
 def _without_restore_settings(lines: list[str]) -> list[str]:
     """Recognise the settings by name and value, because ALTER SYSTEM rewrites the file without its comments."""
-    settings, own_settings, prefixes = set(map(_parse_setting, lines)), set[tuple[str, str]](), [_COMMENT, _INCLUDE]
+    settings = set(map(_parse_setting, lines))
+    own_settings = set[tuple[str, str]]()
+    prefixes = [_COMMENT, _INCLUDE]
     if (SIDE_COPY, "on") in settings:
         own_settings = set(SIDE_COPY_SETTINGS.items())
     if _LEGACY_MARK in settings:
-        own_settings, prefixes = _LEGACY_SETTINGS | set(SIDE_COPY_SETTINGS.items()), [*prefixes, "recovery_target"]
+        own_settings = _LEGACY_SETTINGS | set(SIDE_COPY_SETTINGS.items())
+        prefixes = [*prefixes, "recovery_target"]
     return [line for line in lines if _parse_setting(line) not in own_settings and not line.startswith(tuple(prefixes))]
 
 
@@ -183,7 +188,8 @@ def _read_lines(file: Path) -> list[str]:
 
 def _write_lines(file: Path, lines: list[str]) -> None:
     """Replace a file atomically, keeping its owner."""
-    new_file, stat = file.with_suffix(".new"), file.stat()
+    new_file = file.with_suffix(".new")
+    stat = file.stat()
     new_file.touch(mode=0o600)
     new_file.write_text("".join(f"{line}\n" for line in lines), "utf-8", "surrogateescape")
     os.chown(new_file, stat.st_uid, stat.st_gid if os.geteuid() == 0 else -1)

@@ -16,7 +16,8 @@ from tiering.model.regions import FENCED, Role
 from tiering.stores.operators.port import Promoter, not_promoted_on
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
-PROMOTE_SECONDS, POLL_SECONDS = 60, 0.1
+PROMOTE_SECONDS = 60
+POLL_SECONDS = 0.1
 _NOT_RESTARTED = "its operator has not restarted it"
 REPLICAS = "tiering.replicas"
 """A setting on the primary that lists the readable replicas as `name:port name:port`. A name may contain `*`."""
@@ -133,10 +134,12 @@ def promote(database: Postgres, promoter: Promoter | None = None, *, is_planned:
     elif is_due:
         with not_promoted_on(errors.AccessDenied), database.transaction("promote", database.name) as connection:
             fetch(connection, "SELECT pg_promote(false)")
-    last_reason, changed_at = "", time.monotonic()
+    last_reason = ""
+    changed_at = time.monotonic()
     while reason := _not_ready_reason(database, bool(promoter and promoter.restarts)):
         if reason != last_reason:
-            last_reason, changed_at = reason, time.monotonic()
+            last_reason = reason
+            changed_at = time.monotonic()
         elif time.monotonic() - changed_at > PROMOTE_SECONDS:
             if reason == _NOT_RESTARTED:
                 return  # it accepts writes, and the operator may be waiting for a person to restart it

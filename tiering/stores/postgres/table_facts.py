@@ -17,7 +17,9 @@ from tiering.stores.postgres.connection import fetch, fetch_value, identifier, t
 from tiering.stores.postgres.rows.children import join_ancestors
 from tiering.stores.postgres.times import bound_literal
 
-SAMPLE_ROWS, SAMPLE_PAGES, CANDIDATES_MAX = 100, 200, 20_000
+SAMPLE_ROWS = 100
+SAMPLE_PAGES = 200
+CANDIDATES_MAX = 20_000
 
 # A partitioned table has no file, but whatever rewrites or truncates it does the same to its default partition.
 _FILE_NUMBER = """(SELECT max(relfilenode::bigint) FROM pg_class WHERE oid IN (to_regclass(%(table)s),
@@ -41,7 +43,8 @@ def read_signature(connection: Connection, dataset: Dataset) -> str:
 
 def read_facts(connection: Connection, dataset: Dataset, identity: str, stored: Sequence[Column]) -> TableFacts:
     """Describe the hot table, whose columns must be among the `stored` ones, and the types of all of those."""
-    table, ids = {"table": partitions.regclass(dataset.hot_table)}, {c.name: c.field_id for c in stored}
+    table = {"table": partitions.regclass(dataset.hot_table)}
+    ids = {c.name: c.field_id for c in stored}
     signature = read_signature(connection, dataset)
     statement = f"""SELECT a.attname, {partitions.COLUMN_TYPE}, concat(a.attnum, '/', a.xmin), a.attnotnull,
                            a.atthasdef OR a.attidentity <> '' OR t.typdefault IS NOT NULL, a.attgenerated <> ''
@@ -171,7 +174,8 @@ class RowSampler:
 
     def _select(self, condition: sql.Composable, method: str = "") -> list[SampledRow]:
         """Hash some of the rows that satisfy a condition, except those that the key does not tell apart."""
-        dataset, alias = self.dataset, sql.Identifier(self.dataset.name)
+        dataset = self.dataset
+        alias = sql.Identifier(self.dataset.name)
         source = sql.SQL("{} {} {}").format(identifier(dataset.hot_table), alias, sql.SQL(method))
         statement = sql.SQL(
             """SELECT tiering_time::text, ctid::text, xmin::text, {key}, ARRAY[{hashes}] FROM (

@@ -24,7 +24,8 @@ TINY_PAGES_MAX = 2
 LIVE_AGE_MAX = timedelta(minutes=1)
 """No table is read to improve on a newest row that is this young."""
 
-LAST_ROWS, PAGE_ROWS_MAX = 8, 291
+LAST_ROWS = 8
+PAGE_ROWS_MAX = 291
 
 EMPTY_TAIL_PAGES_MAX = 1024
 """PostgreSQL extends a busy table by up to 512 empty pages at a time."""

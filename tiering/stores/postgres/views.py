@@ -135,7 +135,8 @@ def marker_table(dataset: str, *, by_range: bool) -> str:
 
 def create_marker(connection: Connection, dataset: Dataset, time_type: str, *, by_range: bool) -> None:
     """Create a marker table, unless it exists. A trigger on the ledger maintains its partitions (ledger_3.sql)."""
-    marker, create = marker_table(dataset.name, by_range=by_range), "CREATE TABLE {} (at {}, half integer)"
+    marker = marker_table(dataset.name, by_range=by_range)
+    create = "CREATE TABLE {} (at {}, half integer)"
     if relation_exists(connection, marker):
         return
     if by_range:

@@ -84,11 +84,13 @@ class HeatCounters:
     ) -> None:
         self.url = url
         self._half_life = half_life
-        self._timeout, self._rest = timeout_seconds, rest_seconds
+        self._timeout = timeout_seconds
+        self._rest = rest_seconds
         self._epoch = half_life * EPOCH_HALF_LIVES
         self._client: Any = None
         # Two locks, so that counting an access never waits for another thread that is connecting.
-        self._connecting, self._starting = threading.Lock(), threading.Lock()
+        self._connecting = threading.Lock()
+        self._starting = threading.Lock()
         self._queue: queue.Queue[HeatTouch] = queue.Queue(QUEUE_MAX)
         self._writer: threading.Thread | None = None
         self._rests_until = 0.0
@@ -224,7 +226,8 @@ class HeatCounters:
         if self._writer is not None:
             self.flush()
         if self._connecting.acquire(timeout=CLOSE_SECONDS):  # otherwise still connecting: nothing to close
-            client, self._client = self._client, None
+            client = self._client
+            self._client = None
             self._connecting.release()
             if client is not None:
                 client.close()

@@ -26,7 +26,8 @@ STREAM = "tiering:reads"
 ENTRIES_MAX = 5000
 """One hour of 80 clients. Entries are typically 3 kB and at most 30 kB."""
 
-LOG_PREFIX, MODEL_PREFIX = "reads/", "preload/"
+LOG_PREFIX = "reads/"
+MODEL_PREFIX = "preload/"
 """Prefixes of the read log and the models in the lake's bucket. The sweep deletes objects older than KEPT."""
 
 LOG_RETENTION = timedelta(days=60)
@@ -101,7 +102,8 @@ def model_objects(objects: S3Objects) -> set[str]:
     keys = [stat.key for stat in objects.list(f"{MODEL_PREFIX}manifest-")]
     if not keys:
         return set()
-    location, hint = objects.location(keys[-1]), "`tiering preload train` writes a new one."
+    location = objects.location(keys[-1])
+    hint = "`tiering preload train` writes a new one."
     match parse_json(fetch_bytes(objects, keys[-1], MANIFEST_BYTES_MAX), "load", location, hint):
         case {"model": str(model), "habits": str(habits)}:
             return {keys[-1], model, habits}

@@ -13,7 +13,8 @@ from typing import Any
 from tiering.stores.redis.heat import HeatCounters
 
 KEYS = "session:*"
-_PLAIN, _DATED = b"S", b"E"
+_PLAIN = b"S"
+_DATED = b"E"
 """A session's first byte. It differs from those of cache entries (access/stores/cache/entries.py)."""
 _HEADER_BYTES = 13
 """The header of a dated session: the first byte, and the expiry time as a 12-digit Unix timestamp."""

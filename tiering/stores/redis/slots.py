@@ -24,11 +24,13 @@ from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, cluste
 from tiering.stores.redis.urls import parse_redis_url
 
 SLOTS_AT_ONCE = 256
-KEYS_AT_ONCE, KEYS_AT_FIRST = 256, 16
+KEYS_AT_ONCE = 256
+KEYS_AT_FIRST = 16
 PAUSE_SECONDS = 0.01
 """MIGRATE blocks the source master. After a batch that took longer than this, the batch size is halved."""
 
-MIGRATE_MS, REPLICA_MS = 5000, 100
+MIGRATE_MS = 5000
+REPLICA_MS = 100
 _STATISTICS = "cluster-slot-stats-enabled"
 
 Move = tuple[int, ClusterMaster, ClusterMaster]
@@ -82,7 +84,8 @@ def slot_owners(topology: ClusterTopology) -> list[ClusterMaster | None]:
 
 def key_counts(url: SecretStr, topology: ClusterTopology, slots: Sequence[int]) -> list[int]:
     """Count the keys in each of the given slots."""
-    counts, owners = dict.fromkeys(slots, 0), slot_owners(topology)
+    counts = dict.fromkeys(slots, 0)
+    owners = slot_owners(topology)
     for master in topology.masters:
         with connect_master(url, master) as node:
             own_slots = [slot for slot in slots if owners[slot] is master]
@@ -175,7 +178,8 @@ def _migration_states(
     url: SecretStr, topology: ClusterTopology
 ) -> Iterator[tuple[int, ClusterMaster, ClusterMaster, ClusterMaster]]:
     """Yield each MIGRATING or IMPORTING state: slot, current owner, target, and the master that reports it."""
-    by_id, owners = {master.node_id: master for master in topology.masters}, slot_owners(topology)
+    by_id = {master.node_id: master for master in topology.masters}
+    owners = slot_owners(topology)
     for master in topology.masters:
         with connect_master(url, master) as node:
             migrations = own_node(node).migrations
@@ -217,7 +221,8 @@ class _KeyMigrator:
     """Migrates keys between two masters, adapting the batch size to keep the source's pauses short."""
 
     def __init__(self, from_node: Any, target: ClusterMaster, login: Sequence[str]) -> None:
-        self._from_node, self._at_once = from_node, KEYS_AT_FIRST
+        self._from_node = from_node
+        self._at_once = KEYS_AT_FIRST
         self._has_replica = int(from_node.info("replication")["connected_slaves"]) > 0
         # REPLACE: an interrupted MIGRATE can leave a key on both masters, and the source's value is the valid one.
         self._words = ("MIGRATE", target.host, target.port, "", 0, MIGRATE_MS, "REPLACE", *login, "KEYS")

@@ -26,7 +26,12 @@ from tiering.stores.redis.urls import parse_redis_url
 TIMEOUT_SECONDS = 60.0
 BLOCK = 1 << 16
 HEAD_BYTES = 1 << 16
-RESIZE_DB, SELECT_DB, AUX, MODULE_AUX, FUNCTION, END = 0xFB, 0xFE, 0xFA, 0xF7, 0xF5, 0xFF
+RESIZE_DB = 0xFB
+SELECT_DB = 0xFE
+AUX = 0xFA
+MODULE_AUX = 0xF7
+FUNCTION = 0xF5
+END = 0xFF
 _MODULE_ALPHABET = f"{string.ascii_uppercase}{string.ascii_lowercase}{string.digits}-_"
 _PROVIDER_HINT = "Use the provider's snapshots, and remove `redis` from the policy file's backup strategy."
 
@@ -105,7 +110,9 @@ class _Rdb(io.RawIOBase):
 
     def __init__(self, file: IO[bytes], info: RdbSnapshot, subject: str) -> None:
         super().__init__()
-        self._file, self._info, self._subject = file, info, subject
+        self._file = file
+        self._info = info
+        self._subject = subject
         line = file.readline()
         while line == b"\n":  # keep-alives while the master writes the snapshot
             line = file.readline()
@@ -147,17 +154,21 @@ class _Rdb(io.RawIOBase):
         """Return the next block, holding back the bytes that could be the start of the end marker."""
         while self._mark and self._left:
             if self._held.endswith(self._mark):
-                block, self._held, self._left = self._held[: -len(self._mark)], b"", 0
+                block = self._held[: -len(self._mark)]
+                self._held = b""
+                self._left = 0
                 return block
             if len(self._held) > len(self._mark):
                 block_end = len(self._held) - len(self._mark)
-                block, self._held = self._held[:block_end], self._held[block_end:]
+                block = self._held[:block_end]
+                self._held = self._held[block_end:]
                 return block
             chunk = self._file.read1(BLOCK)  # type: ignore[attr-defined]
             if not chunk:
                 raise self._broken_stream_error("the connection broke off before the end of the snapshot")
             self._held += chunk
-        block, self._held = self._held, b""
+        block = self._held
+        self._held = b""
         return block
 
     def _broken_stream_error(self, cause: str) -> errors.StoreUnavailable:

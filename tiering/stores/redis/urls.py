@@ -50,9 +50,11 @@ def parse_redis_url(url: SecretStr) -> RedisUrl:
     if parts["scheme"] == "unix":
         if parts["hosts"] not in ("", "localhost") or not path.strip("/"):
             raise _malformed("the socket needs an absolute path")
-        seeds, database = [(path, 0)], "0"
+        seeds = [(path, 0)]
+        database = "0"
     else:
-        seeds, database = [_parse_host(text) for text in parts["hosts"].split(",")], path.strip("/") or "0"
+        seeds = [_parse_host(text) for text in parts["hosts"].split(",")]
+        database = path.strip("/") or "0"
     if not all(re.fullmatch("[0-9]{1,9}", number) for number in (database, options.get("db", "0"))):
         raise _malformed("the database is not a number")
     username, _, password = (parts["login"] or "").partition(":")

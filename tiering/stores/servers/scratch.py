@@ -40,7 +40,8 @@ class ScratchServer:
     def url(self, database: str | None = None) -> SecretStr:
         """Return the URL of a database; an empty name is omitted."""
         database = self.database if database is None else database
-        user, password = quote(self.user, safe=""), quote(self.password.get_secret_value(), safe="")
+        user = quote(self.user, safe="")
+        password = quote(self.password.get_secret_value(), safe="")
         return SecretStr(f"postgresql://{user}:{password}@127.0.0.1:{self.port}/{quote(database, safe='')}")
 
 

@@ -81,7 +81,8 @@ class NativeWarm:
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
         create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
-        heap_table, compressed = partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)
+        heap_table = partitions.warm_parent(dataset.name)
+        compressed = partitions.compressed_parent(dataset.name)
         execute_format(
             connection, create, heap_table, table_definition(dataset, columns), sql.Identifier(dataset.time_column)
         )

@@ -54,7 +54,9 @@ class Segments(sql.Composable):
 
     def __init__(self, table: str, dataset: Dataset, columns: Sequence[Column]) -> None:
         super().__init__(table)
-        self.table, self._dataset, self._columns = table, dataset, columns
+        self.table = table
+        self._dataset = dataset
+        self._columns = columns
 
     def as_string(self, context: Any) -> str:
         """Build the subquery. Most readers use `stored_relation` instead, some for thousands of units."""
@@ -67,7 +69,8 @@ class Segments(sql.Composable):
 
     def stored_relation(self, columns: Sequence[Column]) -> sql.Composable:
         """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
-        series, wanted_names = series_columns(self._dataset), {column.name for column in columns}
+        series = series_columns(self._dataset)
+        wanted_names = {column.name for column in columns}
         template = sql.SQL("COALESCE({0}, array_fill({1}, ARRAY[row_count])) AS {0}")
         arrays = [
             template.format(sql.Identifier(c.name), typed_literal(c.initial_default, c.pg_type))
@@ -140,7 +143,8 @@ def _element_expression(column: Column) -> sql.Composable:
         value = sql.SQL("{}::{}").format(value, sql.SQL(column.pg_type))
     if column.initial_default is None:
         return value
-    array, default = sql.Identifier("p", column.name), typed_literal(column.initial_default, column.pg_type)
+    array = sql.Identifier("p", column.name)
+    default = typed_literal(column.initial_default, column.pg_type)
     return sql.SQL("CASE WHEN {} IS NULL THEN {} ELSE {} END").format(array, default, value)
 
 
@@ -266,7 +270,8 @@ def _survey_series(
     Key columns after the time, such as `source`, are left out if the first column determines them. The primary key
     then yields the rows in order, without a sort.
     """
-    series, texts = series_columns(dataset), {c.name for c in columns if c.kind is Kind.TEXT and not c.nullable}
+    series = series_columns(dataset)
+    texts = {c.name for c in columns if c.kind is Kind.TEXT and not c.nullable}
     leading = list(takewhile(lambda name: name != dataset.time_column, dataset.key))
     trailing = [name for name in series[max(1, len(leading)) :] if name in texts]
     is_same = sql.SQL('min({0} COLLATE "C") = max({0} COLLATE "C")')

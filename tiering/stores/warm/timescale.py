@@ -252,7 +252,8 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
     key = (dataset.time_column, *dataset.table_key) if dataset.table_key else dataset.key
     time_index = key.index(dataset.time_column)
     # A segment is one series, identified by the key columns before the time. Later key columns only break ties.
-    segment, order = key[:time_index], key[time_index:]
+    segment = key[:time_index]
+    order = key[time_index:]
     options = sql.SQL("timescaledb.enable_columnstore, timescaledb.orderby = {}").format(
         sql.Literal(_quote_columns(order))
     )

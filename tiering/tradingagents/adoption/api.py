@@ -159,10 +159,12 @@ def follow_once(
         PermanentError: the switchover is done.
     """
     with ledger.lock_for_writing(stores):
-        began, previous = server_time(stores.warm), ledger.read_progress(stores, platform.address)
+        began = server_time(stores.warm)
+        previous = ledger.read_progress(stores, platform.address)
         if followed_until(stores) is None:
             put_followed_until(stores, began)  # so that the lag also grows if no round ever succeeds
-        marks, changes = {}, {}
+        marks = {}
+        changes = {}
         for route in ROUTES:
             name = route.collection
             marks[name], changes[name] = platform.poll(route, previous.marks.get(name, {}))

@@ -25,7 +25,8 @@ from tiering.tradingagents.adoption.stores.mongo import DocumentSource
 
 MEMORY = "256MB"
 EXAMPLES = 3
-RATIO_MAX, VENDORS_RATIO_MAX = 5, 50
+RATIO_MAX = 5
+VENDORS_RATIO_MAX = 50
 """A wrong unit changes the average price at least tenfold, and the volume a hundredfold."""
 
 UNADJUSTED_FOR = timedelta(days=14)
@@ -117,7 +118,9 @@ def _with_write_times(
     fields = dict.fromkeys(("symbol", "data_source", "updated_at"), 1)
     filters = {database: {"symbol": {"$in": list(write_times)}} for database in source.databases}
     for bar in source.read("stock_daily_quotes", fields, filters) if rows else ():
-        symbol, vendor, at = str(bar.get("symbol")), str(bar.get("data_source")), bar.get("updated_at")
+        symbol = str(bar.get("symbol"))
+        vendor = str(bar.get("data_source"))
+        at = bar.get("updated_at")
         if symbol in write_times and isinstance(at, datetime):
             write_times[symbol][vendor] = max(at, write_times[symbol].get(vendor, at))
     return ((row, write_times[row["symbol"]]) for row in rows if write_times[row["symbol"]])

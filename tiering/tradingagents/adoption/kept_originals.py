@@ -58,7 +58,9 @@ class KeptPlatform:
     """The platform as a `DocumentSource`, whose history is one pass's originals, with trimmed and deleted documents."""
 
     def __init__(self, platform: PlatformServer, index: VersionIndex, filters: Mapping[str, Filters]) -> None:
-        self._platform, self._index, self._filters = platform, index, filters
+        self._platform = platform
+        self._index = index
+        self._filters = filters
         self.databases = platform.databases
 
     def collections(self) -> list[CollectionStats]:

@@ -154,10 +154,12 @@ class PlatformReader:
         """
         time_filter = {"publish_time": {"$gte": span[0] - WINDOW, "$lte": span[1] + WINDOW}} if span else {}
         fields = dict.fromkeys(ARTICLE_FIELDS, 1)
-        first_ids, stored_digests = dict[bytes, Any](), set[bytes]()
+        first_ids = dict[bytes, Any]()
+        stored_digests = set[bytes]()
         for document in self.platform.read(NEWS, fields, dict.fromkeys(self.platform.databases, time_filter)):
             with suppress(Unusable):
-                digest, is_stored = article_digest(convert_article(document).values), str(document["_id"]) in existing
+                digest = article_digest(convert_article(document).values)
+                is_stored = str(document["_id"]) in existing
                 if digest not in first_ids or (is_stored and digest not in stored_digests):
                     first_ids[digest] = document["_id"]
                 if is_stored:
@@ -182,11 +184,13 @@ def open_reader(
 def survey(platform: DocumentSource, progress: Progress) -> tuple[list[CollectionStats], list[ConversionCounts]]:
     """Read and convert the whole source without writing. Return its collections and their conversion statistics."""
     collections = platform.collections()
-    names, counts = {stats.name for stats in collections}, []
+    names = {stats.name for stats in collections}
+    counts = []
     reader = open_reader(platform, progress)
     for route in (*ROUTES, *STATE_ROUTES):
         if route.collection in names:
-            count, digests = ConversionCounts(route.collection, route.dataset), set[bytes]()
+            count = ConversionCounts(route.collection, route.dataset)
+            digests = set[bytes]()
             for _, converted in reader.read(route, count, progress):
                 if route.collection == NEWS:
                     digest = article_digest(converted.values)

@@ -57,7 +57,8 @@ def rederive(
         PermanentError: the switchover is done.
         HeldError: a wrong row is under a legal hold. The right rows have been written.
     """
-    scope, deleted = PassScope(is_dry=is_dry, has_all_deleted=True), []
+    scope = PassScope(is_dry=is_dry, has_all_deleted=True)
+    deleted = []
     with ledger.lock_for_writing(stores), open_mirror_pass(stores, platform, progress, scope) as (reader, _):
         comparisons, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else documents.NOT_SAME)
         for route in (*ROUTES, *STATE_ROUTES):
@@ -82,7 +83,8 @@ def _find_suspect_rows(
     reader: PlatformReader, route: CollectionRoute, key: Sequence[str], progress: Progress
 ) -> Suspects:
     """Return the former rows whose keys no document is converted to now."""
-    (former_row, witness), by_key = FORMER[route.dataset], dict[tuple[Any, ...], list[Any]]()
+    (former_row, witness) = FORMER[route.dataset]
+    by_key = dict[tuple[Any, ...], list[Any]]()
 
     def add_suspect(document: Document, converted: released.Row | None) -> None:
         with suppress(Unusable):
@@ -116,7 +118,8 @@ def _excluded_ids(
 ) -> set[bytes]:
     """Return the `_id`s of the documents that are now set aside, or are duplicates of another article."""
     first_ids = reader.first_articles(documents.read_digests(stores, dataset), None) if route.collection == NEWS else {}
-    ids, count = set[bytes](), ConversionCounts(route.collection, route.dataset)
+    ids = set[bytes]()
+    count = ConversionCounts(route.collection, route.dataset)
     for document, adopted in reader.read(route, count, progress, lambda aside, _: ids.add(id_key(aside))):
         if first_ids and first_ids.get(article_digest(adopted.values), document["_id"]) != document["_id"]:
             ids.add(id_key(document))

@@ -49,7 +49,8 @@ def read(
     reader: PlatformReader, present: Iterable[str], progress: Progress, aside: SetAside | None
 ) -> tuple[dict[str, dict[Key, Row]], list[ConversionCounts]]:
     """Convert the state collections that are `present`. Return the rows by table and key, and the statistics."""
-    existing, counts = set(present), list[ConversionCounts]()
+    existing = set(present)
+    counts = list[ConversionCounts]()
     # Always both tables: the positions collection is empty once the last position is sold.
     parts: dict[str, list[Row]] = {table: [] for table in KEYS}
     for route in STATE_ROUTES:

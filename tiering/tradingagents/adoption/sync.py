@@ -67,7 +67,8 @@ def sync(
         expired = {name: _ExpiredUnits(stores, require_dataset(stores, name), now) for name in routes}
         reader = replace(reader, is_expired=lambda name, row: name in expired and expired[name].covers(row))
     aside = SetAside(stores) if wanted else None
-    results, counts = [], []
+    results = []
+    counts = []
     for name, own_routes in routes.items():
         dataset = require_dataset(stores, name)
         own_counts = [ConversionCounts(route.collection, name) for route in own_routes]
@@ -78,7 +79,8 @@ def sync(
         pa.default_memory_pool().release_unused()  # or the next dataset's peak memory adds to this one's
     rows, state_counts = state.read(reader, collections, progress, aside)
     for diff in state.compare(stores, rows, is_partial=reader.is_partial):
-        missing, different = len(diff.missing), len(diff.different)
+        missing = len(diff.missing)
+        different = len(diff.different)
         if wanted:
             results.append(ComparisonResult(diff.table, diff.expected, 0, written=state.write(stores, diff, wanted)))
         else:
@@ -152,7 +154,8 @@ class _DatasetSource:
         for route in self.routes:
             for _, adopted in self.reader.read(route, ConversionCounts(route.collection, route.dataset), self.progress):
                 at = adopted.values[time_field]
-                first, last = min(first or at, at), max(last or at, at)
+                first = min(first or at, at)
+                last = max(last or at, at)
         # MongoDB stores timestamps with millisecond precision.
         return (first.replace(microsecond=first.microsecond // 1000 * 1000), last) if first and last else None
 

@@ -23,7 +23,8 @@ from tiering.stores.temporary import temporary_directory
 from tiering.tradingagents.adoption.plan.values import jsonb_text
 from tiering.tradingagents.adoption.stores.spool import SpoolTable, open_spool
 
-MEMORY, THREADS = "80MB", 1
+MEMORY = "80MB"
+THREADS = 1
 ORDER = "tiering_order"
 """The extra column that orders rows with the same key. The last write wins."""
 
@@ -47,7 +48,10 @@ class RowComparison:
     """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
 
     def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable) -> None:
-        self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, spool
+        self._engine = engine
+        self._stores = stores
+        self._dataset = dataset
+        self._given = spool
         self.types = types
         self.rows = 0
         """The number of distinct keys in the parts processed so far."""
@@ -57,7 +61,8 @@ class RowComparison:
 
         The key includes the timestamp, so duplicates are always in the same part; the last write wins.
         """
-        time, names = quote_identifier(self._dataset.time_column), ", ".join(map(quote_identifier, self.types))
+        time = quote_identifier(self._dataset.time_column)
+        names = ", ".join(map(quote_identifier, self.types))
         key = ", ".join(map(quote_identifier, self._dataset.key))
         for first, last, rows in self._given.parts(PART_CHARACTERS):
             self._engine.register("given", rows)

@@ -111,7 +111,8 @@ def trim(
         StoreUnavailable: no gateway is running.
         LeaseHeld: `tiering adopt` or another trim is still running after `LOCK_WAIT_SECONDS`.
     """
-    windows, originals = windows_of(settings), Originals(stores)
+    windows = windows_of(settings)
+    originals = Originals(stores)
     if not windows:
         hint = "See docs/tradingagents/gateway.md."
         raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
@@ -150,22 +151,26 @@ def recall_all(
     """
     originals = Originals(stores)
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
-        state, results = GatewayState(server), []
+        state = GatewayState(server)
+        results = []
         _drain_requests(server, originals, settings, lambda: None)
         record = state.record()
-        stubs, stub_record = ServerStubs(server), StubRecord(stores.warm)
+        stubs = ServerStubs(server)
+        stub_record = StubRecord(stores.warm)
         trimmed_names = {*stubs.namespaces(), *stub_record.identities()}
         names = _select_collections("recall", names, sorted({*windows_of(settings), *trimmed_names}))
         require_matching(stubs, stub_record, "bring back", trimmed_names.intersection(names))
         if record:
             state.put_record(scheduled=[name for name in record.get("scheduled", ()) if name not in names])
         for name in names:
-            absent_filter, given_up = {"ns": name, "used_at": NEVER}, state.record().get("given_up", 0)
+            absent_filter = {"ns": name, "used_at": NEVER}
+            given_up = state.record().get("given_up", 0)
             total = remaining = state.count_documents(absent_filter)
 
             def advance(name: str = name) -> None:
                 nonlocal remaining
-                before, remaining = remaining, state.count_documents({"ns": name, "used_at": NEVER})
+                before = remaining
+                remaining = state.count_documents({"ns": name, "used_at": NEVER})
                 progress(before - remaining, name)
 
             state.update_stubs(absent_filter | {"state": TRIMMED}, todo=SALVAGE if may_lose else RECALL, problem=None)
@@ -185,7 +190,8 @@ def recall_all(
 def recall_stubs(stores: Stores, settings: Settings, stub_ids: Sequence[object]) -> int:
     """Bring back the documents of some stubs, and count them. Raises PermanentError if that fails for any."""
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
-        state, chosen = GatewayState(server), {"_id": {"$in": stub_ids}, "state": TRIMMED}
+        state = GatewayState(server)
+        chosen = {"_id": {"$in": stub_ids}, "state": TRIMMED}
         _drain_requests(server, Originals(stores), settings, lambda: None)
         count = state.count_documents(chosen)
         state.update_stubs(chosen, todo=RECALL, problem=None)
@@ -199,11 +205,13 @@ def rebuild(
     stores: Stores, settings: Settings, names: Sequence[str], options: RebuildOptions, now: datetime, progress: Progress
 ) -> list[RebuildResult]:
     """Rebuild the stubs of those of these collections, or of all, that are refused. Raises like `StubRebuild.run`."""
-    windows, originals = windows_of(settings), Originals(stores)
+    windows = windows_of(settings)
+    originals = Originals(stores)
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
         mismatches = find_mismatches(ServerStubs(server), StubRecord(stores.warm).identities())
         names = _select_collections("rebuild the stubs of", names, sorted({*windows, *mismatches}))
-        state, results = GatewayState(server), []
+        state = GatewayState(server)
+        results = []
         for name in (name for name in names if name in mismatches):
             results.append(StubRebuild(server, originals, name, windows.get(name), options, now).run(progress))
             if results[-1].trimmed:
@@ -219,11 +227,13 @@ def _trim_collection(
     now: datetime,
     progress: Progress,
 ) -> TrimResult:
-    namespace, state = window.namespace, GatewayState(server)
+    namespace = window.namespace
+    state = GatewayState(server)
     options = server.options([namespace]).get(namespace, {})
     if problem := trim_obstacle(options, []) or trim_obstacle({}, server.indexes(namespace)):
         return TrimResult(namespace, problem=problem)
-    server_stubs, record = ServerStubs(server), StubRecord(originals.stores.warm)
+    server_stubs = ServerStubs(server)
+    record = StubRecord(originals.stores.warm)
     evidence, cause = compare_collection(server_stubs, namespace, record.identities().get(namespace))
     if cause:
         return TrimResult(namespace, problem=f"{cause}; run `tiering gateway rebuild`")

@@ -19,7 +19,8 @@ from tiering.tradingagents.stubs.plan.manifest import Manifest, manifest_of
 from tiering.tradingagents.stubs.stores.record import StubRecord
 from tiering.tradingagents.stubs.stores.server import ABSENT, STUBS, ServerStubs, marker_of
 
-LEDGER_POLL_SECONDS, LEDGER_WAIT_SECONDS = 5.0, 5.0
+LEDGER_POLL_SECONDS = 5.0
+LEDGER_WAIT_SECONDS = 5.0
 
 
 class StubGuard:
@@ -30,12 +31,18 @@ class StubGuard:
     """
 
     def __init__(self, server: UpstreamServer, on_change: Callable[[], None]) -> None:
-        self._stubs, self._state, self._on_change = ServerStubs(server), GatewayState(server), on_change
+        self._stubs = ServerStubs(server)
+        self._state = GatewayState(server)
+        self._on_change = on_change
         self.mismatches: Mapping[str, str] = {}
-        self._lock, self._closed, self._has_polled = threading.RLock(), threading.Event(), threading.Event()
-        self._namespaces, self._identities = self._stubs.namespaces(), dict[str, RecordedIdentity]()
+        self._lock = threading.RLock()
+        self._closed = threading.Event()
+        self._has_polled = threading.Event()
+        self._namespaces = self._stubs.namespaces()
+        self._identities = dict[str, RecordedIdentity]()
         self._catalog: object = None
-        self._marker_counts, self._stub_count = Counter[str](), 0
+        self._marker_counts = Counter[str]()
+        self._stub_count = 0
         self._kept_for_dump = set(self._namespaces)
 
     def start(self, open_record: Callable[[], StubRecord]) -> None:
@@ -59,7 +66,8 @@ class StubGuard:
     def check(self) -> None:
         """Compare stubs and markers again if a UUID, a header or a count has changed, other than by us."""
         with self._lock:
-            identities, names = self._identities, dict[str, list[str]]()
+            identities = self._identities
+            names = dict[str, list[str]]()
             for database, _, name in (ns.partition(".") for ns in sorted({*self._namespaces, *identities})):
                 names.setdefault(database, [MARKERS]).append(name)
             catalog = (
@@ -73,7 +81,9 @@ class StubGuard:
             if not is_same or growth < 0 or (growth and self.mismatches):
                 mismatches = find_mismatches(self._stubs, identities)
                 self._on_change()  # before a collection is served again
-                self.mismatches, self._catalog, self._marker_counts = mismatches, catalog, marker_counts
+                self.mismatches = mismatches
+                self._catalog = catalog
+                self._marker_counts = marker_counts
             self._stub_count += growth
 
     def require_intact(self, namespace: str) -> None:

@@ -78,10 +78,14 @@ class StubKeeper:
     """
 
     def __init__(self, server: UpstreamServer, originals: Callable[[], Originals], traffic: RunningCommands) -> None:
-        self.server, self.state, self.traffic, self._originals = server, GatewayState(server), traffic, originals
+        self.server = server
+        self.state = GatewayState(server)
+        self.traffic = traffic
+        self._originals = originals
         self.address = server.address()
         self.recalls: Mapping[str, int] = {}
-        self._moving, self._publishing = threading.Lock(), threading.RLock()
+        self._moving = threading.Lock()
+        self._publishing = threading.RLock()
         self._is_lost = False
         self._catalog: StubCatalog | None = None
         self._summaries: Mapping[str, StubSummary] = {}
@@ -128,7 +132,8 @@ class StubKeeper:
     def refresh(self) -> None:
         """Notice what was changed past the gateway: indexes, views, and stubs that a restore has added."""
         self.forget_catalog()
-        last_count, self._counted = self._counted, self.state.count()
+        last_count = self._counted
+        self._counted = self.state.count()
         if last_count == self._counted != self._summarised:  # once their number has stopped changing
             self._summarised = self._counted
             self._reload_summaries()
@@ -145,7 +150,8 @@ class StubKeeper:
     def serve_requests(self) -> bool:
         """Do one step of what other processes have asked for, and return whether there was any."""
         for request in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
-            namespace, todo = request["ns"], request["todo"]
+            namespace = request["ns"]
+            todo = request["todo"]
             part = next(batch_stubs(self.state.find({"ns": namespace, "todo": todo}, "size", limit=STUBS_AT_ONCE)), [])
             if todo == TRIM:
                 with self._moving, self._guard_write():
@@ -190,7 +196,8 @@ class StubKeeper:
                 return  # another client was faster
             stores = self._originals().stores
             resolver = StubResolver(stores, namespace, now, has_documents=True)
-            whole, partial = list[Stub](), list[Stub]()
+            whole = list[Stub]()
+            partial = list[Stub]()
             for stub, resolved in zip(stubs, resolver.resolve(map(manifest_of, stubs)), strict=True):
                 stub |= {"resolved": resolved, "lost_ids": self._lost_ids(namespace, stub, resolved)}
                 if may_lose or not stub["lost_ids"]:
@@ -274,7 +281,8 @@ class StubKeeper:
 
     def _remove_documents(self, stub: Stub, documents: Sequence[bytes]) -> None:
         """Write the marker first, so that a dump that begins later has it. For one that is running, delete nothing."""
-        namespace, manifest = stub["ns"], manifest_of(stub)
+        namespace = stub["ns"]
+        manifest = manifest_of(stub)
         self.guard.mark(namespace, stub, manifest)
         is_dumping = self.traffic.is_dumping(self.server)
         if not is_dumping and self.server.remove_unchanged(namespace, stub["ids"], documents) == len(documents):

@@ -16,7 +16,8 @@ from tiering.tradingagents.gateway.recall import RecallBudget
 from tiering.tradingagents.gateway.session import ClientSession, MessageSocket, OpenTransactions
 
 CONNECTIONS_MAX = 2000
-HANDSHAKE_SECONDS, _ACCEPT_SECONDS = 30.0, 0.5
+HANDSHAKE_SECONDS = 30.0
+_ACCEPT_SECONDS = 0.5
 
 
 def load_certificate(file: Path) -> ssl.SSLContext:
@@ -47,9 +48,13 @@ class GatewayListener:
         except OSError as exc:
             hint = "Choose another with --listen or TIERING_GATEWAY_LISTEN."
             raise errors.SettingsError("listen", f"{address[0]}:{address[1]}", str(exc), hint) from exc
-        self._tls, self._keeper, self._report, self._transactions = tls, keeper, report, OpenTransactions()
+        self._tls = tls
+        self._keeper = keeper
+        self._report = report
+        self._transactions = OpenTransactions()
         self._budget = budget
-        self._closed, self._slots = threading.Event(), threading.Semaphore(CONNECTIONS_MAX)
+        self._closed = threading.Event()
+        self._slots = threading.Semaphore(CONNECTIONS_MAX)
         self._open: dict[threading.Thread, tuple[socket.socket, ...]] = {}
         self._accepting = threading.Thread(target=self._accept, name="gateway", daemon=True)
         self._accepting.start()
@@ -78,7 +83,8 @@ class GatewayListener:
                 self._report(f"refused a connection from {address[0]}: {CONNECTIONS_MAX:,} are open")
 
     def _serve(self, client: socket.socket, host: str) -> None:
-        keeper, thread = self._keeper, threading.current_thread()
+        keeper = self._keeper
+        thread = threading.current_thread()
         try:
             with ExitStack() as cleanup:
                 cleanup.enter_context(client).settimeout(HANDSHAKE_SECONDS)

@@ -27,7 +27,8 @@ class Protection:
 
 def read_protection(stores: Stores, settings: Settings) -> Protection:
     """Return the earliest limit that the backups and the PITR window set, by PostgreSQL's clock."""
-    strategy, limits = read_strategy(settings), []
+    strategy = read_strategy(settings)
+    limits = []
     with stores.warm.transaction("read", "the backups", read_only=True) as connection:
         proven_at = newest_backup_times(connection, proven=True)
     needed = [StoreName.POSTGRESQL]

@@ -80,7 +80,9 @@ class StubRebuild:
             BadArgument: the collection has no markers, and the options do not say what it lacks.
             VerificationError: a stub is not recorded, or an original is in no tier.
         """
-        namespace, stubs, record = self.namespace, self._stubs, self._record
+        namespace = self.namespace
+        stubs = self._stubs
+        record = self._record
         markers = self._prepare_markers()
         self._state.discard_stubs(namespace)
         resolver = StubResolver(self.originals.stores, namespace, self.now)
@@ -98,7 +100,9 @@ class StubRebuild:
 
     def _prepare_markers(self) -> list[Document]:
         """Leave exactly the markers that need a stub, and return them, newest first."""
-        namespace, stubs, record = self.namespace, self._stubs, self._record
+        namespace = self.namespace
+        stubs = self._stubs
+        record = self._record
         evidence = stubs.evidence(namespace)
         record_stubs(stubs, record, namespace, [stub["_id"] for stub in evidence.trimmed])  # for other dumps
         markers = evidence.needed_markers if evidence.has_own_markers else self._markers_from_record()
@@ -117,7 +121,8 @@ class StubRebuild:
         return sorted(markers, key=itemgetter("_id"), reverse=True)
 
     def _markers_from_record(self) -> list[Document]:
-        namespace, at = self.namespace, self.options.dumped_at
+        namespace = self.namespace
+        at = self.options.dumped_at
         if self.options.is_complete:
             return []
         if at is None:
@@ -130,7 +135,8 @@ class StubRebuild:
         return [marker_of(new_stub_id(), manifest) for manifest in manifests]
 
     def _rebuild_part(self, part: Sequence[Document]) -> None:
-        namespace, store = self.namespace, self.originals
+        namespace = self.namespace
+        store = self.originals
         refs = [row.ref for marker in part for row in marker["resolved"].found]
         stored = {original.ref: original for original in store.find(namespace, refs, self.now)}
         saved = table.read_saved_times(store.stores, store.dataset, namespace, refs, self.now)
@@ -164,7 +170,8 @@ class StubRebuild:
 
     def _describe(self, originals: Sequence[Original]) -> Stub | None:
         """Return a stub for all of these documents, if the policy's window still allows one."""
-        window, indexes = self.window, self.server.indexes(self.namespace)
+        window = self.window
+        indexes = self.server.indexes(self.namespace)
         if window is None or trim_obstacle({}, indexes):
             return None
         stub = stub_of(window, token_fields([*window.series, *window.lookups], indexes, window.time), originals)

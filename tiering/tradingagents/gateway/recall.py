@@ -44,7 +44,9 @@ class CommandRecall:
     """
 
     def __init__(self, keeper: StubKeeper, budget: RecallBudget, command: Document) -> None:
-        self._keeper, self._budget, self._command = keeper, budget, command
+        self._keeper = keeper
+        self._budget = budget
+        self._command = command
         self._began = time.monotonic()
         self.counts: dict[str, int] = {}
 
@@ -55,7 +57,9 @@ class CommandRecall:
 
     def recall_nearest(self, namespace: str, reach: Reach, limit: int = 0, direction: int = 0) -> bool:
         """Like `recall` for a limited number of stubs. Return whether there were any."""
-        state, query, now = self._keeper.state, stub_query(namespace, reach), datetime.now(UTC)
+        state = self._keeper.state
+        query = stub_query(namespace, reach)
+        now = datetime.now(UTC)
         stale = query | {"used_at": {"$lt": now - USE_RESOLUTION}}
         if not state.has_stub(stale):
             return False

@@ -21,7 +21,9 @@ from tiering.tradingagents.gateway.traffic import RunningCommands
 from tiering.tradingagents.originals.store import Originals
 
 LISTEN = "127.0.0.1:27018"
-POLL_SECONDS, REPORT_SECONDS, RETRY_SECONDS = 0.2, 5.0, 0.5
+POLL_SECONDS = 0.2
+REPORT_SECONDS = 5.0
+RETRY_SECONDS = 0.5
 
 
 class LazyOriginals(ExitStack):
@@ -29,7 +31,8 @@ class LazyOriginals(ExitStack):
 
     def __init__(self, settings: Settings) -> None:
         super().__init__()
-        self._settings, self._lock = settings, threading.Lock()
+        self._settings = settings
+        self._lock = threading.Lock()
         self._originals: Originals | None = None
 
     def __call__(self) -> Originals:
@@ -49,7 +52,8 @@ class Gateway(Service):
     """
 
     def __init__(self, report: Reporter, listen: str = "", settings: Settings | None = None) -> None:
-        self._report, self._settings = report, settings or load_settings()
+        self._report = report
+        self._settings = settings or load_settings()
         self._listen = listen or self._settings.gateway_listen or LISTEN
         self._address = parse_address(self._listen)
         self._tls = load_certificate(file) if (file := self._settings.gateway_tls_file) else None
@@ -83,7 +87,8 @@ class Gateway(Service):
                     stop.wait(RETRY_SECONDS * random.uniform(0.5, 1.5))  # two that start together see each other
 
     def _run_keeper(self, keeper: StubKeeper, stop: threading.Event) -> None:
-        report_at, is_warm = 0.0, False
+        report_at = 0.0
+        is_warm = False
         while not stop.is_set():
             keeper.check()
             if time.monotonic() >= report_at:

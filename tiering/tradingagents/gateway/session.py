@@ -46,7 +46,9 @@ class MessageSocket:
     def __init__(self, connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        self.socket, self.send, self._buffer = connection, connection.sendall, bytearray()
+        self.socket = connection
+        self.send = connection.sendall
+        self._buffer = bytearray()
 
     def receive(self) -> bytes:
         """Read a message. Memory is taken as its bytes arrive, not when its header claims them. Raises Malformed."""
@@ -104,8 +106,13 @@ class ClientSession:
         budget: RecallBudget,
         report: Reporter,
     ) -> None:
-        self._client, self._server, self._keeper, self._transactions = client, server, keeper, transactions
-        self._report, self._traffic, self._budget = report, keeper.traffic, budget
+        self._client = client
+        self._server = server
+        self._keeper = keeper
+        self._transactions = transactions
+        self._report = report
+        self._traffic = keeper.traffic
+        self._budget = budget
         self._may_use: set[str] = set()
         self._knows_stubs = self._is_restoring = False
 
@@ -166,7 +173,8 @@ class ClientSession:
         """Relay `hello`, so that neither compression is negotiated nor another address is learned."""
         match command:
             case {"client": {"application": {"name": name}}}:
-                self._knows_stubs, self._is_restoring = name in KNOWS_STUBS, name == "mongorestore"
+                self._knows_stubs = name in KNOWS_STUBS
+                self._is_restoring = name == "mongorestore"
                 if name in DUMP_TOOLS:
                     self._budget = replace(self._budget, documents=0, seconds=0)
         self._server.send(codec.edit_message(message, without=["compression"]))
@@ -221,7 +229,8 @@ class ClientSession:
         recall: CommandRecall,
     ) -> bytes | None:
         """Run a read, and recall the nearest stubs until no trimmed document could change its result."""
-        keeper, reach = self._keeper, None
+        keeper = self._keeper
+        reach = None
         for limit in _STUBS_PER_TRY:
             recall_count = keeper.recalls.get(page.namespace)
             self._server.send(request)

@@ -50,7 +50,8 @@ class GatewayStatus:
 def read_status(server: UpstreamServer) -> GatewayStatus:
     """Read the status. Changes nothing."""
     state = GatewayState(server)
-    record, collections = state.record(), []
+    record = state.record()
+    collections = []
     scheduled = record.get("scheduled", ())
     for name in sorted({*scheduled, *state.namespaces()}):
         trimmed, recalled = (state.count_documents({"ns": name, "used_at": {test: NEVER}}) for test in ("$eq", "$gt"))

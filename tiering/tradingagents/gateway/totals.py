@@ -24,7 +24,10 @@ class TotalFromStubs:
     def __init__(
         self, keeper: StubKeeper, total: Total, exchange: Callable[[bytes], bytes], discard: Callable[[Document], None]
     ) -> None:
-        self._keeper, self._total, self._exchange, self._discard = keeper, total, exchange, discard
+        self._keeper = keeper
+        self._total = total
+        self._exchange = exchange
+        self._discard = discard
 
     def answer(self, message: wire.WireMessage, reach: Reach, recall: CommandRecall) -> bytes | None:
         """Return the reply, after recalling the stubs that cannot be counted. None if all must be recalled."""
@@ -41,7 +44,8 @@ class TotalFromStubs:
 
     def _read_stubs(self, reach: Reach) -> tuple[list[Stub], list[Stub]]:
         """Return the stubs within a reach that have `subtotals`, and the others."""
-        namespace, stubs = self._total.namespace, []
+        namespace = self._total.namespace
+        stubs = []
         for stub in self._keeper.state.find(stub_query(namespace, reach) | {"used_at": NEVER}, *_FIELDS):
             stub["subtotals"] = self._total.subtotals(stub) if stub["state"] == TRIMMED else None
             stub.pop("census", None)
@@ -51,7 +55,8 @@ class TotalFromStubs:
         self._keeper.guard.require_intact(namespace)
         # A restored dump can have both a stub and its documents.
         present_ids = self._keeper.server.existing_ids(namespace, [key for stub in stubs for key in _outer_ids(stub)])
-        counted, uncounted = list[Stub](), list[Stub]()
+        counted = list[Stub]()
+        uncounted = list[Stub]()
         for stub in stubs:
             is_counted = stub["subtotals"] is not None and present_ids.isdisjoint(_outer_ids(stub))
             (counted if is_counted else uncounted).append(stub)

@@ -22,7 +22,8 @@ from tiering.tradingagents.originals.plan import CollectionLayout, Original, Ver
 from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, build_manifest, pack_manifest, pack_refs
 
-STUB_DOCUMENTS, STUB_BYTES = 500, 1 << 20
+STUB_DOCUMENTS = 500
+STUB_BYTES = 1 << 20
 
 
 def propose_stubs(
@@ -33,7 +34,8 @@ def propose_stubs(
     Every document in them has just been read back from the originals, byte for byte.
     """
     until = (saved_until - EPOCH) // MICROSECOND
-    namespace, layout = window.namespace, CollectionLayout(window.series[:1], window.time, window.subject)
+    namespace = window.namespace
+    layout = CollectionLayout(window.series[:1], window.time, window.subject)
     fields = stubs.token_fields([*window.series, *window.lookups], server.indexes(namespace), window.time)
     for part in batch_by_size(_document_groups(server, window, now), lambda group: sum(map(len, group))):
         documents = [document for group in part for document in group]
@@ -54,14 +56,16 @@ def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -
 
 
 def _batch_ids(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
-    ids, size = list[Any](), 0
+    ids = list[Any]()
+    size = 0
     for entry in series:
         if stubs.is_listable(entry["_id"]) and entry["size"] <= stubs.DOCUMENT_BYTES_MAX:
             ids.append(entry["_id"])
             size += entry["size"]
         if len(ids) == STUB_DOCUMENTS or size >= STUB_BYTES:
             yield ids
-            ids, size = [], 0
+            ids = []
+            size = 0
     if ids:
         yield ids
 
@@ -73,7 +77,10 @@ def stub_of(
     saved: Mapping[VersionReference, int] | None = None,
 ) -> Stub | None:
     """Describe documents, given in the order of `_id`, leaving out those that a stub cannot stand for."""
-    members, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
+    members = list[Original]()
+    ids = list[Any]()
+    times = list[Any]()
+    values = set[tuple[str, Any]]()
     documents = []
     for original in originals:
         document = (

@@ -117,7 +117,8 @@ class OriginalsMirror:
     def __post_init__(self) -> None:
         self.known = read_catalog(self.store, self.index, self.now)
         self.present = {shape.namespace: shape for shape in self.server.collection_shapes()}
-        self._registry, self._counts = erased.read_registry(self.store.stores), MirrorCounts()
+        self._registry = erased.read_registry(self.store.stores)
+        self._counts = MirrorCounts()
         self._are_stubs_checked = False
         self._stubs_uuid = ""
 
@@ -128,7 +129,8 @@ class OriginalsMirror:
 
     def is_same_collection(self, namespace: str) -> bool:
         """Return whether a collection has been neither created, dropped nor replaced since the last run."""
-        before, after = self.known.get(namespace), self.present.get(namespace)
+        before = self.known.get(namespace)
+        after = self.present.get(namespace)
         return (before and before.uuid) == (after and after.uuid)
 
     def require_same_databases(self) -> None:
@@ -153,7 +155,8 @@ class OriginalsMirror:
         load_index(self.store, self.index, unfiltered, self.now)
         for namespace, request in requests.items():
             self._mirror_collection(namespace, request)
-        counts, self._counts = self._counts, MirrorCounts()
+        counts = self._counts
+        self._counts = MirrorCounts()
         if not self.is_dry:
             self._require_no_drop()
             for namespace in unfiltered:
@@ -171,7 +174,8 @@ class OriginalsMirror:
     def compare_range(self, namespace: str, layout: CollectionLayout, ids: IdRange) -> None:
         """Do what `run` does for a range of one collection, before it. The index retains nothing."""
         self._require_matching_stubs()
-        stores, bounds = self.store.stores, table.bounds_of_range(namespace, ids)
+        stores = self.store.stores
+        bounds = table.bounds_of_range(namespace, ids)
         self.index.add_stored(table.read_refs(stores, self.store.dataset, bounds, self.now))
         for resolved in StubResolver(stores, namespace, self.now).resolve(self._differing_stubs(namespace, ids)):
             self.index.add_trimmed(namespace, (ref for ref in resolved.refs() if ids.includes(ref.id)))
@@ -229,7 +233,8 @@ class OriginalsMirror:
         """Refuse a collection whose stubs are lost or of another time: its trimmed documents would seem deleted."""
         if self._are_stubs_checked:
             return
-        stubs, record = self.server.stubs, StubRecord(self.store.stores.warm)
+        stubs = self.server.stubs
+        record = StubRecord(self.store.stores.warm)
         if ledger.has_trimmed(self.store.stores):
             self.server.require_stubs_readable()
         if trimmed_namespaces := list_trimmed(stubs, record, self.server.names):
@@ -263,7 +268,8 @@ class OriginalsMirror:
 
     def _save_changed(self, namespace: str, request: CollectionRequest, part: Sequence[bytes]) -> None:
         """Save those documents whose last stored version is another."""
-        store, counts = self.store, self._counts
+        store = self.store
+        counts = self._counts
         by_id = {identity_of(document): document for document in part}
         if request.only and (
             refs := [o.ref for group in store.classify(request.layout, part, self._registry) for o in group]

@@ -23,7 +23,8 @@ T = TypeVar("T")
 UNDATED = EPOCH.replace(day=2)
 """The time of a document that should have one. `EPOCH` itself is that of current state."""
 
-PART_DOCUMENTS, PART_BYTES = 20_000, 8 << 20
+PART_DOCUMENTS = 20_000
+PART_BYTES = 8 << 20
 TEXT_LENGTH_MAX = 200
 """Longer keys and `_id`s are hashed, because an index entry of PostgreSQL has at most 2,704 bytes."""
 
@@ -70,7 +71,8 @@ def locate_document(
         if layout.time
         else EPOCH
     )
-    key, person = _first_value(values, layout.keys), _first_value(values, layout.subjects)
+    key = _first_value(values, layout.keys)
+    person = _first_value(values, layout.subjects)
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")
     series = storable_key(key) if isinstance(key, str) else ""
     return VersionReference(series, at, identity, digest_of(document), len(document), subject)
@@ -140,6 +142,7 @@ def batch_by_size(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[l
         size += size_of(item)
         if len(part) == PART_DOCUMENTS or size >= PART_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part

@@ -102,7 +102,9 @@ def _load_index_at(store: Originals, index: VersionIndex, at: datetime, now: dat
     Of current state only the last version is kept. It counts, and if it is a later deletion, as a missing document.
     """
     require_unexpired(store, at)
-    until, namespaces, is_kept = (at - EPOCH) // MICROSECOND, set[str](), False
+    until = (at - EPOCH) // MICROSECOND
+    namespaces = set[str]()
+    is_kept = False
     for namespace, ref, saved in table.read_refs(store.stores, store.dataset, [BoundFilter("ts", ">=", (EPOCH,))], now):
         is_kept |= saved <= until
         if namespace != CATALOG and (saved <= until or ref.at == EPOCH):
@@ -138,7 +140,9 @@ def _load_collection(
     now: datetime,
     progress: Callable[[int, str], None],
 ) -> None:
-    name, registry, checksum = result.namespace, erased.read_registry(store.stores), 0
+    name = result.namespace
+    registry = erased.read_registry(store.stores)
+    checksum = 0
     refs = (ref for ref in index.unseen_refs(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
     for part in batch_by_size(refs, size_of):
         documents = [item.document for item in store.find(name, [ref for ref in part if ref.version != WITHHELD], now)]

@@ -54,7 +54,9 @@ def expire_superseded(store: Originals, server: SourceServer, span: Span, now: d
 
     The caller holds `lock_originals`, so no trim names one meanwhile. Raises like `deletion.delete`.
     """
-    stores, dataset, horizon = store.stores, store.dataset, _find_horizon(store, now)
+    stores = store.stores
+    dataset = store.dataset
+    horizon = _find_horizon(store, now)
     bounds = [BoundFilter("ts", ">=", span[:1]), BoundFilter("ts", "<=", (span[1] - MICROSECOND,))]
     select_list = f"epoch_us(ts), namespace, series, id, version, {VERSION}"
     clauses = f"AND saved_at < '{horizon.isoformat()}' {_SUPERSEDED}"
@@ -116,7 +118,8 @@ def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
 
     `kept_for` is the retention of backups, because a restored database names the objects of its time.
     """
-    stores, vault = store.stores, store.confidential.vault
+    stores = store.stores
+    vault = store.confidential.vault
     if vault is None or marks.find_divergences(stores):
         return 0
     used_keys = {

@@ -30,7 +30,8 @@ def compare_slices(
     mirror: OriginalsMirror, requests: Mapping[str, CollectionRequest], due: Collection[str], limits: SliceLimits
 ) -> None:
     """Begin a comparison of the `due` namespaces, and continue each unfinished one by at least one slice."""
-    stores, deadline = mirror.store.stores, time.monotonic() + limits.seconds
+    stores = mirror.store.stores
+    deadline = time.monotonic() + limits.seconds
     positions: dict[str, list[str]] = ledger.read_value(stores, ledger.ALL, _POSITIONS) or {}
     for namespace in due:
         # A running comparison may have passed the change. Restarting it could keep it from ever ending.

@@ -71,7 +71,9 @@ class Originals:
         dataset = stores.policies.dataset(ORIGINALS)
         if dataset is None or not has_originals(stores.policies):
             raise errors.BadArgument("use originals with", stores.policies.file, "it lacks their dataset", HOW_TO_ADD)
-        self.stores, self.dataset, self.confidential = stores, dataset, ConfidentialObjects(stores)
+        self.stores = stores
+        self.dataset = dataset
+        self.confidential = ConfidentialObjects(stores)
 
     def install(self) -> None:
         """Create the dataset's tables, unless they exist."""
@@ -96,7 +98,8 @@ class Originals:
         assert layout.time, "current state is overwritten, so a reference to it would not last"
         marks.require_reconciled(self.stores, "keep originals")
         ledger.note_trimming(self.stores)
-        registry, verified = erased.read_registry(self.stores), list[Original]()
+        registry = erased.read_registry(self.stores)
+        verified = list[Original]()
         for part in batch_by_size(documents, len):
             ordinary, _ = self.classify(layout, part, registry)
             read_back = {row.document: row for row in self.find(namespace, [row.ref for row in ordinary], now)}
@@ -112,7 +115,8 @@ class Originals:
         Raises:
             VerificationError: after the others were yielded, if a version is in no tier.
         """
-        registry, lost_count = cache(lambda: erased.read_registry(self.stores)), 0
+        registry = cache(lambda: erased.read_registry(self.stores))
+        lost_count = 0
         live_refs = (ref for ref in refs if ref.subject is None or not registry().covers(ref.subject, ref.at))
         for part in batch_by_size(live_refs, size_of):
             originals = self.find(namespace, part, now)
@@ -133,7 +137,8 @@ class Originals:
         self, layout: CollectionLayout, documents: Iterable[bytes], registry: ErasureRegistry
     ) -> tuple[list[Original], list[Original]]:
         """Locate documents. Return the ordinary and the confidential ones, without those of erased people."""
-        ordinary, confidential = [], []
+        ordinary = []
+        confidential = []
         for document in documents:
             values = try_decode(document)
             ref = locate_document(layout, identity_of(document), values or {}, document)

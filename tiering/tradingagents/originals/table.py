@@ -38,7 +38,8 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
     keys, times, ids, versions, sizes, subjects, vaults = zip(*(row.ref for row in rows), strict=True)
     units = sorted(set(map(read_grid(stores, dataset).unit_at, set(times))))
     install.create_units(stores, dataset, units)
-    columns, count = read_layout(stores, dataset).live, len(rows)
+    columns = read_layout(stores, dataset).live
+    count = len(rows)
     refs = [row.ref for row in rows]
     repeated = read_saved_times(stores, dataset, namespace, refs, datetime.now(UTC)) if keeps_older else {}
     with closing(stores.hot.connect(f"save {namespace}")) as connection, map_errors("save", namespace):
@@ -108,7 +109,8 @@ def read_saved_times(
     stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[VersionReference], now: datetime
 ) -> dict[VersionReference, int]:
     """Return when each of these versions was last saved, in microseconds, if it is stored."""
-    wanted, times = {ref[:4]: ref for ref in refs}, dict[VersionReference, int]()
+    wanted = {ref[:4]: ref for ref in refs}
+    times = dict[VersionReference, int]()
     if refs:
         for _, row, saved in read_refs(stores, dataset, bounds_around(namespace, refs), now, [ref.id for ref in refs]):
             if ref := wanted.get(row[:4]):

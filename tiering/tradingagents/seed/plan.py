@@ -38,7 +38,8 @@ def age_ranges(policy: Policy, now: datetime) -> list[AgeRange]:
         ("warm", policy.warm_to_cold),
         ("cold", policy.retention),
     ]
-    ranges, end = [], now
+    ranges = []
+    end = now
     for name, span in edges:
         begin = subtract_span(now, span) if span else end - BEYOND_RETENTION
         if begin < end:
@@ -76,7 +77,8 @@ def sample_units(dataset: Dataset, now: datetime, per_range: int) -> list[tuple[
         unit = unit_bounds(unit[0] - timedelta(microseconds=1), dataset.unit)
     for span in older:
         edge = min(EDGE, (span.end - span.begin) / 8)
-        begin, length = span.begin + edge, span.end - span.begin - 2 * edge
+        begin = span.begin + edge
+        length = span.end - span.begin - 2 * edge
         for number in range(per_range):
             unit = unit_bounds(begin + length * (number + 0.5) / per_range, dataset.unit)
             if span.begin <= unit[0] and unit[1] <= span.end - edge:
@@ -130,9 +132,11 @@ def _newest_days(span: AgeRange, now: datetime, count: int) -> Sequence[datetime
 
 def _spread_days(span: AgeRange, count: int) -> Sequence[datetime]:
     # Twice the margin at the end: the whole unit must fit, and the reference time can lag `now` by a weekend.
-    begin, end = span.begin + EDGE, span.end - 2 * EDGE
+    begin = span.begin + EDGE
+    end = span.end - 2 * EDGE
     if end <= begin:
-        begin, end = span.begin, span.end
+        begin = span.begin
+        end = span.end
     days = []
     for number in range(count):
         day = begin + (end - begin) * (number + 0.5) / count

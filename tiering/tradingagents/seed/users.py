@@ -55,7 +55,8 @@ def audit_log(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.T
     rows = []
     for rng, at, user in _row_inputs(unit, now, users, seed):
         kind, action = rng.choice(OPERATIONS)
-        is_system, is_success = rng.random() < 0.1, rng.random() < 0.95
+        is_system = rng.random() < 0.1
+        is_success = rng.random() < 0.95
         rows.append(
             {
                 "event_id": str(UUID(int=rng.getrandbits(128), version=4)),
@@ -98,10 +99,12 @@ def _state_rows(user: str, rng: Random, now: datetime) -> Iterator[tuple[str, tu
     yield "user_configurations", (user, _to_json({"language": "zh-CN", "depth": rng.choice((1, 3, 5))}), now)
     for symbol in sorted({f"S{rng.randrange(100):05d}" for _ in range(2)}):
         price = Decimal(rng.randrange(100, 50_000)) / 100
-        quantity, opened_at = rng.randrange(1, 100) * 100, now - timedelta(days=rng.randrange(400))
+        quantity = rng.randrange(1, 100) * 100
+        opened_at = now - timedelta(days=rng.randrange(400))
         yield "positions", (user, symbol, quantity, price, opened_at, now)
     alert = str(UUID(int=rng.getrandbits(128), version=4))
-    symbol, threshold = f"S{rng.randrange(100):05d}", Decimal(rng.randrange(100, 50_000)) / 100
+    symbol = f"S{rng.randrange(100):05d}"
+    threshold = Decimal(rng.randrange(100, 50_000)) / 100
     yield "alert_triggers", (alert, user, symbol, threshold, now)
 
 

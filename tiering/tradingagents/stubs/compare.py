@@ -14,7 +14,8 @@ from tiering.tradingagents.stubs.plan.manifest import manifest_of
 from tiering.tradingagents.stubs.stores.record import StubRecord
 from tiering.tradingagents.stubs.stores.server import ABSENT, ServerStubs
 
-_READINGS, _STUBS_AT_ONCE = 3, 200
+_READINGS = 3
+_STUBS_AT_ONCE = 200
 
 
 def compare_collection(

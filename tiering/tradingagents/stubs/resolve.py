@@ -48,17 +48,21 @@ class StubResolver:
     """Resolves the manifests of one collection. Without `has_documents`, it reads only their references."""
 
     def __init__(self, stores: Stores, namespace: str, now: datetime, *, has_documents: bool = False) -> None:
-        self._stores, self._now, self._has_documents = stores, now, has_documents
+        self._stores = stores
+        self._now = now
+        self._has_documents = has_documents
         self._in_namespace = BoundFilter("namespace", "=", (namespace,))
 
     def resolve(self, manifests: Iterable[Manifest]) -> Iterator[ResolvedStub]:
         """Yield a result for each manifest, in order, with one query for many. Raises like `query`."""
-        part, count = list[Manifest](), 0
+        part = list[Manifest]()
+        count = 0
         for manifest in manifests:
             part.append(manifest)
             if (count := count + len(manifest.members)) >= MEMBERS_AT_ONCE:
                 yield from self._resolve_part(part)
-                part, count = [], 0
+                part = []
+                count = 0
         if part:
             yield from self._resolve_part(part)
 
@@ -83,7 +87,9 @@ class StubResolver:
         by_place = defaultdict[tuple[str, datetime], list[StubMember]](list)
         for member in members:
             by_place[member.id, member.at].append(member)
-        named, latest, latest_saved = {}, {}, dict[StubMember, int]()
+        named = {}
+        latest = {}
+        latest_saved = dict[StubMember, int]()
         has_masked_ids = any(member.id.startswith(MASK) for member in members)
         for row, saved in self._read_rows(members):
             ref = row.ref
@@ -93,7 +99,8 @@ class StubResolver:
                 if saved == member.saved or ref.version == member.version:
                     named[member] = row
                 elif saved > latest_saved.get(member, member.saved):
-                    latest[member], latest_saved[member] = row, saved
+                    latest[member] = row
+                    latest_saved[member] = saved
         return named, latest
 
     def _read_rows(self, members: Sequence[StubMember]) -> Iterator[tuple[Original, int]]:
@@ -102,7 +109,8 @@ class StubResolver:
         with self._stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
             if not relation_exists(connection, dataset.hot_table):
                 return
-        keys, ids = {member.key for member in members}, [member.id for member in members]
+        keys = {member.key for member in members}
+        ids = [member.id for member in members]
         keys = {real for key in keys for real in (self._keys_by_mask[key] if key.startswith(MASK) else [key])}
         if any(identity.startswith(MASK) for identity in ids):
             ids = []
@@ -132,7 +140,8 @@ class StubResolver:
 
     @cached_property
     def _keys_by_mask(self) -> defaultdict[str, list[str]]:
-        dataset, keys = require_dataset(self._stores, ORIGINALS), defaultdict[str, list[str]](list)
+        dataset = require_dataset(self._stores, ORIGINALS)
+        keys = defaultdict[str, list[str]](list)
         for (key,) in select_rows(self._stores, dataset, "DISTINCT series", [self._in_namespace], self._now, ("", ())):
             keys[mask_key(key)].append(key)
         return keys

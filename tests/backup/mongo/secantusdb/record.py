@@ -147,7 +147,9 @@ def main(release, out):
         resolve_name, NAMES[release].split()
     )
     with tempfile.TemporaryDirectory() as temporary, stack_of(Path(temporary, "stack"), {"mongo"}) as stack:
-        directory, url, points = Path(temporary), SecretStr(stack.mongo.url("admin")), []
+        directory = Path(temporary)
+        url = SecretStr(stack.mongo.url("admin"))
+        points = []
         catalogue = catalogue_of(
             vault(objects(directory / "objects"), keyring(SecretStr(b64encode(bytes(32)).decode())))
         )

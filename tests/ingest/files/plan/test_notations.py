@@ -57,7 +57,8 @@ def test_dates_of_daily_bars_round_trip(form: str, chance: random.Random) -> Non
 
 def test_date_order_is_not_guessed_from_one_date(chance: random.Random) -> None:
     for _ in range(ROUNDS):
-        day, month = chance.randrange(1, 13), chance.randrange(1, 13)
+        day = chance.randrange(1, 13)
+        month = chance.randrange(1, 13)
         evidence = dates.DateOrderEvidence()
         evidence.add([f"{day:02}/{month:02}/2024"])
         if day == month:
@@ -72,7 +73,9 @@ def test_timestamps_with_any_offset_round_trip(chance: random.Random) -> None:
         instant = datetime(2001, 9, 10, tzinfo=UTC) + timedelta(seconds=chance.randrange(800_000_000))
         minutes = chance.choice([0, 60, 330, 480, -300, -570])
         local = instant.astimezone(timezone(timedelta(minutes=minutes)))
-        sign, hours, rest = "+-"[minutes < 0], abs(minutes) // 60, abs(minutes) % 60
+        sign = "+-"[minutes < 0]
+        hours = abs(minutes) // 60
+        rest = abs(minutes) % 60
         offset = chance.choice(
             [f"{sign}{hours:02}:{rest:02}", f"{sign}{hours:02}{rest:02}", f" UTC{sign}{hours}:{rest:02}"]
         )

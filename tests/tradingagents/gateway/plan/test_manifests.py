@@ -18,7 +18,8 @@ from tiering.tradingagents.stubs.plan.manifest import build_manifest, pack_manif
 def test_runs_of_ids_match_exactly_their_ids() -> None:
     chance = random.Random(choose_seed())
     for _ in range(30):
-        first, share = chance.choice([0, 2**96 - 200, chance.getrandbits(90)]), chance.choice([0.5, 0.99, 1])
+        first = chance.choice([0, 2**96 - 200, chance.getrandbits(90)])
+        share = chance.choice([0.5, 0.99, 1])
         possible = [0, "a", *(ObjectId(f"{first + number:024x}") for number in range(200))]
         ids = [key for key in possible if chance.random() < share]
         entries = pack_ids(ids)
@@ -27,7 +28,8 @@ def test_runs_of_ids_match_exactly_their_ids() -> None:
 
 
 def test_a_manifest_comes_back_and_a_damaged_one_is_an_error() -> None:
-    chance, epoch = random.Random(choose_seed()), datetime(1970, 1, 1, tzinfo=UTC)
+    chance = random.Random(choose_seed())
+    epoch = datetime(1970, 1, 1, tzinfo=UTC)
     for _ in range(50):
         refs = [
             VersionReference(

@@ -14,7 +14,8 @@ from tiering.tradingagents.gateway.plan.commands import reach_of
 from tiering.tradingagents.gateway.plan.filters import EVERYTHING
 from tiering.tradingagents.gateway.stores import codec
 
-NAMES, INT32 = st.text("ab$.业", max_size=4), st.integers(-(2**31), 2**31 - 1)
+NAMES = st.text("ab$.业", max_size=4)
+INT32 = st.integers(-(2**31), 2**31 - 1)
 DOCUMENTS = st.dictionaries(NAMES, INT32 | st.binary(max_size=8), max_size=3).map(bson.encode)
 SEQUENCES = st.dictionaries(NAMES, st.lists(DOCUMENTS, max_size=3).map(b"".join), max_size=2)
 FLAGS = st.sampled_from([0, wire.MORE_TO_COME, 1 << 16])
@@ -28,7 +29,9 @@ def sized(rest: bytes) -> bytes:
 @given(MESSAGES)
 def test_a_message_is_read_back_in_any_order_of_sections_and_with_a_checksum(message: wire.WireMessage) -> None:
     data = wire.build(message)
-    head, body, rest = data[:20], data[20 : 21 + len(message.body)], data[21 + len(message.body) :]
+    head = data[:20]
+    body = data[20 : 21 + len(message.body)]
+    rest = data[21 + len(message.body) :]
     assert wire.parse(data) == wire.parse(head + rest + body) == message
     assert wire.build(wire.parse(sized(data[4:16] + bytes([data[16] | wire.CHECKSUM]) + data[17:] + b"CRC!"))) == data
     for wrong in (data[:-1], data + b"\0", data + body, head + rest, data + b"\2" + message.body):

@@ -38,11 +38,15 @@ FEATURES = (
     "any_slot", "just_read", "who_returns", "who_returns_soon", "who_is_here", "who_just_came", "symbol_now",
     "symbol_burst", "slot", "life",
 )  # fmt: skip
-FREQUENCY, RECENCY, LIFE = FEATURES.index("read_54"), FEATURES.index("slots_since"), FEATURES.index("life")
+FREQUENCY = FEATURES.index("read_54")
+RECENCY = FEATURES.index("slots_since")
+LIFE = FEATURES.index("life")
 
 _SINCE_MAX = 500.0
-_DAYS_LATELY, _DAYS = 0.45, 0.12
-_LATE, _SOON = 0.12, 0.02
+_DAYS_LATELY = 0.45
+_DAYS = 0.12
+_LATE = 0.12
+_SOON = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,14 +216,16 @@ class ReadHabits:
         Raises:
             ValueError: a shape, type or symbol number is invalid.
         """
-        symbol_of, coming = arrays["symbol_of"], arrays["coming"]
+        symbol_of = arrays["symbol_of"]
+        coming = arrays["coming"]
         if symbol_of.ndim != 1 or coming.ndim != 2 or coming.shape[1] != len(symbol_of):
             raise ValueError("arrays of different shapes")
         if symbol_of.dtype != np.int64 or not ((symbol_of >= 0) & (symbol_of < len(symbol_of))).all():
             raise ValueError("more symbols than keys")
         habits = cls(symbol_of, len(coming))
         for name in cls.KEPT:
-            template, saved_array = getattr(habits, name), arrays[name]
+            template = getattr(habits, name)
+            saved_array = arrays[name]
             if (saved_array.shape, saved_array.dtype) != (template.shape, template.dtype):
                 raise ValueError(
                     f"{name} is {saved_array.dtype} {saved_array.shape}, not {template.dtype} {template.shape}"

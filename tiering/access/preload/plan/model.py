@@ -58,7 +58,8 @@ class PreloadModel:
 
     def score(self, features: Floats) -> NDArray[np.float64]:
         """Sum the leaf values of each row."""
-        flat, begins = features.ravel(), np.arange(len(features)) * features.shape[1]
+        flat = features.ravel()
+        begins = np.arange(len(features)) * features.shape[1]
         total = np.full(len(features), float(self.base[0]))
         for feature, threshold, left, right, value in zip(
             self.feature, self.threshold, self.left, self.right, self.value, strict=True
@@ -110,7 +111,8 @@ class PreloadModel:
 
 def may_be_read(features: Floats) -> Flags:
     """Select the rows whose keys have any real chance of a read. Most keys that were ever read do not."""
-    week, since = features[:, FEATURES.index("read_270")], features[:, RECENCY]
+    week = features[:, FEATURES.index("read_270")]
+    since = features[:, RECENCY]
     arrivals = features[:, FEATURES.index("who_returns")] + features[:, FEATURES.index("who_just_came")]
     is_promising: Flags = (week > 0.004) | (since < 60) | (arrivals > 0.05)
     return is_promising

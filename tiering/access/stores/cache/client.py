@@ -350,8 +350,10 @@ class CacheClient:
     ) -> tuple[ServerConnection, Any]:
         """Run a command on a key's server, following redirects. Raises StoreUnavailable at the deadline."""
         deadline = time.monotonic() + seconds
-        server, is_asking = await self._servers.find(key, seconds), False
-        redirects, cause = 0, ""
+        server = await self._servers.find(key, seconds)
+        is_asking = False
+        redirects = 0
+        cause = ""
         while redirects < REDIRECTS_MAX:
             seconds_left = deadline - time.monotonic()
             if seconds_left <= 0:
@@ -365,7 +367,8 @@ class CacheClient:
                     successor = await self._servers.successor(key, server, deadline - time.monotonic())
                     if successor is None:
                         raise
-                    redirects, server = redirects + 1, successor
+                    redirects = redirects + 1
+                    server = successor
                     continue
             if is_asking or (self._is_copied and server.has_replica):
                 reply = await self._call_with_asking_and_wait(server, build_command(server), seconds_left, is_asking)
@@ -376,7 +379,8 @@ class CacheClient:
             text = str(reply)
             is_asking = text.startswith("ASK ")
             if is_asking or text.startswith("MOVED "):
-                redirects, cause = redirects + 1, "the key keeps moving"
+                redirects = redirects + 1
+                cause = "the key keeps moving"
                 server = self._servers.follow_redirect(server, text, is_asking)
             elif text.startswith(_RETRYABLE):
                 cause = text

@@ -231,7 +231,8 @@ class ServerConnection(asyncio.Protocol):
             raise self.unavailable("timed out", "connect") from None
 
     async def _open(self) -> None:
-        address, began = self.address, time.monotonic()
+        address = self.address
+        began = time.monotonic()
         try:
             require_process(self._pid, str(address))
             async with FairTimeout(address.connect_seconds):
@@ -249,7 +250,8 @@ class ServerConnection(asyncio.Protocol):
             raise self.unavailable(self._failure, "connect") from exc
         finally:
             self._opening = None
-        self._failure, self._is_slow_to_fail = "timed out", False
+        self._failure = "timed out"
+        self._is_slow_to_fail = False
         self.breaker.record_success()
 
     async def _log_in(self) -> None:
@@ -305,7 +307,8 @@ class ServerConnection(asyncio.Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
-        reader, pending = self._reader, self._pending
+        reader = self._reader
+        pending = self._pending
         reader.feed(data)
         self._alive_at = time.monotonic()
         while pending:
@@ -331,14 +334,16 @@ class ServerConnection(asyncio.Protocol):
 
     def disconnect(self, cause: str) -> None:
         """Drop the connection and fail its requests. The next call resolves the hostname again and reconnects."""
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.abort()
         self._out.clear()
         if self._watch is not None:
             self._watch.cancel()
             self._watch = None
-        requests, self._pending = self._pending, deque()
+        requests = self._pending
+        self._pending = deque()
         for pending in requests:
             if not pending.future.done():
                 pending.future.set_exception(self.unavailable(cause))

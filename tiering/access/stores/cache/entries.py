@@ -31,7 +31,10 @@ it. A write with a larger budget sets longer fences, but the waiting period of a
 TOKEN_BYTES = 8
 _HEADER = struct.Struct(">c8s4sd")
 HEADER_BYTES = _HEADER.size
-VALUE, NOTHING, LEASE, FENCE = b"V", b"N", b"L", b"F"
+VALUE = b"V"
+NOTHING = b"N"
+LEASE = b"L"
+FENCE = b"F"
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +154,8 @@ class FillLease:
     __slots__ = ("content", "stamp")
 
     def __init__(self, token: bytes) -> None:
-        self.content, self.stamp = LEASE + token, b""
+        self.content = LEASE + token
+        self.stamp = b""
 
 
 def stamp_of(header: bytes) -> bytes:

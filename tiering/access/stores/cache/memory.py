@@ -69,7 +69,8 @@ async def _server_memory(server: ServerConnection, with_idle: bool) -> ServerMem
     if isinstance(info, Exception):
         raise errors.StoreUnavailable("query", str(server.address), str(info), "Grant the user the ACL rule +info.")
     fields = dict(line.split(":", 1) for line in bytes(info).decode().splitlines() if ":" in line)
-    used, limit = int(fields["used_memory"]), int(fields["maxmemory"])
+    used = int(fields["used_memory"])
+    limit = int(fields["maxmemory"])
     policy = fields.get("maxmemory_policy", "")
     is_full = with_idle and bool(limit) and used > limit // 2
     cold = await _cold_share(server, *policy.rpartition("-")[::2]) if is_full else 0.0

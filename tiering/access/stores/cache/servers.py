@@ -84,7 +84,8 @@ class CacheServers:
         target = self._server_at(host or server.address.host, int(port))
         if not is_asking:
             if self._slots is None:
-                self._slots, self.only = [target] * SLOTS, None
+                self._slots = [target] * SLOTS
+                self.only = None
             self._assign_slots(int(slot), int(slot), target)
             self.refresh_slot_map()
         return target

@@ -57,7 +57,8 @@ class CacheTrust:
         self, database: AsyncPostgres, epoch_changed: Callable[[int], None], units_moved: Callable[[], None]
     ) -> None:
         self._database = database
-        self._epoch_changed, self._units_moved = epoch_changed, units_moved
+        self._epoch_changed = epoch_changed
+        self._units_moved = units_moved
         self.epoch = 0
         self._polled_at = float("-inf")
         self._distrusted_until = float("-inf")
@@ -134,7 +135,8 @@ class CacheTrust:
 
     def _wake_waiting(self) -> None:
         """Wake the callers that wait in `confirm`, because the poll has finished or failed."""
-        waiter, self._answer = self._answer, None
+        waiter = self._answer
+        self._answer = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 

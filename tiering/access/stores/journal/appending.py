@@ -93,7 +93,8 @@ class WriteJournal:
         if self._is_closed:
             raise errors.StoreUnavailable("journal", self.name, "it is closed")
         self._loop = self._loop or asyncio.get_running_loop()
-        first, self._next = self._next, self._next + len(payloads)
+        first = self._next
+        self._next = self._next + len(payloads)
         if self._thread is None:
             self._thread = threading.Thread(target=self._write_loop, name="journal", daemon=True)
             self._thread.start()
@@ -119,7 +120,8 @@ class WriteJournal:
                 return
 
     def _write_records(self, records: list[_PendingAppend]) -> None:
-        begin, head = self._file_bytes, b""
+        begin = self._file_bytes
+        head = b""
         try:
             if self._file is None or self._file_bytes > SEGMENT_BYTES:
                 begin = 0
@@ -234,7 +236,10 @@ class WriteJournal:
     def drop_descriptors(self) -> None:
         """Close the files. In a forked child, that leaves the parent's lock in place."""
         descriptors = self._file, self._lock
-        self._is_closed, self._thread, self._file, self._lock = True, None, None, None
+        self._is_closed = True
+        self._thread = None
+        self._file = None
+        self._lock = None
         for descriptor in descriptors:
             if descriptor is not None:
                 os.close(descriptor)
@@ -256,13 +261,15 @@ os.register_at_fork(before=_opening.acquire, after_in_parent=_opening.release, a
 
 def _pack_blocks(head: bytes, records: Sequence[_PendingAppend]) -> Iterator[bytes]:
     """Serialize records into blocks of about BLOCK_BYTES."""
-    block, size = [head], 0
+    block = [head]
+    size = 0
     for record in records:
         block.append(pack_record(record.number, record.payload))
         size += len(block[-1])
         if size > BLOCK_BYTES:
             yield b"".join(block)
-            block, size = [], 0
+            block = []
+            size = 0
     if block:
         yield b"".join(block)
 
@@ -333,7 +340,8 @@ def _lock_root(root: Path) -> Iterator[None]:
 @contextlib.contextmanager
 def lock_directory(directory: Path) -> Iterator[int]:
     """Lock a directory for a moment, and yield its descriptor. Raises OSError, also after LOCK_SECONDS."""
-    descriptor, deadline = os.open(directory, os.O_RDONLY), time.monotonic() + LOCK_SECONDS
+    descriptor = os.open(directory, os.O_RDONLY)
+    deadline = time.monotonic() + LOCK_SECONDS
     try:
         while True:
             try:

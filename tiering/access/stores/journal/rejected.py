@@ -48,7 +48,8 @@ def rewrite_entries(path: Path, change: Callable[[Entry], Entry]) -> None:
     with _lock_directory(path.parent):
         if all(change(entry) == entry for entry in read_entries(path)):
             return
-        new_path, old_file = path.with_suffix(".new"), path.stat()
+        new_path = path.with_suffix(".new")
+        old_file = path.stat()
         with open(new_path, "wb", opener=_open_private) as file:
             os.fchown(file.fileno(), old_file.st_uid, -1)  # `tiering erase` may run as root
             file.writelines(_encode_entry(change(entry)) for entry in read_entries(path))

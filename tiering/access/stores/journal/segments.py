@@ -60,7 +60,8 @@ def read_segment(data: bytes) -> JournalSegment:
     """Parse a segment."""
     records: list[tuple[int, bytes]] = []
     damaged: list[int] = []
-    offset, search = len(FORMAT), _RecordSearch(data, _SEARCHED_TIMES * len(data))
+    offset = len(FORMAT)
+    search = _RecordSearch(data, _SEARCHED_TIMES * len(data))
     if len(data) < offset:
         return JournalSegment([], 0 if data else None, [])
     while offset < len(data):
@@ -126,10 +127,8 @@ def _is_torn(data: bytes, offset: int) -> bool:
 
 def repair(path: Path, records: Sequence[tuple[int, bytes]]) -> Path:
     """Replace a damaged segment with its intact records, and return the path where the original is kept."""
-    backup_path, repaired_path = (
-        path.with_suffix(f".{zlib.crc32(path.read_bytes()):08x}.damaged"),
-        path.with_suffix(".mended"),
-    )
+    backup_path = path.with_suffix(f".{zlib.crc32(path.read_bytes()):08x}.damaged")
+    repaired_path = path.with_suffix(".mended")
     with repaired_path.open("wb") as file:
         file.write(FORMAT + b"".join(pack_record(*record) for record in records))
         file.flush()

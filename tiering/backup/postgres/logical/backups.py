@@ -66,7 +66,8 @@ class LogicalBackups(StoreBackups):
         manifest = read_manifest(self.catalogue, backup)
         urls = self._require_destinations(request.into, manifest)
         use = DumpUse.SIDE_COPY if request.is_side_copy else DumpUse.PRIMARY
-        remarks, row_counts = self._restore_databases(backup, manifest, urls, use), _row_counts(manifest)
+        remarks = self._restore_databases(backup, manifest, urls, use)
+        row_counts = _row_counts(manifest)
         summary = f"{plural(sum(row_counts), 'row')} in {plural(len(row_counts), 'table')}, verified"
         summary += f", as of {backup.began_at:%Y-%m-%d %H:%M:%S}Z, from backup {backup.backup_id}"
         omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
@@ -162,7 +163,8 @@ class LogicalBackups(StoreBackups):
     def _restore_databases(
         self, backup: Backup, manifest: Sequence[DumpedDatabase], urls: Sequence[SecretStr], use: DumpUse
     ) -> list[str]:
-        tools, remarks = find_dump_tools(int(str(backup.facts["pg_dump_version"]))), list[str]()
+        tools = find_dump_tools(int(str(backup.facts["pg_dump_version"])))
+        remarks = list[str]()
         for number, (dumped, url) in enumerate(zip(manifest, urls, strict=True)):
             parts = [part for part in backup.objects if part.name.startswith(f"{backup.prefix}dump-{number}.")]
             archive = DumpArchive(tools, backup.backup_id, partial(self.catalogue.vault.stream, parts))

@@ -49,8 +49,10 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
     """
     # A late or retried flow run passes its scheduled start. A recovery to that time must not get later writes.
     now = max(now, datetime.now(UTC))
-    backup_id, started_at = new_backup_id(BackupKind.FULL, now) + LOGICAL_SUFFIX, time.monotonic()
-    prefix, urls = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/", database_urls(settings, source)
+    backup_id = new_backup_id(BackupKind.FULL, now) + LOGICAL_SUFFIX
+    started_at = time.monotonic()
+    prefix = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/"
+    urls = database_urls(settings, source)
 
     def report_block(block: memoryview) -> memoryview:
         progress(len(block), backup_id)

@@ -23,7 +23,8 @@ def admit_server(catalogue: Catalogue, url: SecretStr, source: str, stream: WalS
     Raises:
         PermanentError: it is a side copy of this source, or another server has archived the same timeline.
     """
-    position, server = stream.identify(), WalServer(url)
+    position = stream.identify()
+    server = WalServer(url)
     archive_key = (STORE, source, position.system_id)
     if server.is_side_copy() and any(
         span.timeline < position.timeline for span in catalogue.covered_ranges(*archive_key)

@@ -111,7 +111,8 @@ class LogArchive:
         Raises:
             NotFound: no part of the segment is archived.
         """
-        buffer, by_timeline = bytearray(self.segment_bytes), dict[int, bytes]()
+        buffer = bytearray(self.segment_bytes)
+        by_timeline = dict[int, bytes]()
         earlier = list[tuple[int, bytes]]()
         for wal_range in self.path:
             if wal_range.begins >= begins + self.segment_bytes or wal_range.ends <= begins:
@@ -137,7 +138,8 @@ class LogArchive:
     def along_timeline(self, timeline: int) -> LogArchive:
         """Return the same archive along another timeline, without listing it again."""
         other = copy.copy(self)
-        other.timeline, other.histories = timeline, self.histories
+        other.timeline = timeline
+        other.histories = self.histories
         vars(other).pop("path", None)
         return other
 
@@ -222,7 +224,8 @@ def store_history(catalogue: Catalogue, source: str, incarnation: str, timeline:
 
 def read_histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[int, str]:
     """Read the history files of a system, by timeline. A missing one is taken from that of a descendant."""
-    prefix, texts = _history_prefix(source, incarnation), dict[int, str]()
+    prefix = _history_prefix(source, incarnation)
+    texts = dict[int, str]()
     for stat in catalogue.vault.list_objects(prefix):
         with suppress(KeyMissing):
             texts[int(stat.key.removeprefix(prefix)[:8], 16)] = catalogue.vault.read(stat.key).decode()

@@ -52,7 +52,8 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
     backup = _find_cluster_backup(catalogue, source, data_directory)
     segment_bytes = segment_bytes_of(backup)
     if history := HISTORY_NAME.fullmatch(name):
-        texts, timeline = read_histories(catalogue, source, backup.incarnation), int(history[1], 16)
+        texts = read_histories(catalogue, source, backup.incarnation)
+        timeline = int(history[1], 16)
         text = texts.get(timeline, RESERVED_HISTORY if 1 < timeline < max(texts, default=0) else None)
         if text is not None:
             write_private_file(path, text.encode())

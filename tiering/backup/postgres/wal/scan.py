@@ -222,7 +222,9 @@ class WalScan:
 
     def _scan_forward(self, begins: int, ends: int, rmgr: str) -> Iterator[WalRecord]:
         """Yield records in order, fetching the WAL lazily in growing batches."""
-        segment_bytes, count, last_lsn = self.archive.segment_bytes, 1, -1
+        segment_bytes = self.archive.segment_bytes
+        count = 1
+        last_lsn = -1
         low = begins
         while low < ends:
             high = min(ends, low - low % segment_bytes + count * segment_bytes)
@@ -231,7 +233,8 @@ class WalScan:
                 if record.lsn > last_lsn:
                     last_lsn = record.lsn
                     yield record
-            low, count = high, min(2 * count, _CHUNK_SEGMENTS)
+            low = high
+            count = min(2 * count, _CHUNK_SEGMENTS)
 
     def _backward_start_lsns(self, begins: int, position: int) -> Iterator[int]:
         """Yield the start LSNs for a backward search: the position's own segment, then each earlier one."""

@@ -25,7 +25,8 @@ def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Pat
     Raises:
         StoreUnavailable: the server or the backup location is unreachable.
     """
-    server, deadline = WalServer(url), time.monotonic() + RELEASE_SECONDS
+    server = WalServer(url)
+    deadline = time.monotonic() + RELEASE_SECONDS
     while (slot := server.slot(SLOT)) and slot.is_active and time.monotonic() < deadline:
         time.sleep(0.1)
     if slot is None:

@@ -133,7 +133,8 @@ class WalReceiver:
             self.incarnation = position.system_id
             for timeline, begins, ends in self._plan_ranges(position, history):
                 stream.start(self.slot, begins, timeline)
-                self.progress.timeline, self.progress.problem = timeline, ""
+                self.progress.timeline = timeline
+                self.progress.problem = ""
                 self.is_streaming = True
                 self._receive_range(stream, timeline, begins, ends, stop)
                 if stop.is_set():
@@ -148,7 +149,8 @@ class WalReceiver:
     def _plan_ranges(self, position: ServerPosition, history: str) -> list[tuple[int, int, int | None]]:
         """Return the ranges to stream as (timeline, start, end). The end is None for the current timeline."""
         ranges = self.catalogue.covered_ranges(STORE, self.source, position.system_id)
-        path, archived = wal.parse_history(position.timeline, history), {span.timeline for span in ranges}
+        path = wal.parse_history(position.timeline, history)
+        archived = {span.timeline for span in ranges}
         if (highest := max(archived, default=0)) > position.timeline:
             timelines = f"the server is on timeline {position.timeline}, and the archive also has timeline {highest}"
             self.report(f"{self.source}: {timelines}; `tiering backups` shows which one is current")
@@ -201,7 +203,9 @@ class WalReceiver:
                 if stored > progress.stored or now - confirmed_at > _CONFIRM_SECONDS:
                     stream.confirm(stored)
                     confirmed_at = now
-                progress.received, progress.stored, progress.objects = uploader.received, stored, uploader.count
+                progress.received = uploader.received
+                progress.stored = stored
+                progress.objects = uploader.count
                 progress.server = max(stream.server_end, stored)
                 if is_finished:
                     return

@@ -24,7 +24,8 @@ def enable_ttl(server: MongoServer, is_enabled: bool) -> bool:
 
 def count_expiring(server: MongoServer, contents: Mapping[str, CollectionContent]) -> dict[str, int]:
     """Count the documents that have expired or will within `WARNING_PERIOD`, for each collection that has any."""
-    deadline, counts = server.clock() + WARNING_PERIOD, {}
+    deadline = server.clock() + WARNING_PERIOD
+    counts = {}
     for namespace, content in sorted(contents.items()):
         if filters := list(_expiry_filters(content, deadline)):
             with map_errors("count expiring documents of", namespace):

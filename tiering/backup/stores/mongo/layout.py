@@ -17,9 +17,11 @@ from tiering.stores.limits import over_limit_error, parse_json
 from tiering.stores.mongo.server.connection import CODEC, CollectionShape
 
 OPLOG = "oplog.bson"
-_NAME_BYTES_MAX, _NAME_BYTES_KEPT = 238, 208
+_NAME_BYTES_MAX = 238
+_NAME_BYTES_KEPT = 208
 _JSON = json_util.CANONICAL_JSON_OPTIONS.with_options(datetime_conversion=CODEC.datetime_conversion)
-_BLOCK_BYTES, _DOCUMENT_BYTES_MIN = 4 << 20, 5
+_BLOCK_BYTES = 4 << 20
+_DOCUMENT_BYTES_MIN = 5
 DOCUMENT_BYTES_MAX = 64 << 20
 """Four times MongoDB's limit: https://www.mongodb.com/docs/manual/reference/limits/"""
 _ID_INDEX = {"v": 2, "key": {"_id": 1}, "name": "_id_"}
@@ -69,7 +71,8 @@ def split_batches(stream: BinaryIO) -> Iterator[RawBatch]:
     """
     remainder = b""
     while block := stream.read(_BLOCK_BYTES):
-        data, offset = remainder + block, 0
+        data = remainder + block
+        offset = 0
         while offset + 4 <= len(data):
             size = int.from_bytes(data[offset : offset + 4], "little", signed=True)
             if size < _DOCUMENT_BYTES_MIN:
@@ -88,5 +91,6 @@ def split_batches(stream: BinaryIO) -> Iterator[RawBatch]:
 
 def _parse_shape(database: str, document: dict[str, Any]) -> CollectionShape:
     indexes = tuple(index for index in document["indexes"] if index["name"] != "_id_")
-    name, kind = str(document["collectionName"]), str(document["type"])
+    name = str(document["collectionName"])
+    kind = str(document["type"])
     return CollectionShape(database, name, kind, document["options"], indexes, str(document["uuid"]))

@@ -20,7 +20,8 @@ from tiering.stores.mongo.server.connection import (
 from tiering.stores.mongo.server.inventory import list_collections
 
 _OTHER_CASE = re.compile(r"different case already have: \[(.+?)\] trying")
-_RENAME_SECONDS, _POLL_SECONDS = 60, 0.05
+_RENAME_SECONDS = 60
+_POLL_SECONDS = 0.05
 
 
 class DatabaseCaseTaken(AlreadyExists):

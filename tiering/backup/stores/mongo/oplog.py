@@ -58,7 +58,8 @@ class OplogCursor:
                 returned first, because the server may never come back.
         """
         entries: list[RawEntry] = []
-        deadline, size = time.monotonic() + seconds, 0
+        deadline = time.monotonic() + seconds
+        size = 0
         while True:
             try:
                 batch = self._next_batch()

@@ -42,7 +42,8 @@ from tiering.stores.mongo.server.connection import (
 )
 from tiering.stores.mongo.server.entries import OplogEntry, OplogPosition, nested_operations, parse_entry
 
-_CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
+_CHUNK_ENTRIES = 1000
+_CHUNK_BYTES = 16 << 20
 _CACHE_BYTES = 64 << 20
 _VIEWS = "system.views"
 """MongoDB logs views as documents of this collection, which it creates itself and which clients cannot write."""
@@ -116,7 +117,9 @@ class OplogReplay:
     def __init__(
         self, server: MongoServer, create: Callable[[str, Mapping[str, Any]], str], rules: ReplayRules
     ) -> None:
-        self._server, self._create, self._rules = server, create, rules
+        self._server = server
+        self._create = create
+        self._rules = rules
         self._skipped_databases = UNSAVED_DATABASES if rules.has_admin else (*UNSAVED_DATABASES, ADMIN_DATABASE)
         self.time_series = set(rules.time_series)
         self.contents: dict[str, CollectionContent] = {}
@@ -172,7 +175,9 @@ class OplogReplay:
 
     def flush(self) -> None:
         """Write the buffered changes."""
-        pending, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        pending = self._waiting
+        self._waiting = []
+        self._waiting_bytes = 0
         by_namespace: dict[str, list[OplogEntry]] = {}
         for entry in pending:
             by_namespace.setdefault(entry.namespace, []).append(entry)
@@ -234,7 +239,8 @@ class OplogReplay:
 
     def _apply_command(self, entry: OplogEntry) -> None:
         self.flush()
-        name, command = command_name(entry), bson.decode(entry.document, CODEC)
+        name = command_name(entry)
+        command = bson.decode(entry.document, CODEC)
         if name == "dropDatabase":
             self._drop_all(entry.database, kinds=("view", "collection"))
         elif name == "renameCollection":

@@ -17,7 +17,8 @@ COLLECTION_COMMANDS = (
 
 _KNOWN_COMMANDS = (*TRANSACTION_COMMANDS, *IGNORED_COMMANDS, *COLLECTION_COMMANDS, "dropDatabase", "renameCollection")
 _KNOWN_KINDS = ("i", "u", "d", "n")
-_KIND_FIELD, _COMMAND_NAMESPACE = b"\x02op\0", b".$cmd\0"
+_KIND_FIELD = b"\x02op\0"
+_COMMAND_NAMESPACE = b".$cmd\0"
 _KNOWN_KIND_VALUES = tuple(b"\2\0\0\0%s\0" % kind.encode() for kind in _KNOWN_KINDS)
 
 

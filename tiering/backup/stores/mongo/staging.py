@@ -41,7 +41,8 @@ from tiering.stores.mongo.server.inventory import list_collections
 log = logging.getLogger(__name__)
 
 ABORT_COMMAND = "`tiering restore --store mongodb --into URL --abort`"
-_JOURNAL, _HEAD = f"{RECOVERY_DATABASE}.restore", {"_id": "current"}
+_JOURNAL = f"{RECOVERY_DATABASE}.restore"
+_HEAD = {"_id": "current"}
 """The journal has one head document, and one for each step. A restore that was taken over may leave a step behind."""
 
 
@@ -154,7 +155,8 @@ class StagedRestore:
         databases = self.drop_collections("old" if is_committed else "new")
         with map_errors("end the restore of", self.server.name):
             for record in list(journal.find({"_id.token": self.token}).sort("_id", -1)):
-                step_id, step = record.pop("_id"), _SwapStep(**record)
+                step_id = record.pop("_id")
+                step = _SwapStep(**record)
                 databases.add(split_namespace(step.namespace)[0])
                 if not is_committed:
                     self._update_head()

@@ -42,7 +42,8 @@ from tiering.stores.postgres.copy.receive import MESSAGE, free_message, next_mes
 from tiering.stores.postgres.sessions import watch_statements
 
 _BUFFER, _AT, _LENGTH, _KIND = range(4)
-_ENDED, _FAILED = -1, -2
+_ENDED = -1
+_FAILED = -2
 _ARCHIVE, _DATA, _MANIFEST, _PROGRESS = b"ndmp"
 
 
@@ -51,8 +52,11 @@ class BaseBackup(io.RawIOBase):
 
     def __init__(self, connection: Any, copy: CopyStream) -> None:
         super().__init__()
-        self._connection, self._copy, self._in_use = connection, copy, threading.Lock()
-        self._state, self._source = np.zeros(4, np.int64), copy.source()
+        self._connection = connection
+        self._copy = copy
+        self._in_use = threading.Lock()
+        self._state = np.zeros(4, np.int64)
+        self._source = copy.source()
         self._receive(memoryview(bytearray()))
         self._expect_message(_ARCHIVE)
 
@@ -177,7 +181,9 @@ def receive_payloads(source, state, target):
             if length < 0:
                 state[_KIND] = length
                 return offset
-            state[_BUFFER], state[_AT], state[_LENGTH] = source[MESSAGE], 1, length
+            state[_BUFFER] = source[MESSAGE]
+            state[_AT] = 1
+            state[_LENGTH] = length
             state[_KIND] = load_u8(source[MESSAGE])
         if state[_KIND] == _DATA:
             size = min(target.size - offset, state[_LENGTH] - state[_AT])

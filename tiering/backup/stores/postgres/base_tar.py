@@ -29,8 +29,11 @@ _WRITEBACK_BYTES = 32 * READ_BYTES
 _UNLISTED_BYTES_MAX = 1 << 30
 """The size limit for files that the manifest does not list, of which WAL segments are the largest."""
 _SIZE = slice(124, 136)
-_KIND, _MAGIC, _PREFIX = slice(156, 157), slice(257, 262), slice(345, 500)
-_FILES, _DIRECTORIES = (b"0", b"\0"), (b"5",)
+_KIND = slice(156, 157)
+_MAGIC = slice(257, 262)
+_PREFIX = slice(345, 500)
+_FILES = (b"0", b"\0")
+_DIRECTORIES = (b"5",)
 
 
 class HashedTar:

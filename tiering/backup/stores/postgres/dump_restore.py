@@ -58,9 +58,11 @@ def require_destination(url: SecretStr, dumped: DumpedDatabase) -> None:
         SettingsError: it has an older major version, or another encoding.
     """
     with connect_autocommit(url, "the destination") as connection:
-        name, relations = connection.info.dbname, list_relations(connection)
+        name = connection.info.dbname
+        relations = list_relations(connection)
         is_unfinished = fetch_value(connection, "SELECT to_regnamespace(%s)", (UNFINISHED_SCHEMA,))
-        encoding, major = fetch_value(connection, "SHOW server_encoding"), connection.server_version // 10_000
+        encoding = fetch_value(connection, "SHOW server_encoding")
+        major = connection.server_version // 10_000
     if relations:
         cause = f"it has {plural(len(relations), 'relation')}, such as {relations[0].name}"
         cause += ", from a restore that did not finish" if is_unfinished else ""
@@ -114,7 +116,8 @@ def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: Dump
     absent = {}
     for extension in dumped.extensions:
         try_statement(connection, "CREATE SCHEMA IF NOT EXISTS {}", extension.schema)
-        template, names = "CREATE EXTENSION IF NOT EXISTS {} SCHEMA {}", (extension.name, extension.schema)
+        template = "CREATE EXTENSION IF NOT EXISTS {} SCHEMA {}"
+        names = (extension.name, extension.schema)
         reason = try_statement(connection, template + " VERSION {}", *names, extension.version)
         if extension.name != TIMESCALE:
             reason = reason and try_statement(connection, template, *names)

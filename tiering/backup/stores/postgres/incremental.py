@@ -20,7 +20,8 @@ from tiering.model.backup import Backup, lsn_text
 from tiering.stores.postgres.connection import fetch
 
 PREFIX = "INCREMENTAL."
-_HEAD, _MAGIC = struct.Struct("<III"), 0xD3AE1F0D
+_HEAD = struct.Struct("<III")
+_MAGIC = 0xD3AE1F0D
 EMPTY_FILE_BYTES = _HEAD.size
 """The size of an incremental file without changed blocks."""
 

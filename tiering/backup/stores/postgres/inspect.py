@@ -286,7 +286,8 @@ def _check_indexes(database: str, connection: Any, findings: InspectionFindings)
     """Scan each index in order, and compare the row count with that of a sequential scan."""
     counts: dict[tuple[str, str], int] = {}
     for schema, table, index, column in fetch(connection, _INDEXES):
-        name, key = sql.Identifier(schema, table), sql.Identifier(column)
+        name = sql.Identifier(schema, table)
+        key = sql.Identifier(column)
         try:
             with connection.cursor() as cursor:
                 if (schema, table) not in counts:

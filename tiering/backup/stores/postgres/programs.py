@@ -237,7 +237,8 @@ def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None
     """
     names = [name.strip(' "').removeprefix("$libdir/") for name in preloaded.split(",")]
     if libraries := [name for name in names if re.fullmatch(r"[\w.-]+", name) and tools.has_library(name)]:
-        file, line = directory / "postgresql.conf", f"shared_preload_libraries = '{','.join(libraries)}'"
+        file = directory / "postgresql.conf"
+        line = f"shared_preload_libraries = '{','.join(libraries)}'"
         file.write_bytes(f"{line}  # written by `tiering restore`; later lines win\n".encode() + file.read_bytes())
 
 
@@ -290,7 +291,9 @@ def _require_not_killed(name: str, exit_code: int) -> None:
 
 
 def _parse_record(match: re.Match[str]) -> WalRecord:
-    text, xid, ended_at = match["text"].rstrip("\n"), int(match["xid"]), None
+    text = match["text"].rstrip("\n")
+    xid = int(match["xid"])
+    ended_at = None
     if match["rmgr"] == "Transaction" and (ended := _TRANSACTION_END.match(text)):
         ended_at = datetime.fromisoformat(ended["at"]).replace(tzinfo=UTC)
         xid = int(ended["xid"]) if ended["xid"] else xid

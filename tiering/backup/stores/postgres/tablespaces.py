@@ -29,9 +29,13 @@ import google_crc32c
 from tiering.backup.stores.postgres.wal import SEGMENT_NAME, parse_segment_name
 
 # The layout is that of xlog_internal.h, xlogrecord.h and commands/tablespace.h.
-_LONG_HEADER_BYTES, _PAGE_HEADER_BYTES, _RECORD_HEADER_BYTES = 40, 24, 24
-_REMAINING_AT, _PAGE_BYTES_AT = 16, 36
-_KIND, _CHECKSUM = slice(16, 18), slice(20, 24)
+_LONG_HEADER_BYTES = 40
+_PAGE_HEADER_BYTES = 24
+_RECORD_HEADER_BYTES = 24
+_REMAINING_AT = 16
+_PAGE_BYTES_AT = 36
+_KIND = slice(16, 18)
+_CHECKSUM = slice(20, 24)
 _CREATE_TABLESPACE = b"\x00\x05"
 _SHORT_DATA = 0xFF
 _CANDIDATE = re.compile(rb"\x05(?<=\x00\x05)(?=\x00\x00.{4}[\xfe\xff])", re.DOTALL)

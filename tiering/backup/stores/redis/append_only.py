@@ -68,7 +68,8 @@ def open_aof_files(url: SecretStr, subject: str, timeout: float = QUIET_SECONDS_
         StoreUnavailable: the server is unreachable, or failed to write the files.
     """
     with map_redis_errors("copy", subject), closing(connect_node(url)) as client:
-        manifest, uncounted = _manifest_path(client, subject), _UncountedBytes()
+        manifest = _manifest_path(client, subject)
+        uncounted = _UncountedBytes()
         deadline = time.monotonic() + timeout
         saved_keys_max = 0
         while True:
@@ -100,7 +101,9 @@ class FilePrefix:
     """Reads the first `length` bytes of an append-only file."""
 
     def __init__(self, file: AofFile, subject: str) -> None:
-        self._file, self._left, self._subject = file, file.length, subject
+        self._file = file
+        self._left = file.length
+        self._subject = subject
 
     def readinto(self, buffer: memoryview) -> int:
         """Read into a buffer; raise StoreUnavailable if the file has been truncated."""
@@ -131,7 +134,9 @@ class _UncountedBytes:
     """The bytes that `aof_current_size` omits: none, or the first file's if the server created that at startup."""
 
     def __init__(self) -> None:
-        self._manifest, self._low, self._high = "", 0, 0
+        self._manifest = ""
+        self._low = 0
+        self._high = 0
 
     def narrow(self, manifest: str, low: int, high: int, first: int) -> int | None:
         """Narrow the number to the range from `low` to `high`; return it, or None while it is ambiguous.
@@ -140,8 +145,11 @@ class _UncountedBytes:
             LookupError: neither candidate is in the range.
         """
         if manifest == self._manifest:
-            low, high = max(low, self._low), min(high, self._high)
-        self._manifest, self._low, self._high = manifest, low, high
+            low = max(low, self._low)
+            high = min(high, self._high)
+        self._manifest = manifest
+        self._low = low
+        self._high = high
         candidates = {count for count in (0, first) if low <= count <= high}
         if not candidates:
             raise LookupError

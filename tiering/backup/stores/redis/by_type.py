@@ -74,7 +74,8 @@ def _hash_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterato
 
 def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
     """Recreate a stream's entries, counters, consumer groups and pending entries, as an AOF rewrite does."""
-    info, after = source.xinfo_stream(key), "-"
+    info = source.xinfo_stream(key)
+    after = "-"
     while entries := source.xrange(key, after, "+", count=BATCH_SIZE):
         for entry_id, fields in entries:
             yield "XADD", key, entry_id, *(word for pair in fields.items() for word in pair)
@@ -85,7 +86,8 @@ def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Itera
     counts = ("ENTRIESADDED", info["entries-added"], "MAXDELETEDID", info["max-deleted-entry-id"])
     yield "XSETID", key, info["last-generated-id"], *(counts if knows_counts else ())
     for group in source.xinfo_groups(key):
-        name, read = group["name"], group["entries-read"]
+        name = group["name"]
+        read = group["entries-read"]
         count = ("ENTRIESREAD", read) if knows_counts and read is not None else ()
         yield "XGROUP", "CREATE", key, name, group["last-delivered-id"], *count
         for consumer in source.xinfo_consumers(key, name):

@@ -87,7 +87,8 @@ def copy_keys(
     target rejects the dump format, or with `takes_dumps=False`, values are written with type-specific commands.
     `before_write` gets each batch of keys before it is written.
     """
-    count, cursor = 0, 0
+    count = 0
+    cursor = 0
     with (
         map_redis_errors("copy keys to", "Redis"),
         closing(connect_node(source, TIMEOUT_SECONDS, decode_responses=False)) as node,

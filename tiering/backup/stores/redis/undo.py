@@ -33,7 +33,8 @@ class KeyUndoLog:
     def record(self, keys: Sequence[bytes]) -> None:
         """Save the current values of keys that are about to be written."""
         with map_redis_errors("save the replaced keys of", "Redis"):
-            pipeline, offset = self._client.pipeline(transaction=False), self._file.tell()
+            pipeline = self._client.pipeline(transaction=False)
+            offset = self._file.tell()
             for key in keys:
                 pipeline.pttl(key)
             ttls = dict(zip(keys, pipeline.execute(), strict=True))
@@ -66,7 +67,8 @@ class KeyUndoLog:
         """Yield the batches, newest first, with the TTLs that remain; 0 is none."""
         for offset, count, recorded_at in reversed(self._batches):
             self._file.seek(offset)
-            batch, elapsed_ms = [], int((time.monotonic() - recorded_at) * 1000)
+            batch = []
+            elapsed_ms = int((time.monotonic() - recorded_at) * 1000)
             for _ in range(count):
                 key_bytes, value_bytes, ttl_ms = _HEADER.unpack(self._file.read(_HEADER.size))
                 remaining_ms = 0 if ttl_ms < 0 else max(ttl_ms - elapsed_ms, 1)

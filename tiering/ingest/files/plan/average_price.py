@@ -16,13 +16,15 @@ from typing import Any
 
 import numpy as np
 
-FITTING_SHARE, SLACK = 0.75, 1.01
+FITTING_SHARE = 0.75
+SLACK = 1.01
 """The share of bars that must fit a power of ten, and how closely. Small amounts in large units are rounded."""
 
 CLOSE_SLACK = 1.03
 """Stands in for the range of bars that have no high and low."""
 
-NOTABLE_RATIO, INDEX_LEVEL_MIN = 5, 500
+NOTABLE_RATIO = 5
+INDEX_LEVEL_MIN = 500
 
 _UNIT_NAMES = {
     2: "lots of 100",

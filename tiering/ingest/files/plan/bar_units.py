@@ -21,7 +21,8 @@ class BarUnits(NamedTuple):
     is_adjusted: bool = True
 
 
-SHARES, LOTS = BarUnits(1, 1), BarUnits(100, 1)
+SHARES = BarUnits(1, 1)
+LOTS = BarUnits(100, 1)
 TUSHARE_RAW = BarUnits(100, 1000, is_adjusted=False)
 VENDORS = {
     "baostock": (SHARES,),
@@ -40,7 +41,8 @@ IN_DOUBT = "volume and amount in uncertain units"
 
 NEWEST_BARS = 5
 RECENT = timedelta(days=35)
-ADJUSTED_SLACK, UNADJUSTED_SLACK = 3.0, 1.1
+ADJUSTED_SLACK = 3.0
+UNADJUSTED_SLACK = 1.1
 """The factor by which the average price may miss the range. Even a `RECENT` bar can be adjusted for a split."""
 
 
@@ -124,7 +126,8 @@ def source_of(bar: BarSample, units: BarUnits) -> str:
 
 
 def _possible_units(bar: BarSample) -> list[BarUnits]:
-    usual_units, is_old = bar.candidates[0], not bar.is_recent
+    usual_units = bar.candidates[0]
+    is_old = not bar.is_recent
     return [units for units in bar.candidates if bar.fits_units(units, any_adjustment=is_old and units == usual_units)]
 
 

@@ -33,7 +33,8 @@ def utc_offsets(local: Any, zone: tzinfo) -> tuple[Any, Any]:
         np.int64,
     )
     ends = ends.reshape(-1, 4)
-    before, after = ends[indexes, 0], ends[indexes, 0]
+    before = ends[indexes, 0]
+    after = ends[indexes, 0]
     for row in np.flatnonzero((ends.min(axis=1) != ends.max(axis=1))[indexes]):
         before[row], after[row] = _utc_offsets_at(int(local[row]), zone)
     return before, after
@@ -65,8 +66,12 @@ def second_pass_flags(local: Sequence[int], shifts: Sequence[int], bar: int | No
 def _ascending_readings(local: Sequence[int], shifts: Sequence[int], bar: int | None) -> list[list[bool]]:
     """List the readings in which the rows ascend."""
     rows = [row for row, shift in enumerate(shifts) if shift]
-    first, end, shift = rows[0], rows[-1] + 1, shifts[rows[0]]
-    hour, before, after = local[first:end], local[max(first - 1, 0) : first], local[end : end + 1]
+    first = rows[0]
+    end = rows[-1] + 1
+    shift = shifts[rows[0]]
+    hour = local[first:end]
+    before = local[max(first - 1, 0) : first]
+    after = local[end : end + 1]
     if len(hour) != len(rows) or any(time > hour[0] for time in before) or any(time < hour[-1] for time in after):
         return []
     backward = [index for index, (time, later) in enumerate(pairwise(hour), 1) if later <= time]
@@ -77,10 +82,8 @@ def _ascending_readings(local: Sequence[int], shifts: Sequence[int], bar: int | 
     if backward or bar is None:
         return []
     # One pass is missing. The other is the one that continues its neighbour without a gap.
-    is_first, is_second = (
-        any(hour[0] - time <= bar for time in before),
-        any(time - hour[-1] <= bar for time in after),
-    )
+    is_first = any(hour[0] - time <= bar for time in before)
+    is_second = any(time - hour[-1] <= bar for time in after)
     is_unbroken = all(later - time < shift for time, later in pairwise(hour))
     readings = [[False] * len(hour)] * is_first + [[True] * len(hour)] * is_second
     return readings if is_unbroken else []
@@ -89,7 +92,9 @@ def _ascending_readings(local: Sequence[int], shifts: Sequence[int], bar: int | 
 def parse_clock_number(digits: str, width: int) -> timedelta:
     """Read a time of day that may have lost its leading zeros. Raises ParseError if it is out of range."""
     padded = f"{digits.zfill(width):0<9}"
-    hour, minute, second = int(padded[:2]), int(padded[2:4]), int(padded[4:6])
+    hour = int(padded[:2])
+    minute = int(padded[2:4])
+    second = int(padded[4:6])
     time_of_day = timedelta(hours=hour, minutes=minute, seconds=second, milliseconds=int(padded[6:9]))
     if len(digits) > width or minute > 59 or second > 59 or time_of_day > timedelta(days=1):
         raise ParseError(f"expected a time of day as {format_of(width)}", "Correct these lines, or use --time-format")

@@ -279,7 +279,8 @@ def _inputs_from_options(
             cause = "unknown target column" if column not in types else "the multiplier is not a positive number"
             hint = f"Write --map FILE_COLUMN=COLUMN, and append *100 for lots. The columns are {', '.join(types)}."
             raise BadArgument("read --map", f"{name}={target}", cause, hint)
-        position, factor = _column_position(header, name, "--map"), Decimal(times) if times else None
+        position = _column_position(header, name, "--map")
+        factor = Decimal(times) if times else None
         is_scaled = is_number(types[column]) and not trailing_unit(column, is_traded=True)
         is_traded = column in TRADED and "close" in types  # in accounts, `amount_cr` is a credit
         unit = trailing_unit(header[position], is_traded=is_traded) if is_scaled else ""
@@ -292,7 +293,8 @@ def _inputs_from_options(
 
 def _column_position(header: Sequence[str], name: str, option: str) -> int:
     for normalise in (str.strip, normalise_header):
-        target, names = normalise(name), [*map(normalise, header)]
+        target = normalise(name)
+        names = [*map(normalise, header)]
         if target in names:
             return names.index(target)
     raise BadArgument(f"read {option}", repr(name), "the file has no such column", f"It has {', '.join(header)}.")

@@ -33,7 +33,8 @@ def find_dated_tables(document: Mapping[str, Any]) -> dict[str, DatedRows]:
         for key, value in document[name].items()
         if isinstance(value, str)
     }
-    symbol, zone = metadata.get("symbol", ""), metadata.get("timezone", "")
+    symbol = metadata.get("symbol", "")
+    zone = metadata.get("timezone", "")
     if all(isinstance(row, dict) for by_date in series.values() for row in by_date.values()):
         return {name: DatedRows(_to_rows(by_date), symbol, zone) for name, by_date in series.items()}
     rows: dict[str, dict[str, Any]] = {}

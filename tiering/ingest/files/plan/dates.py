@@ -22,11 +22,14 @@ ORDERS = {"dmy": "day/month/year", "mdy": "month/day/year", "ymd": "year/month/d
 FIRST_YEAR = 1969
 """Where two-digit years begin if nothing shows otherwise, as in POSIX."""
 
-RECENT, DISTANT = 30, 40
+RECENT = 30
+DISTANT = 40
 """Two-digit years below the first are 20xx. Weekdays can show later ones to be 20xx, or from the second on 19xx."""
 
 YEARS_APART_MAX = 20
-FRIDAY, SATURDAY, SUNDAY = 4, 5, 6
+FRIDAY = 4
+SATURDAY = 5
+SUNDAY = 6
 
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 POSTGRESQL_ONLY = re.compile(r"[+-]?infinity|epoch|.*\d BC|\d{5,6}-\d\d-\d\d.*", re.I)
@@ -221,7 +224,8 @@ def _time_of_day(hour: int, minute: int, second: int) -> timedelta:
 
 
 def _parse_clock(match: re.Match[str]) -> tuple[timedelta, str]:
-    hour, half = int(match[2]), (match[8] or "").lower()
+    hour = int(match[2])
+    half = (match[8] or "").lower()
     if half or match[1]:
         is_later = half == "p" or match[1] == "下午"
         if hour > 12 or (half and not hour):
@@ -340,7 +344,8 @@ def choose_first_year(texts: Collection[str], order: str) -> int:
     if not any(RECENT <= year < FIRST_YEAR % 100 for year in years):
         return min((FIRST_YEAR + (year - FIRST_YEAR) % 100 for year in years), default=FIRST_YEAR)
     gaps = sorted(((year - before - 1) % 100, year) for before, year in pairwise((years[-1], *years)))
-    (widest, first), inner = gaps[-1], max((gap for gap, _ in gaps[:-1]), default=0)
+    (widest, first) = gaps[-1]
+    inner = max((gap for gap, _ in gaps[:-1]), default=0)
     if inner < min(widest, YEARS_APART_MAX):
         if first != years[0] or years[-1] >= FIRST_YEAR % 100:
             return 1900 + first

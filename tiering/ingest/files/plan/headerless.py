@@ -113,7 +113,8 @@ def _high_and_low(prices: Sequence[Any]) -> tuple[int, int] | None:
     table = table[:, np.isfinite(table).all(axis=0)]
     if not table.size:
         return None
-    top, bottom = table.max(axis=0), table.min(axis=0)
+    top = table.max(axis=0)
+    bottom = table.min(axis=0)
     if np.median(top - bottom) > 2 * np.median(np.abs(bottom)):
         return None  # too far apart to be the prices of one bar
     pairs = [USUAL_HIGH_LOW, *permutations(range(4), 2)]

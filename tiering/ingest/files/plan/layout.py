@@ -49,7 +49,8 @@ def choose_separator(lines: Sequence[str]) -> str:
     """Choose the delimiter that gives the most lines the same number of fields; the default is a comma."""
     if lines and (declared := re.fullmatch(r"\ufeff?\"?sep=(.)\"?", lines[0].strip("\r\n "), re.IGNORECASE)):
         return declared[1]
-    best, best_separator = (0, 0), ","
+    best = (0, 0)
+    best_separator = ","
     for separator in SEPARATORS:
         widths = Counter[int]()
         for row in filter(any, csv.reader(lines, delimiter=separator)):
@@ -58,7 +59,8 @@ def choose_separator(lines: Sequence[str]) -> str:
         if widths:
             width, count = max(widths.items(), key=lambda item: (item[1], item[0]))
             if (count, width) > best:
-                best, best_separator = (count, width), separator
+                best = (count, width)
+                best_separator = separator
     widths = Counter(len(row) for line in lines if _is_space_separated(row := line.replace('"', "").split()))
     width, count = max(widths.items(), key=lambda item: (item[1], item[0]), default=(0, 0))
     has_decimal_commas = best_separator == "," and count == best[0] > 0 and width >= best[1]
@@ -156,7 +158,8 @@ def _skip_title_rows(rows: Sequence[Row], index: int) -> int:
 
 def _fit_header(row: Row, below: Sequence[Row]) -> tuple[str, ...]:
     """Fit a header to rows that have one field more or less: a trailing delimiter, or a space inside a field."""
-    header, width = [cell.strip() for cell in row], _usual_width(below) or len(row)
+    header = [cell.strip() for cell in row]
+    width = _usual_width(below) or len(row)
     lower = [name.lower() for name in header]
     if width == len(header) - 1 and "adj" in lower[:-1]:
         position = lower.index("adj")

@@ -83,7 +83,8 @@ def _chinese_symbol(name: str) -> str:
         if re.fullmatch(r"[\W\d]+(\.[a-z]{1,4})?", name, re.IGNORECASE):
             raise ParseError("expected a six-digit code")  # such as 00700.HK, which belongs to another market
         return name
-    code, exchange = match[2].zfill(6), (match[1] or match[3] or "").lower()
+    code = match[2].zfill(6)
+    exchange = (match[1] or match[3] or "").lower()
     is_index = _EXCHANGES.get(exchange, exchange) == "sh" and code.startswith("000")
     return f"{code}.SH" if is_index else code
 

@@ -22,7 +22,8 @@ MISSING = frozenset(
 MAGNITUDES = {"k": 3, "m": 6, "b": 9, "t": 12, "千": 3, "万": 4, "百万": 6, "亿": 8, "万亿": 12}
 DECIMAL_SEPARATORS = {"point": ".", "comma": ","}
 
-_FLOAT64_ERROR, _FLOAT32_ERROR = Decimal("1e-14"), Decimal("2.5e-7")
+_FLOAT64_ERROR = Decimal("1e-14")
+_FLOAT32_ERROR = Decimal("2.5e-7")
 """The relative errors of binary floats after a few operations."""
 
 _SHAPE = re.compile(r"([+-]?)(\d[\d.,]*|[.,]\d+)(?:e([+-]?\d+))?(\D{0,2})", re.IGNORECASE)
@@ -49,7 +50,8 @@ class DecimalEvidence:
             if not text or text.isdigit():
                 continue
             digits = _SPACES.sub("", unicodedata.normalize("NFKC", text)).strip("¥$€£+-()%")
-            points, commas = digits.count("."), digits.count(",")
+            points = digits.count(".")
+            commas = digits.count(",")
             if points and commas:
                 self.signs.setdefault(max(".,", key=digits.rfind), text)
             elif points + commas > 1:
@@ -143,10 +145,12 @@ def without_noise(number: str, scale: int, *, is_computed: bool = False) -> str:
     places, and `0.009869999` is the float32 next to 0.00987. If `is_computed`, long numbers were computed from float32
     values, so their digits beyond that precision are noise too. `values.read_numbers` restores whole float32 columns.
     """
-    value, digits = float(number), _significant_digits(number)
+    value = float(number)
+    digits = _significant_digits(number)
     if digits < 7 or not 1e-30 < abs(value) < 1e30:
         return number
-    short, exact = trim_zeros(round_to_scale(number, scale), 0), Decimal(number)
+    short = trim_zeros(round_to_scale(number, scale), 0)
+    exact = Decimal(number)
     error = abs(exact - Decimal(short))
     if error <= abs(exact) * _FLOAT32_ERROR and (
         (is_computed and digits >= 10) or (digits == 7 and _significant_digits(short) <= 4 < scale)
@@ -155,7 +159,8 @@ def without_noise(number: str, scale: int, *, is_computed: bool = False) -> str:
     is_tiny = error <= min(abs(exact) * _FLOAT64_ERROR, Decimal(1).scaleb(-scale - 3))
     if is_tiny and (digits <= 17 or Decimal(f"{value:.{digits}g}") == exact):
         return short
-    narrow, short = _float32(value), f"{Decimal(f'{value:.{min(digits - 5, 7)}g}'):f}"
+    narrow = _float32(value)
+    short = f"{Decimal(f'{value:.{min(digits - 5, 7)}g}'):f}"
     is_printed = digits >= 11 and Decimal(f"{narrow:.{digits}g}") == exact != Decimal(narrow)
     return short if is_printed and _float32(float(short)) == narrow and decimal_places(short) <= scale else number
 

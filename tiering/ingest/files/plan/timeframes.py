@@ -6,8 +6,13 @@ import re
 import unicodedata
 from functools import lru_cache
 
-MINUTE, HOUR, DAY = 60, 3_600, 86_400
-WEEK, MONTH, QUARTER, YEAR = 7 * DAY, 30 * DAY, 91 * DAY, 365 * DAY
+MINUTE = 60
+HOUR = 3_600
+DAY = 86_400
+WEEK = 7 * DAY
+MONTH = 30 * DAY
+QUARTER = 91 * DAY
+YEAR = 365 * DAY
 
 _SPELLINGS = {
     1: "s sec second 秒",

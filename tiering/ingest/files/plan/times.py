@@ -196,8 +196,10 @@ def to_utc(
     codes = encoded.indices.fill_null(-1).to_numpy()
     is_second = np.zeros(len(texts), bool)
     for row in np.flatnonzero(np.isin(codes, changing_codes)).tolist():
-        code, line = codes[row], lines[row].as_py()
-        subject, where = f"{column} {texts[row].as_py()!r}", f"in {zone_name(zone)}, where the clocks went"
+        code = codes[row]
+        line = lines[row].as_py()
+        subject = f"{column} {texts[row].as_py()!r}"
+        where = f"in {zone_name(zone)}, where the clocks went"
         if before[code] < after[code]:
             remedy = "Check --zone. Times that ignore daylight saving time need a fixed offset, such as --zone -05:00"
             problems.add(line, f"{subject} does not exist {where} forward", remedy)

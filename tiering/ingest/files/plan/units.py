@@ -71,7 +71,8 @@ def parse_unit(text: str) -> HeaderUnit | None:
         words, divisor = (_WORD.findall(re.sub(r"[,.:'’*×_-]", " ", side)) for side in (numerator, " ".join(per)))
         if any(word not in _PLAIN and word not in _FACTORS and word not in _LOTS for word in words):
             return None
-        english, chinese = [word for word in words if word.isascii()], [word for word in words if not word.isascii()]
+        english = [word for word in words if word.isascii()]
+        chinese = [word for word in words if not word.isascii()]
         if any(word not in _PLAIN for word in divisor) or sum(word in _FACTORS for word in english) > 1:
             return None
         statements += [english, chinese]
@@ -128,10 +129,12 @@ def has_other_lots(symbol: str) -> bool:
 UNIT_PAIRS = ((1, 1), (100, 1), (100, 1_000), (1, 1_000), (1, 10_000), (100, 10_000))
 """The possible multipliers of volume and amount if neither is known. Each pair has a distinct ratio."""
 
-VOLUME_FACTORS, AMOUNT_FACTORS = (1, 100, 10_000, 1_000_000), (1, 1_000, 10_000, 1_000_000, 100_000_000)
+VOLUME_FACTORS = (1, 100, 10_000, 1_000_000)
+AMOUNT_FACTORS = (1, 1_000, 10_000, 1_000_000, 100_000_000)
 """The possible multipliers of one if the other is known."""
 
-SURE, NOTABLE = 0.9, 0.1
+SURE = 0.9
+NOTABLE = 0.1
 SLACK = 0.005
 """The tolerance for amounts that were rounded to thousands."""
 

@@ -32,7 +32,8 @@ TICKS = 1_024
 CENTS_BELOW = 1 << 17
 """From this value on, a float32 cannot resolve hundredths."""
 
-NOISE, ROUNDED = "floating-point noise removed", "rounded to the digits that the dataset stores"
+NOISE = "floating-point noise removed"
+ROUNDED = "rounded to the digits that the dataset stores"
 
 
 @dataclass(slots=True)
@@ -112,7 +113,8 @@ def parse_notation(
     ):
         if word and word not in choices:
             raise BadArgument(f"read {option}", repr(word), "unknown value", f"Use one of {', '.join(choices)}.")
-    sign, digits = numbers.DECIMAL_SEPARATORS.get(decimal, ""), clocks.CLOCKS.get(time_format.lower(), 0)
+    sign = numbers.DECIMAL_SEPARATORS.get(decimal, "")
+    digits = clocks.CLOCKS.get(time_format.lower(), 0)
     return Notation(sign, order, zone, is_rounded, first_year, digits, time_format.lower() == "unix", repeated_hour)
 
 
@@ -135,7 +137,8 @@ def parse_distinct(
         rows = np.flatnonzero(np.isin(codes, list(failures)))
         problems.count += len(rows[PROBLEMS_KEPT:])
         for row in rows[:PROBLEMS_KEPT]:
-            text, cause = encoded.dictionary[int(codes[row])].as_py(), failures[int(codes[row])]
+            text = encoded.dictionary[int(codes[row])].as_py()
+            cause = failures[int(codes[row])]
             problems.add(
                 lines[int(row)].as_py(), _describe_problem(column, kind, text, str(cause)), getattr(cause, "remedy", "")
             )
@@ -202,7 +205,8 @@ def read_numbers(
     def fit_number(text: str) -> str:
         number = numbers.parse_number(text) or ""
         if places is not None and numbers.decimal_places(number := numbers.trim_zeros(number, places)) > places:
-            noisy, number = number, numbers.without_noise(number, max(places, 0), is_computed=is_computed)
+            noisy = number
+            number = numbers.without_noise(number, max(places, 0), is_computed=is_computed)
             if number != noisy:
                 problems.remark(NOISE, column)
         number = number if factor == 1 else numbers.multiply_exactly(number, factor)

@@ -73,7 +73,8 @@ def require_zone(text: str) -> tzinfo:
     """Parse the `--zone` option. Raises BadArgument if the zone is unknown or ambiguous."""
     zone = parse_zone(text)
     if zone is None:
-        cause, hint = "unknown time zone", "Use a form such as Asia/Shanghai, UTC+8 or +08:00."
+        cause = "unknown time zone"
+        hint = "Use a form such as Asia/Shanghai, UTC+8 or +08:00."
         if text.strip().upper() in AMBIGUOUS:
             cause, hint = explain_ambiguity(text)
         raise BadArgument("read --zone", repr(text), cause, hint)

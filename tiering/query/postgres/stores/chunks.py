@@ -16,19 +16,22 @@ CHUNK_BYTES = 16 << 20
 
 def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.RecordBatch]]:
     """Yield at least the rows that pass a scan's filters, about CHUNK_BYTES at a time."""
-    values, tests = [], ["true"]
+    values = []
+    tests = ["true"]
     parameters: list[object] = []
     for column in scan.visible_columns:
         name = quote_identifier(column.name)
         values.append(f"unhex(replace({name}::VARCHAR, '-', '')) AS {name}" if column.kind is Kind.UUID else name)
     for bound in (*scan.bounds, *scan.value_bounds):
-        name, operator = quote_identifier(bound.column), "IN" if bound.operator == "=" else bound.operator
+        name = quote_identifier(bound.column)
+        operator = "IN" if bound.operator == "=" else bound.operator
         test = f"{name} {operator} ({', '.join('?' * len(bound.values))})"
         # An infinite time is NULL here.
         tests.append(f"({test} OR {name} IS NULL)" if bound.column == scan.dataset.time_column else test)
         parameters.extend(bound.values)
     rows = f"{quote_identifier(scan.dataset.name)} WHERE {' AND '.join(tests)}"
-    chunk, size_bytes = [], 0
+    chunk = []
+    size_bytes = 0
     for batch in filter(
         len, stream_result(engine, f"SELECT {', '.join(values)}, {EXACT_COLUMN} FROM {rows}", parameters)
     ):
@@ -36,6 +39,7 @@ def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.
         size_bytes += batch.nbytes
         if size_bytes >= CHUNK_BYTES:
             yield chunk
-            chunk, size_bytes = [], 0
+            chunk = []
+            size_bytes = 0
     if chunk:
         yield chunk

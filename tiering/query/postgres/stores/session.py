@@ -35,7 +35,8 @@ from tiering.stores.postgres.connection import (
 from tiering.stores.postgres.partitions import regclass
 
 RESULT_VIEW = "pg_temp.tiering_result"
-ROWS_PER_FETCH, FETCH_BYTES = 10_000, 8 << 20
+ROWS_PER_FETCH = 10_000
+FETCH_BYTES = 8 << 20
 
 _ONE_SELECT = "Write one SELECT in PostgreSQL's SQL. It can read tables, but no documents, and cannot write."
 _FINAL_SEMICOLON = re.compile(r""";\s*(--[^\n'"$]*(\n\s*|\Z))*\Z""")
@@ -126,7 +127,8 @@ class QuerySession:
 
     def run(self, columns: Sequence[ResultColumn], *, reads_live_views: bool = False) -> pa.Table:
         """Run the bound statement, and return its rows as PostgreSQL's text. Raises BadQuery."""
-        schema, batches = pa.schema([(column.name, pa.string()) for column in columns]), []
+        schema = pa.schema([(column.name, pa.string()) for column in columns])
+        batches = []
         with self.read_only(), self.connection.cursor() as cursor, ThreadPoolExecutor(1) as thread:
             register_type(new_type(tuple(column.type_oid for column in columns), "TEXT", lambda text, _: text), cursor)
             cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR TABLE {RESULT_VIEW}")

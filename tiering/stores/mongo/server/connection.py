@@ -40,7 +40,8 @@ DEFAULT_PORT = 27017
 _PORT = re.compile(r":\d+$")
 
 CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
-_MAJORITY_SECONDS, _POLL_SECONDS = 60, 0.05
+_MAJORITY_SECONDS = 60
+_POLL_SECONDS = 0.05
 MAJORITY = WriteConcern("majority", wtimeout=_MAJORITY_SECONDS * 1000)
 
 
@@ -67,8 +68,10 @@ class CollectionShape:
         cls, database: str, listing: Mapping[str, Any], indexes: tuple[Mapping[str, Any], ...]
     ) -> CollectionShape:
         """Build a definition from a result of `listCollections`."""
-        name, kind = str(listing["name"]), str(listing.get("type", "collection"))
-        options, uuid = dict(listing.get("options", {})), listing.get("info", {}).get("uuid")
+        name = str(listing["name"])
+        kind = str(listing.get("type", "collection"))
+        options = dict(listing.get("options", {}))
+        uuid = listing.get("info", {}).get("uuid")
         return cls(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
 
     @property
@@ -184,12 +187,14 @@ class MongoServer:
         Raises:
             StoreUnavailable: the other members make no progress.
         """
-        last_position, advanced_at = self.committed_position(), time.monotonic()
+        last_position = self.committed_position()
+        advanced_at = time.monotonic()
         with map_errors("query", self.name):
             last_write = to_oplog_position(self.client.admin.command("hello")["lastWrite"]["opTime"]["ts"])
         while (newest := self.committed_position()) < last_write:
             if newest > last_position:
-                last_position, advanced_at = newest, time.monotonic()
+                last_position = newest
+                advanced_at = time.monotonic()
             elif time.monotonic() - advanced_at > _MAJORITY_SECONDS:
                 cause = f"replication to a majority made no progress for {_MAJORITY_SECONDS} s"
                 raise StoreUnavailable("wait for", self.name, cause, "`rs.status()` shows which members are lagging.")
@@ -231,7 +236,8 @@ class MongoServer:
                     yield shape
 
     def _read_collection_shape(self, database: str, listing: Mapping[str, Any]) -> CollectionShape | None:
-        name, kind = str(listing["name"]), str(listing.get("type", "collection"))
+        name = str(listing["name"])
+        kind = str(listing.get("type", "collection"))
         if not is_user_collection(name):
             return None
         if kind == "timeseries":

@@ -20,7 +20,8 @@ from tiering.stores.mongo.remove import Replacement, id_filter, id_groups, ids_f
 from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace
 
 BATCH_DOCUMENTS = 2000
-_WRITE_DOCUMENTS, _WRITE_BYTES = 1000, 16 << 20
+_WRITE_DOCUMENTS = 1000
+_WRITE_BYTES = 16 << 20
 _DROPPED_CODES = (26, 43, 175, 237)
 """Error codes of a cursor whose collection was dropped: namespace or cursor not found, cursor or query plan killed."""
 

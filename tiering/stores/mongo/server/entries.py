@@ -168,7 +168,8 @@ def join_entries(entries: Sequence[tuple[OplogPosition, bytes]]) -> bytes:
 
 
 def _build_entry(fields: Fields, position: OplogPosition, wall: datetime | None, transaction: bytes) -> OplogEntry:
-    change, target = fields.get(b"o", b""), fields.get(b"o2", b"")
+    change = fields.get(b"o", b"")
+    target = fields.get(b"o2", b"")
     previous = fields.get(b"prevOpTime", b"")
     continues = bool(
         previous[:1] == bytes([edit.DOCUMENT]) and any(edit.split_fields(previous[1:]).get(b"ts", b"\0")[1:])

@@ -37,7 +37,8 @@ def read_inventory(server: MongoServer) -> ServerInventory:
     listings = {database: list_collections(server, database) for database in server.databases()}
     with suppress(AccessDenied):
         listings[ADMIN_DATABASE] = list_collections(server, ADMIN_DATABASE)
-    shapes, time_series = [], []
+    shapes = []
+    time_series = []
     for database, collections in listings.items():
         for name in sorted(filter(is_user_collection, collections)):
             kind = collections[name]["type"]

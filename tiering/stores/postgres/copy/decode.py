@@ -48,7 +48,8 @@ _INVERSE = np.array([-(-(2**32) // 10**i) for i in range(4)], np.int64)
 @compiled_inline
 def _read_decimal(at, scale):
     """Read a finite numeric of at most 18 digits as an unscaled integer; also return whether it fits."""
-    count, weight = np.int64(load_be16(at)), np.int64(load_be16(at + 2))
+    count = np.int64(load_be16(at))
+    weight = np.int64(load_be16(at + 2))
     value = np.int64(0)
     if count == 0:
         return value, True
@@ -88,7 +89,8 @@ def _multiply_add(limbs, factor, addend):
 @compiled
 def _read_wide_decimal(at, scale, limbs):
     """Read a finite numeric of at most 38 digits into four 32-bit limbs (two's complement); return whether it fits."""
-    count, weight = np.int64(load_be16(at)), np.int64(load_be16(at + 2))
+    count = np.int64(load_be16(at))
+    weight = np.int64(load_be16(at + 2))
     limbs[:] = 0
     fits = True
     exponent = 4 * (weight - count + 1) + scale
@@ -134,7 +136,8 @@ def _decode_cells(
     Returns the address after them, or a negated failure reason.
     """
     for i in range(count):
-        row, c = top + i * (1 - across), left + i * across
+        row = top + i * (1 - across)
+        c = left + i * across
         if at + 4 > end:
             return np.int64(-MALFORMED)
         length = np.int64(load_be32(at))
@@ -202,7 +205,8 @@ def _decode_cells(
 @compiled
 def _decode_segment(at, end, count, is_array, wire, scale, slot, values, extra, valid, heap, special, state, limbs):
     """Decode `count` rows from fields that are arrays of that length, or one value for all of them."""
-    top, down = state[ROWS], np.int64(0)
+    top = state[ROWS]
+    down = np.int64(0)
     batch = wire, scale, slot, values, extra, valid, heap, special, state, limbs
     for c in range(wire.size):
         if is_array[c]:
@@ -228,7 +232,10 @@ def decode_rows(source, state, is_array, wire, scale, slot, values, extra, valid
     If `is_array` is not empty, each row of the stream is a segment, whose first field is its number of rows. A row that
     does not fit in the heap stays pending, and the caller takes the batch or grows the heap.
     """
-    capacity, has_segments, zero, one = values.shape[1], is_array.size > 0, np.int64(0), np.int64(1)
+    capacity = values.shape[1]
+    has_segments = is_array.size > 0
+    zero = np.int64(0)
+    one = np.int64(1)
     while True:
         if state[BUFFER] == 0:
             length = next_message(source)
@@ -313,13 +320,15 @@ def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_
     dictionary, and `usage` is [word count, byte count].
     """
     mask = np.uint64(table.size - 1)
-    source, target = np.int64(heap.ctypes.data), np.int64(words.ctypes.data)
+    source = np.int64(heap.ctypes.data)
+    target = np.int64(words.ctypes.data)
     last_code = np.int64(-1)
     for row in range(count):
         if valid[row] == 0:
             codes[row] = 0
             continue
-        address, length = source + starts[row], lengths[row]
+        address = source + starts[row]
+        length = lengths[row]
         if last_code >= 0:
             begin = word_ends[last_code - 1] if last_code > 0 else 0
             if word_ends[last_code] - begin == length and _bytes_equal(target + begin, address, length):
@@ -350,7 +359,8 @@ def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_
 @compiled
 def gather_bytes(heap, starts, lengths, valid, count, offsets, out):
     """Concatenate the values of one column in Arrow's variable-size layout."""
-    source, target = np.int64(heap.ctypes.data), np.int64(out.ctypes.data)
+    source = np.int64(heap.ctypes.data)
+    target = np.int64(out.ctypes.data)
     at = np.int64(0)
     for row in range(count):
         offsets[row] = at

@@ -74,8 +74,10 @@ def split_decimal(low, high, scale, digits):
 @compiled
 def _split_wide_decimal(low, high, extra_digits, digits):
     limbs = digits[GROUPS_MAX:]
-    limbs[0], limbs[1] = low & 0xFFFFFFFF, (low >> 32) & 0xFFFFFFFF
-    limbs[2], limbs[3] = high & 0xFFFFFFFF, (high >> 32) & 0xFFFFFFFF
+    limbs[0] = low & 0xFFFFFFFF
+    limbs[1] = (low >> 32) & 0xFFFFFFFF
+    limbs[2] = high & 0xFFFFFFFF
+    limbs[3] = (high >> 32) & 0xFFFFFFFF
     groups = np.int64(0)
     divisor, factor = (10**extra_digits, 10 ** (4 - extra_digits)) if extra_digits else (10_000, 1)
     while limbs[0] | limbs[1] | limbs[2] | limbs[3]:
@@ -86,13 +88,16 @@ def _split_wide_decimal(low, high, extra_digits, digits):
             remainder = dividend % divisor
         digits[groups] = remainder * factor
         groups += 1
-        divisor, factor = 10_000, 1
+        divisor = 10_000
+        factor = 1
     return groups
 
 
 @compiled
 def _put_numeric(address, value, high, state, scale, digits):
-    count, weight, sign = np.int64(0), np.int64(0), np.int64(0)
+    count = np.int64(0)
+    weight = np.int64(0)
+    sign = np.int64(0)
     if state == SPECIAL:
         sign = value
     else:
@@ -120,7 +125,8 @@ def encode_rows(encodings, scale, values, extra, state, out):
         store_be16(address, np.int16(encodings.size))
         address += 2
         for c in range(encodings.size):
-            kind, value = encodings[c], values[c, row]
+            kind = encodings[c]
+            value = values[c, row]
             if state[c, row] == 0:
                 store_be32(address, np.int32(-1))
                 address += 4

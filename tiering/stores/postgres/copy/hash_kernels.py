@@ -20,7 +20,9 @@ from tiering.stores.native.memory import load_u8
 from tiering.stores.postgres.copy.encode import DIGITS_SIZE, GROUPS_MAX, split_decimal
 
 HASH_INT4, HASH_INT8, HASH_BITS4, HASH_BITS8, HASH_NUMERIC, HASH_BYTES = range(6)
-_PRESENT, _SPECIAL, _NAN = 1, 2, 0xC000
+_PRESENT = 1
+_SPECIAL = 2
+_NAN = 0xC000
 _LONG = 0
 """In place of a length, marks a value that is hashed individually."""
 
@@ -90,7 +92,8 @@ def _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, 
 @compiled
 def _pack_bytes(address, length):
     """Pack a short string into zero-padded words."""
-    low, high = uint64(0), uint64(0)
+    low = uint64(0)
+    high = uint64(0)
     for i in range(min(length, 8)):
         low |= uint64(load_u8(address + i)) << uint64(8 * i)
     for i in range(8, length):
@@ -104,9 +107,14 @@ def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, wor
     if kind == HASH_NUMERIC:
         _pack_numerics(version, scale, values, extra, state, seeds, lengths, words, own_seeds, weights)
         return
-    last_value, last_length, low, high = np.int64(0), np.int64(-1), uint64(0), uint64(0)
+    last_value = np.int64(0)
+    last_length = np.int64(-1)
+    low = uint64(0)
+    high = uint64(0)
     for row in range(values.size):
-        value, length, seed = values[row], np.int64(4), seeds[row]
+        value = values[row]
+        length = np.int64(4)
+        seed = seeds[row]
         if kind == HASH_INT4:
             low = uint64(value) & uint64(0xFFFFFFFF)
         elif kind == HASH_INT8:
@@ -120,7 +128,8 @@ def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, wor
                 length = np.int64(_LONG)
             elif value != last_value or length != last_length:  # sorted rows often repeat the previous string
                 low, high = _pack_bytes(value, length)
-                last_value, last_length = value, length
+                last_value = value
+                last_length = length
         else:
             length = np.int64(8 if kind == HASH_BITS8 else 4)
             low = _swap_bytes(value, length)
@@ -145,7 +154,8 @@ def _hash_long(version, kind, scale, values, extra, state, seeds, lengths, digit
     """Hash the values that were too long to pack."""
     for row in range(values.size):
         if lengths[row] == _LONG and state[row] != 0:
-            value, seed = values[row], seeds[row]
+            value = values[row]
+            seed = seeds[row]
             if kind == HASH_NUMERIC:
                 hashes[row] = _hash_numeric(version, value, extra[row], state[row], scale, digits, packed, seed)
             else:
@@ -163,16 +173,21 @@ def _hash_signs(values, extra, state, hashes):
 @compiled_allocating
 def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts, sums):
     """Add a matrix's rows to the counts and hash sums of its columns, and return the hashes of their keys."""
-    digits, packed = np.zeros(DIGITS_SIZE, np.int64), np.zeros(GROUPS_MAX, np.int16)
+    digits = np.zeros(DIGITS_SIZE, np.int64)
+    packed = np.zeros(GROUPS_MAX, np.int16)
     rows = values.shape[1]
-    lengths, words = np.zeros(rows, np.int32), np.zeros((3, rows), np.uint32)
-    own_seeds, weights = np.zeros(rows, np.uint64), np.zeros(rows, np.uint64)
-    seeds, hashes = np.zeros(rows, np.uint64), np.zeros(rows, np.uint64)
+    lengths = np.zeros(rows, np.int32)
+    words = np.zeros((3, rows), np.uint32)
+    own_seeds = np.zeros(rows, np.uint64)
+    weights = np.zeros(rows, np.uint64)
+    seeds = np.zeros(rows, np.uint64)
+    hashes = np.zeros(rows, np.uint64)
     for index in range(keys.size + kinds.size):
         c = keys[index] if index < keys.size else index - keys.size
         is_seed = index < keys.size
         if is_seed or not is_key[c]:
-            kind, scale = kinds[c], scales[c]
+            kind = kinds[c]
+            scale = scales[c]
             _pack_column(version, kind, scale, values[c], extra[c], state[c], seeds, lengths, words, own_seeds, weights)
             _hash_vectorised(lengths, words, own_seeds, weights, hashes)
             _hash_long(version, kind, scale, values[c], extra[c], state[c], seeds, lengths, digits, packed, hashes)
@@ -182,7 +197,8 @@ def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts
             for row in range(rows):
                 seeds[row] = hashes[row] if state[c, row] != 0 else seeds[row]
             continue
-        count, total = 0, uint64(0)
+        count = 0
+        total = uint64(0)
         for row in range(rows):
             has_value = state[c, row] != 0
             count += 1 if has_value else 0

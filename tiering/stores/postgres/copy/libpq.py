@@ -26,18 +26,24 @@ from tiering.stores.postgres.copy import receive
 
 _TEXT_SETTINGS = ("client_encoding", "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output")
 """The session settings that affect the text form of values."""
-_COMMAND_OK, _TUPLES_OK, _COPY_OUT, _COPY_IN = 1, 2, 3, 4
+_COMMAND_OK = 1
+_TUPLES_OK = 2
+_COPY_OUT = 3
+_COPY_IN = 4
 _CONNECTION_OK = 0
 _SQLSTATE = ord("C")
 _PRIMARY = ord("M")
 
 _lib = ctypes.CDLL(psycopg2._psycopg.__file__)
-_pointer, _text, _int = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int
+_pointer = ctypes.c_void_p
+_text = ctypes.c_char_p
+_int = ctypes.c_int
 
 
 def _bind_function(name: str, result: object, *arguments: object) -> ctypes._NamedFuncPointer:
     function = getattr(_lib, name)
-    function.restype, function.argtypes = result, arguments
+    function.restype = result
+    function.argtypes = arguments
     return function  # type: ignore[no-any-return]
 
 
@@ -80,7 +86,8 @@ class CopyStream:
         slots = np.zeros(receive.SOURCE_SIZE, np.int64)
         for slot, function in _KERNEL_FUNCTIONS.items():
             slots[slot] = ctypes.cast(function, _pointer).value or 0
-        slots[receive.CONNECTION], slots[receive.WATCHED] = self.address, self.socket | select.POLLIN << 32
+        slots[receive.CONNECTION] = self.address
+        slots[receive.WATCHED] = self.socket | select.POLLIN << 32
         return slots
 
     def start(self, statement: str, is_out: bool) -> None:
@@ -89,7 +96,8 @@ class CopyStream:
         Raises:
             TieringError: the server rejected the statement, or the connection broke.
         """
-        self.statement, self.is_done = statement, False
+        self.statement = statement
+        self.is_done = False
         if not _send_query(self.address, statement.encode()):
             raise self.error(None)
         while True:

@@ -20,7 +20,9 @@ from tiering.stores.arrow.exact import parse_exact_value
 from tiering.stores.arrow.sizes import decode_dictionary
 from tiering.stores.postgres.copy.decode import UNIX_TO_PG_DAYS, UNIX_TO_PG_MICROSECONDS
 
-NULL, PRESENT, SPECIAL = 0, 1, 2
+NULL = 0
+PRESENT = 1
+SPECIAL = 2
 """Cell states. SPECIAL is a numeric NaN or infinity, whose value is the numeric's sign word."""
 
 
@@ -69,7 +71,8 @@ class ColumnMatrix:
             if pa.types.is_decimal128(array.type):
                 self.values[i], self.extra[i] = words[::2], words[1::2]
             else:
-                self.values[i], self.extra[i] = words, words >> 63
+                self.values[i] = words
+                self.extra[i] = words >> 63
         else:
             width = {16: np.int16, 32: np.int32, 64: np.int64}[array.type.bit_width]
             self.values[i] = _integer_view(array, width)

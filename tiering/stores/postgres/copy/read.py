@@ -129,7 +129,8 @@ class _Dictionary:
         return pa.DictionaryArray.from_arrays(indices, self._array, safe=False)
 
     def _build(self) -> pa.Array:
-        count, size = int(self.used[0]), int(self.used[1])
+        count = int(self.used[0])
+        size = int(self.used[1])
         offsets = np.zeros(count + 1, np.int32)
         offsets[1:] = self.word_ends[:count]
         data = self.words[:size].copy()
@@ -143,7 +144,9 @@ class _Decoder:
         self, stream: CopyStream, columns: Sequence[Column], rows_per_batch: int, arrays: Collection[str] | None
     ) -> None:
         rows_per_batch = min(rows_per_batch, max(_SEGMENT_ROWS_MAX, _CELLS_MAX // max(1, len(columns))))
-        self.stream, self.columns, self.capacity = stream, tuple(columns), rows_per_batch
+        self.stream = stream
+        self.columns = tuple(columns)
+        self.capacity = rows_per_batch
         self.schema = batch_schema(columns)
         self.wire = np.array([_wire_kind(c) for c in columns], np.int64)
         self.is_array = np.array([] if arrays is None else [c.name in arrays for c in columns], np.bool_)
@@ -162,7 +165,8 @@ class _Decoder:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Decode to the end of the stream, then check that it was complete."""
-        source, limbs = self.stream.source(), np.zeros(4, np.uint64)
+        source = self.stream.source()
+        limbs = np.zeros(4, np.uint64)
         try:
             while True:
                 reason = decode.decode_rows(
@@ -187,7 +191,8 @@ class _Decoder:
     def _decode_error(self, reason: int) -> TieringError:
         if reason == decode.FAILED:
             return self.stream.error(None)
-        subject, where = self.stream.subject, f"row {self.row_count + int(self.state[decode.ROWS]) + 1}"
+        subject = self.stream.subject
+        where = f"row {self.row_count + int(self.state[decode.ROWS]) + 1}"
         if reason == decode.INEXACT:
             hint = "Describe the table again: its columns have changed since."
             return SchemaMismatch("read", subject, f"{where}: a numeric does not fit its declared type", hint)
@@ -212,7 +217,8 @@ class _Decoder:
         return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))
 
     def _column_array(self, i: int, column: Column, count: int) -> pa.Array:
-        values, valid = self.values[i, :count], self.valid[i, :count]
+        values = self.values[i, :count]
+        valid = self.valid[i, :count]
         if column.kind in _VARIABLE_KINDS:
             return self._variable_array(i, column, values, self.extra[self.slot[i], :count], valid, count)
         data: Any
@@ -234,7 +240,8 @@ class _Decoder:
         if column.kind is Kind.UUID:
             lengths[:] = 16  # nulls also take space in a fixed-size layout
         size = int(lengths.sum())
-        offsets, data = np.empty(count + 1, np.int32), np.empty(size, np.uint8)
+        offsets = np.empty(count + 1, np.int32)
+        data = np.empty(size, np.uint8)
         validity = np.ones(count, np.uint8) if column.kind is Kind.UUID else valid
         decode.gather_bytes(self.heap, starts, lengths, validity, count, offsets, data)
         if column.kind is Kind.UUID:

@@ -139,7 +139,8 @@ def _copy_in(
     statement = _copy_in_statement(connection, table, columns)
     count = 0
     with open_copy_stream(connection, statement, False, "write", quote_relation(table).as_string(connection)) as stream:
-        encoder, writer = _Encoder(columns), _RowWriter(stream)
+        encoder = _Encoder(columns)
+        writer = _RowWriter(stream)
         _put_bytes(stream, _HEADER)
         for batch in chain.from_iterable(map(split_batch, batches)):
             for begin in range(0, batch.num_rows, _ENCODE_ROWS):
@@ -171,7 +172,8 @@ class _RowWriter:
         """Send data that ends with a whole row, or with the trailer."""
         if self._statement_bytes >= _STATEMENT_BYTES:
             _put_bytes(self._stream, _TRAILER)
-            self._row_count, self._statement_bytes = self.finish(), 0
+            self._row_count = self.finish()
+            self._statement_bytes = 0
             self._stream.start(self._stream.statement, is_out=False)
             _put_bytes(self._stream, _HEADER)
         self._stream.put(address, size)
@@ -240,7 +242,8 @@ def stream_table(
         open_copy_stream(target, write, False, "stream into", target_subject) as sink,
         open_copy_stream(source, read, True, "stream from", source_subject) as reader,
     ):
-        writer, chunks = _RowWriter(sink), _Chunks(reader)
+        writer = _RowWriter(sink)
+        chunks = _Chunks(reader)
         total = 0
         try:
             for chunk, size in chunks:
@@ -285,7 +288,8 @@ class _Chunks:
         self._thread.join()
 
     def _fetch(self) -> None:
-        state, source = np.zeros(3, np.int64), self._tap.source()
+        state = np.zeros(3, np.int64)
+        source = self._tap.source()
         try:
             while (chunk := self._free.get()) is not None:
                 if state[encode.LENGTH] > chunk.size:

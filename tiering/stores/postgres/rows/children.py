@@ -104,7 +104,8 @@ def hot_relation(connection: Connection, dataset: Dataset) -> sql.Composable:
         sql.SQL("{} AS {}").format(sql.Identifier(dataset.root.name, source), sql.Identifier(name))
         for name, source in dataset.inherited.items()
     ]
-    columns_sql, joins = sql.SQL(", ").join(parent_columns), join_ancestors(connection, dataset, "LEFT JOIN")
+    columns_sql = sql.SQL(", ").join(parent_columns)
+    joins = join_ancestors(connection, dataset, "LEFT JOIN")
     return sql.SQL("(SELECT {}.*, {} FROM {}) AS dated").format(sql.Identifier(dataset.name), columns_sql, joins)
 
 
@@ -113,7 +114,8 @@ def count_child_rows(connection: Connection, child: Dataset, where: sql.Composab
     late_tables = map(
         identifier, partitions.existing_relations(connection, [partitions.late_partition(connection, child)])
     )
-    count, condition = sql.SQL("SELECT count(*) FROM {} WHERE {}"), where or sql.SQL("true")
+    count = sql.SQL("SELECT count(*) FROM {} WHERE {}")
+    condition = where or sql.SQL("true")
     return sum(
         fetch_value(connection, count.format(table, condition))
         for table in (hot_relation(connection, child), *late_tables)

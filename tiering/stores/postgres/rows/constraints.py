@@ -16,7 +16,9 @@ from tiering.stores.postgres.connection import column_list, fetch, fetch_value, 
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES
 from tiering.stores.postgres.rows.children import columns_equal
 
-CASCADE, SET_NULL, SET_DEFAULT = "c", "n", "d"
+CASCADE = "c"
+SET_NULL = "n"
+SET_DEFAULT = "d"
 """Values of `pg_constraint.confdeltype`."""
 
 # PostgreSQL 14 has no confdelsetcols.
@@ -88,7 +90,8 @@ def find_violations(
 
     This only saves trying those rows one by one. It does not cover unique indexes and triggers.
     """
-    hot_table, alias = dataset.hot_table, dataset.name
+    hot_table = dataset.hot_table
+    alias = dataset.name
     conditions: dict[str, sql.Composable] = {}
     uncertain = [is_superseded(dataset)]
     defaults = partitions.column_defaults(connection, hot_table)

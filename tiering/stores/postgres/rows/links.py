@@ -127,7 +127,8 @@ def _select_pairs(
 def _connected_groups(neighbours: Mapping[str, Sequence[str]]) -> Iterator[list[str]]:
     unvisited = set(neighbours)
     while unvisited:
-        group, pending = [], [unvisited.pop()]
+        group = []
+        pending = [unvisited.pop()]
         while pending:
             group.append(row := pending.pop())
             pending += unvisited.intersection(neighbours[row])

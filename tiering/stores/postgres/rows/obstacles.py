@@ -73,7 +73,8 @@ def _outer_key_obstacle(
 
 
 def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
-    table, time_column = dataset.table, dataset.time_column
+    table = dataset.table
+    time_column = dataset.time_column
     if not dataset.parent and not catalog.has_index(connection, table, [time_column]):
         cause = f"no index of {table} begins with {time_column}, so each unit's move scans the table"
         if catalog.has_brin(connection, table, time_column):

@@ -41,7 +41,8 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
         sql.SQL("{} {}" if c.nullable else "{} {} NOT NULL").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
         for c in columns
     )
-    sealed_table, late_table = partitions.sealed_parent(dataset.name), partitions.late_partition(connection, dataset)
+    sealed_table = partitions.sealed_parent(dataset.name)
+    late_table = partitions.late_partition(connection, dataset)
     if not partitions.relation_exists(connection, sealed_table):
         time = sql.Identifier(dataset.time_column)
         execute_format(connection, "CREATE TABLE {} ({}) PARTITION BY RANGE ({})", sealed_table, columns_sql, time)
@@ -60,7 +61,8 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
 
 def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     """Create a unit's sealed table and return its name. It is writable, has no index, and is visible to readers."""
-    table, parent = partitions.hot_partition(unit), partitions.sealed_parent(dataset.name)
+    table = partitions.hot_partition(unit)
+    parent = partitions.sealed_parent(dataset.name)
     lock_exclusively(connection, parent)
     partitions.create_partition(connection, table, parent, unit, dataset)
     execute_format(connection, _DELETABLE, table)

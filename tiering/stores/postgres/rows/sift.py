@@ -38,7 +38,8 @@ def sift_rows(
     execute_format(connection, "INSERT INTO {} {}", refused_table, select + is_violation)
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
     pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::integer"
-    count, ranges = 0, [(0, fetch_value(connection, pages, (partitions.regclass(table),)) * _POSITIONS_PER_PAGE)]
+    count = 0
+    ranges = [(0, fetch_value(connection, pages, (partitions.regclass(table),)) * _POSITIONS_PER_PAGE)]
     while ranges:
         begin, end = ranges.pop()
         bounds = [sql.Literal("({},{})".format(*divmod(position, _POSITIONS_PER_PAGE))) for position in (begin, end)]

@@ -57,7 +57,8 @@ def read_members(
 ) -> Iterator[TransferTable]:
     """Describe the tables of a dataset's batches. `unknown` has the dataset and name of the columns for `defaults`."""
     for member in datasets_in_batch(dataset):
-        late_table, is_first = partitions.late_partition(connection, member), member is dataset
+        late_table = partitions.late_partition(connection, member)
+        is_first = member is dataset
         table = late_table if is_first else member.table
         generated = partitions.generated_kinds(connection, table)
         columns = tuple(name for _, name, _, _ in hot_columns(connection, member) if name in generated)
@@ -94,7 +95,8 @@ def lock_free_rows(connection: Connection, members: Sequence[TransferTable], whe
     would otherwise delete a child that the move has not seen.
     """
     lock = sql.SQL("SELECT ctid FROM {} WHERE {} FOR UPDATE SKIP LOCKED").format(identifier(members[0].table), where)
-    free_ctids, top = {ctid for (ctid,) in fetch(connection, lock)}, members[0].dataset.name
+    free_ctids = {ctid for (ctid,) in fetch(connection, lock)}
+    top = members[0].dataset.name
     for child in (member.dataset for member in members[1:]):
         busy_query = sql.SQL(
             """SELECT top FROM (SELECT {top}.ctid AS top, {child}.ctid FROM {joined} WHERE {chosen}
@@ -120,7 +122,8 @@ def move_rows_out(
     delete = sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *)")
     steps = [delete.format(_cte_name("taken", first.dataset), identifier(first.table), where)]
     for member in members[1:]:
-        child, inherited = member.dataset, list(member.dataset.inherited)
+        child = member.dataset
+        inherited = list(member.dataset.inherited)
         parent_columns = [
             sql.SQL("p.{} AS {}").format(*map(sql.Identifier, (_parent_column(child, n), n))) for n in inherited
         ]
@@ -158,7 +161,8 @@ def _parent_column(child: Dataset, inherited: str) -> str:
 def _delete_children_cte(
     member: TransferTable, table: str, returned: sql.Composable, same: Sequence[str] = ()
 ) -> sql.Composed:
-    child, key = member.dataset, member.reference
+    child = member.dataset
+    key = member.reference
     assert child.parent is not None
     assert key is not None
     condition = columns_equal(
@@ -174,7 +178,8 @@ def _store_rows_statement(member: TransferTable, columns: Sequence[str], *, repl
     insert = (
         "INSERT INTO {0} ({1}) SELECT {1} FROM {2}" + " ON CONFLICT ({3}) DO UPDATE SET ({1}) = ROW({4})" * replaces
     )
-    taken_cte, key = _cte_name("taken", member.dataset), column_list(member.dataset.key)
+    taken_cte = _cte_name("taken", member.dataset)
+    key = column_list(member.dataset.key)
     return sql.SQL(insert).format(
         identifier(member.ours), column_list(columns), taken_cte, key, column_list(columns, "excluded")
     )

@@ -90,11 +90,13 @@ def convert_bar(document: Document, batches: Batches) -> ConvertedDocument:
 
 
 def _parse_sample(document: Document) -> BarSample:
-    day, market = day_of(document.get("trade_date")), market_of(document)
+    day = day_of(document.get("trade_date"))
+    market = market_of(document)
     low, high, close, volume, amount = (
         _to_float(document.get(name)) for name in ("low", "high", "close", "volume", "amount")
     )
-    vendor, period = str(document.get("data_source") or "unknown"), str(document.get("period") or "daily")
+    vendor = str(document.get("data_source") or "unknown")
+    period = str(document.get("period") or "daily")
     series = code_of(document, market), market, vendor, period
     return BarSample(*series, day, written_at(document), low or close, high or close, volume, amount)
 

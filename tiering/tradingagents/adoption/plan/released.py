@@ -19,7 +19,8 @@ Row = Mapping[str, Any]
 
 def former_bar(document: Document, _converted: Row | None) -> Row:
     """Return the former key and the close of a bar. Raises Unusable if it was set aside."""
-    saved_at, vendor = document.get("updated_at") or document.get("created_at"), document.get("data_source")
+    saved_at = document.get("updated_at") or document.get("created_at")
+    vendor = document.get("data_source")
     is_early = vendor == "tushare" and isinstance(saved_at, datetime) and saved_at < UPGRADED_AT
     close = number_of(document.get("close"))
     if not close or vendor == "example":

@@ -9,7 +9,9 @@ from datetime import timedelta
 from tiering.tradingagents.adoption.plan import records, users
 from tiering.tradingagents.adoption.plan.values import ConvertedDocument, Document
 
-BARS, NEWS, STATEMENTS = "stock_daily_quotes", "stock_news", "stock_financial_data"
+BARS = "stock_daily_quotes"
+NEWS = "stock_news"
+STATEMENTS = "stock_financial_data"
 
 DELETED_AT = "source_deleted_at"
 """The field that a document gets before its conversion once the platform has deleted it."""

@@ -30,12 +30,15 @@ from tiering.tradingagents.adoption.plan.values import (
 Row = dict[str, Any]
 Key = tuple[str, ...]
 
-CONFIGURATIONS, POSITIONS, ACTIVITY = "user_configurations", "positions", "user_activity"
+CONFIGURATIONS = "user_configurations"
+POSITIONS = "positions"
+ACTIVITY = "user_activity"
 KEYS = {CONFIGURATIONS: ("user_id",), POSITIONS: ("user_id", "symbol")}
 """State table → its primary key."""
 
 POSITION_FIELDS = frozenset((*CODES, "user_id", "quantity", "avg_cost", "currency", "updated_at"))
-QUANTITY, PRICE = Decimal("0.0001"), Decimal("0.00000001")
+QUANTITY = Decimal("0.0001")
+PRICE = Decimal("0.00000001")
 OLD_FAVOURITES = "favourites stored in the account by an old version"
 OLD_CASH = "cash without a currency, assumed to be CNY"
 
@@ -80,7 +83,8 @@ def convert_cash(document: Document) -> ConvertedDocument:
 def convert_position(document: Document) -> ConvertedDocument:
     """Convert a position to a row of `positions`."""
     market = market_of(document)
-    quantity, price = number_of(document.get("quantity")), number_of(document.get("avg_cost"))
+    quantity = number_of(document.get("quantity"))
+    price = number_of(document.get("avg_cost"))
     if quantity is None or price is None:
         raise Unusable("position without a quantity or price")
     updated_at = _updated_at(document)

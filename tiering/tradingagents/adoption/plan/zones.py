@@ -15,7 +15,8 @@ MIXED = "multi_source"
 
 LOCAL_CRAWLERS = ("crawler_weibo", "crawler_douyin")
 SUMMARY_CHARACTERS = 200
-OFFSET, SKEW = timedelta(hours=8), timedelta(minutes=10)
+OFFSET = timedelta(hours=8)
+SKEW = timedelta(minutes=10)
 
 
 def is_article_local(document: Document) -> bool:
@@ -48,7 +49,8 @@ def _is_after_saving(document: Document) -> bool:
 
 def _is_fetch_time(document: Document) -> bool:
     """Return whether the platform put its own clock, in UTC, for a missing time. Vendors give whole seconds."""
-    at, saved_at = _as_utc(document), written_at(document)
+    at = _as_utc(document)
+    saved_at = written_at(document)
     return bool(at.microsecond and saved_at and timedelta(0) <= saved_at - at <= SKEW)
 
 

@@ -38,7 +38,8 @@ from tiering.tradingagents.stubs.plan.comparison import MARKERS
 MAIN_DATABASE = "tradingagents"
 """The database that holds bars, news and posts, regardless of MONGODB_DATABASE."""
 
-BATCH, BATCH_BYTES = 1000, 2 << 20
+BATCH = 1000
+BATCH_BYTES = 2 << 20
 WINDOW = timedelta(hours=9)
 """The largest difference between simultaneous timestamps: Shanghai time stored as UTC is eight hours ahead."""
 
@@ -101,7 +102,8 @@ class Watermark:
     def as_plain(self) -> dict[str, Any]:
         """Serialise to JSON types."""
         changed = {name: at.isoformat() if at else None for name, at in self.changed.items()}
-        newest, seconds = str(self.newest) if self.newest else None, self.window.total_seconds()
+        newest = str(self.newest) if self.newest else None
+        seconds = self.window.total_seconds()
         return {
             "newest": newest,
             "changed": changed,
@@ -168,7 +170,8 @@ class PlatformServer:
 
     def collections(self) -> list[CollectionStats]:
         """List the non-empty collections, sorted by name."""
-        client, stats = self._kept.get(), []
+        client = self._kept.get()
+        stats = []
         with map_errors("list collections", "the platform's MongoDB"):
             for name in self.databases:
                 database = client[name]
@@ -196,7 +199,8 @@ class PlatformServer:
 
     def poll(self, route: CollectionRoute, previous: Mapping[str, Watermark]) -> tuple[dict[str, Watermark], Filters]:
         """Take a collection's watermark in each database, with a filter for what may have changed since `previous`."""
-        marks, filters = {}, {}
+        marks = {}
+        filters = {}
         with map_errors("inspect", route.collection):
             # A future timestamp from a faulty clock would hide all writes until that time.
             latest = self._kept.get().admin.command("hello")["localTime"].replace(tzinfo=UTC) + WINDOW
@@ -296,7 +300,9 @@ def _advance_watermark(
 
 def _scan_documents(collection: Collection[dict[str, Any]], query: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
     """Hash the matching documents, in any order. Also return a filter for them, by `_id` if they are few."""
-    total, ids, are_listed = 0, list[ObjectId](), True
+    total = 0
+    ids = list[ObjectId]()
+    are_listed = True
     with closing(collection.find_raw_batches(query, batch_size=_batch_size(collection) + 1)) as cursor:
         for document in chain.from_iterable(map(split_documents, iter_raw_batches(cursor))):
             total += int(digest_of(document), 16)

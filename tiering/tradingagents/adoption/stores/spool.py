@@ -17,7 +17,8 @@ import pyarrow as pa
 from tiering.stores.scratch_database import scratch_database
 
 _BATCH_ROWS = 2_000
-_EPOCH, _TICK = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TICK = timedelta(microseconds=1)
 
 Row = tuple[datetime, Sequence[str | None]]
 """A timezone-aware timestamp and the row's values."""
@@ -27,7 +28,8 @@ class SpoolTable:
     """A table with one nullable text column for each of `names`."""
 
     def __init__(self, database: sqlite3.Connection, names: Sequence[str]) -> None:
-        self._database, self._schema = database, pa.schema([(name, pa.string()) for name in names])
+        self._database = database
+        self._schema = pa.schema([(name, pa.string()) for name in names])
         self._columns = ", ".join(f"text_{number}" for number in range(len(names)))
         database.executescript(
             f"""CREATE TABLE rows (at INTEGER, characters INTEGER, {self._columns});
@@ -45,12 +47,15 @@ class SpoolTable:
 
         A part ends once it has reached `characters`. Rows with the same timestamp stay in one part.
         """
-        first, size = None, 0
+        first = None
+        size = 0
         for at, length in self._database.execute("SELECT at, sum(characters) FROM rows GROUP BY at ORDER BY at"):
-            first, size = at if first is None else first, size + length
+            first = at if first is None else first
+            size = size + length
             if size >= characters:
                 yield self._read_between(first, at)
-                first, size = None, 0
+                first = None
+                size = 0
         if first is not None:
             yield self._read_between(first, at)
 

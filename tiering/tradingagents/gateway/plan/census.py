@@ -44,7 +44,8 @@ def tally_matches(query: Any, stub: Document, time: str) -> list[Tally] | None:
     if not census or census["count"] != stub["count"]:
         return None
     shared = {field: (value, value) for field, value in census["shared"].items()}
-    times, tallies = census.get("times"), []
+    times = census.get("times")
+    tallies = []
     spans = [(0, census["count"])]
     while spans:
         begin, end = spans.pop()

@@ -69,7 +69,8 @@ class StubCatalog:
 
     def plain_summary(self, namespace: str) -> StubSummary | None:
         """Return a collection's summary, if it has one time field and has not become a view or got a collation."""
-        summary, options = self.summaries.get(namespace), self.options.get(namespace, ())
+        summary = self.summaries.get(namespace)
+        options = self.options.get(namespace, ())
         return summary if summary and summary.time and "viewOn" not in options and "collation" not in options else None
 
 
@@ -144,7 +145,8 @@ class _CommandAnalysis:
                     self._add_filter(namespace, query, "collation" in index)
 
     def _add_pipeline(self, namespace: str, stages: Sequence[Document], is_collated: bool) -> None:
-        database, options = namespace.partition(".")[0], self._catalog.options.get(namespace, {})
+        database = namespace.partition(".")[0]
+        options = self._catalog.options.get(namespace, {})
         is_collated = is_collated or "collation" in options  # the collections that it joins inherit it
         if "viewOn" in options:
             self._add_pipeline(

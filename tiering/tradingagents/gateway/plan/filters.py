@@ -18,7 +18,8 @@ Reach = list[Box]
 
 EVERYTHING: Reach = [{}]
 _BOUNDS = {"$gt": "$gte", "$gte": "$gte", "$lt": "$lte", "$lte": "$lte"}
-_BOXES_MAX, _VALUES_MAX = 8, 20_000
+_BOXES_MAX = 8
+_VALUES_MAX = 20_000
 
 
 def reach_of_filter(query: Any, summary: StubSummary, is_collated: bool = False) -> Reach:

@@ -16,7 +16,8 @@ RUN_LENGTHS = (64, 8)
 def pack_ids(ids: Sequence[Any]) -> list[Any]:
     """Replace the runs among sorted `_id`s by their entries, which are bytes, unlike any `_id` in a stub."""
     numbers = [int.from_bytes(key.binary) if kind_of(key) == OBJECT_ID else -1 for key in ids]
-    entries, place = [], 0
+    entries = []
+    place = 0
     while place < len(ids):
         first = numbers[place]
         aligned = (length for length in RUN_LENGTHS if first % length == 0)

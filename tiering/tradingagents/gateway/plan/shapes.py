@@ -9,7 +9,9 @@ from tiering.model.text import one_line
 from tiering.tradingagents.gateway.plan.commands import NEUTRAL_OPTIONS
 from tiering.tradingagents.gateway.plan.stubs import Document
 
-_DEPTH_MAX, _ITEMS_MAX, _LENGTH_MAX = 6, 8, 400
+_DEPTH_MAX = 6
+_ITEMS_MAX = 8
+_LENGTH_MAX = 400
 
 
 def shape_of(command: Document) -> str:

@@ -19,11 +19,15 @@ Document = Mapping[str, Any]
 Extents = Mapping[str, Sequence[Any]]
 """Kind → the lowest and the highest value of that kind. MongoDB's comparisons never match across kinds."""
 
-TEXT, DATE, OBJECT_ID, INTEGER = "text", "date", "objectId", "integer"
+TEXT = "text"
+DATE = "date"
+OBJECT_ID = "objectId"
+INTEGER = "integer"
 _KINDS = {"str": TEXT, "datetime": DATE, "ObjectId": OBJECT_ID, "int": INTEGER, "Int64": INTEGER}
 DOCUMENT_BYTES_MAX = 4 << 20
 """A delete repeats the document in its filter, and a command has at most 16 MiB."""
-_KEY_LENGTH_MAX, _VALUES_MAX = 256, 1000
+_KEY_LENGTH_MAX = 256
+_VALUES_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)

@@ -136,7 +136,8 @@ def _fields_in(expression: Any) -> list[str]:
 
 
 def _parse_pipeline(command: Document, namespace: str, time: str) -> Total | None:
-    stages, cursor = command.get("pipeline"), command.get("cursor")
+    stages = command.get("pipeline")
+    cursor = command.get("cursor")
     if not isinstance(stages, list) or not isinstance(cursor, dict):
         return None
     if kind_of(batch_size := cursor.get("batchSize", 1)) != INTEGER or batch_size < 1:

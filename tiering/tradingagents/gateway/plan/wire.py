@@ -8,8 +8,12 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-OP_REPLY, OP_QUERY, OP_COMPRESSED, OP_MSG = 1, 2004, 2012, 2013
-CHECKSUM, MORE_TO_COME = 1, 2
+OP_REPLY = 1
+OP_QUERY = 2004
+OP_COMPRESSED = 2012
+OP_MSG = 2013
+CHECKSUM = 1
+MORE_TO_COME = 2
 MESSAGE_BYTES_MAX = 48_000_000
 """The `maxMessageSizeBytes` of every MongoDB version."""
 
@@ -83,9 +87,11 @@ def parse(data: bytes) -> WireMessage:
 
 def build(message: WireMessage) -> bytes:
     """Serialise a message, without a checksum."""
-    flags, parts = message.flags, [message.preamble, message.body]
+    flags = message.flags
+    parts = [message.preamble, message.body]
     if message.opcode == OP_MSG:
-        flags, parts = flags & ~CHECKSUM, [b"\0", message.body]
+        flags = flags & ~CHECKSUM
+        parts = [b"\0", message.body]
         for name, documents in message.sequences.items():
             label = name.encode() + b"\0"
             parts += [b"\1", (4 + len(label) + len(documents)).to_bytes(4, "little"), label, documents]
@@ -99,10 +105,12 @@ def op_msg(body: bytes, response_to: int = 0) -> bytes:
 
 
 def _parse_sections(data: bytes, end: int) -> tuple[bytes, dict[str, bytes]]:
-    body, offset = b"", HEADER_BYTES
+    body = b""
+    offset = HEADER_BYTES
     sequences: dict[str, bytes] = {}
     while offset < end:
-        kind, stop = data[offset], _section_end(data, offset + 1, end)
+        kind = data[offset]
+        stop = _section_end(data, offset + 1, end)
         if kind == 0 and not body:
             body = data[offset + 1 : stop]
         elif kind == 1:

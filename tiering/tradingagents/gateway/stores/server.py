@@ -31,7 +31,8 @@ KEEPER = "tiering gateway "
 OWN_SCAN = "tiering: documents to trim"
 """The comment of the one cursor that does not keep its documents from being trimmed."""
 CONNECT_SECONDS = 5
-_COMPARED_AT_ONCE, _IDS_AT_ONCE = 25, 1000
+_COMPARED_AT_ONCE = 25
+_IDS_AT_ONCE = 1000
 _NOT_SUPPORTED_ON_VIEW = 166
 _ISO_DAY = r"^\d{4}-\d\d-\d\d"
 
@@ -49,8 +50,10 @@ class UpstreamServer:
                 "Set TIERING_PLATFORM_URL to the server itself: mongodb://user:password@host:27017/?authSource=admin."
             )
             raise errors.SettingsError("find", NAME, "no URL is configured", hint)
-        self._url, self.application = url, application
-        self._lock, self._is_closed = threading.Lock(), False
+        self._url = url
+        self.application = application
+        self._lock = threading.Lock()
+        self._is_closed = False
         # A write is not retried: the first attempt could still take effect later.
         self._client = LazyClient(
             url, NAME, appname=application, retryWrites=False, w=1, readPreference="primary", readConcernLevel="local",
@@ -197,7 +200,8 @@ class UpstreamServer:
 
     def existing_ids(self, namespace: str, ids: Sequence[Any]) -> set[Any]:
         """Return those of the `_id`s that the collection has."""
-        collection, starts = self._collection(namespace), range(0, len(ids), _IDS_AT_ONCE)
+        collection = self._collection(namespace)
+        starts = range(0, len(ids), _IDS_AT_ONCE)
         with map_errors("read", namespace):
             queries = ({"_id": {"$in": ids[at : at + _IDS_AT_ONCE]}} for at in starts)
             return {document["_id"] for query in queries for document in collection.find(query, {"_id": 1})}

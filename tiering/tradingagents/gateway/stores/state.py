@@ -33,7 +33,9 @@ from tiering.tradingagents.stubs.plan.comparison import TRIMMED as TRIMMED
 from tiering.tradingagents.stubs.plan.comparison import TRIMMING as TRIMMING
 from tiering.tradingagents.stubs.stores.server import ServerStubs
 
-TRIM, RECALL, SALVAGE = "trim", "recall", "salvage"
+TRIM = "trim"
+RECALL = "recall"
+SALVAGE = "salvage"
 NEVER = datetime(1970, 1, 1, tzinfo=UTC)
 _MAJORITY = WriteConcern("majority", wtimeout=60_000)
 _BY_USE = [("ns", 1), ("used_at", 1), ("last", 1), ("count", 1)]

@@ -9,9 +9,14 @@ from typing import Any, NamedTuple
 from tiering import errors
 from tiering.model.text import plural
 
-STATE_DATABASE, MARKERS = "tiering_gateway", "tiering_trimmed"
-PROPOSED, TRIMMING, TRIMMED, RECALLED = "proposed", "trimming", "trimmed", "recalled"
-WRITING_MARKERS, WRITING_STUBS = "markers", "stubs"
+STATE_DATABASE = "tiering_gateway"
+MARKERS = "tiering_trimmed"
+PROPOSED = "proposed"
+TRIMMING = "trimming"
+TRIMMED = "trimmed"
+RECALLED = "recalled"
+WRITING_MARKERS = "markers"
+WRITING_STUBS = "stubs"
 """The two phases of a rebuild."""
 REBUILD_HINT = "Run `tiering gateway rebuild`; see docs/tradingagents/gateway.md#after-a-restore."
 
@@ -83,7 +88,8 @@ def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | Non
     """Compare a collection's stubs with its markers; if it has none, with the stubs' origin and with the ledger."""
     if evidence.rebuilding:
         return StubMismatch("a rebuild of its stubs has not finished")
-    uuids, bound = evidence.uuids, evidence.bound
+    uuids = evidence.uuids
+    bound = evidence.bound
     replaced_alone = StubMismatch(f"it was dropped or restored past the gateway, without the database {STATE_DATABASE}")
     unrestored = [stub for stub in evidence.trimmed if uuid_text(stub["origin"]["stubs"]) == uuids.stubs]
     if bound is None:

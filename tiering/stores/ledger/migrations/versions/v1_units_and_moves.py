@@ -2,7 +2,8 @@
 
 from tiering.stores.ledger.migrations import run_script
 
-revision, down_revision = "1", None
+revision = "1"
+down_revision = None
 
 
 def upgrade() -> None:

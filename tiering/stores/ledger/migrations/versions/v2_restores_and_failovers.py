@@ -2,7 +2,8 @@
 
 from tiering.stores.ledger.migrations import run_script
 
-revision, down_revision = "2", "1"
+revision = "2"
+down_revision = "1"
 
 
 def upgrade() -> None:

@@ -2,7 +2,8 @@
 
 from tiering.stores.ledger.migrations import run_script
 
-revision, down_revision = "3", "2"
+revision = "3"
+down_revision = "2"
 
 
 def upgrade() -> None:

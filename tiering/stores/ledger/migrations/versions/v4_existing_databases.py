@@ -2,7 +2,8 @@
 
 from tiering.stores.ledger.migrations import run_script
 
-revision, down_revision = "4", "3"
+revision = "4"
+down_revision = "3"
 
 
 def upgrade() -> None:

@@ -2,7 +2,8 @@
 
 from tiering.stores.ledger.migrations import run_script
 
-revision, down_revision = "5", "4"
+revision = "5"
+down_revision = "4"
 
 
 def upgrade() -> None:
