@@ -239,9 +239,7 @@ def destroys(source: Source) -> Iterator[Finding]:
     """Only the sweep deletes data; the stores do so on its behalf."""
     if not source.within("tiering", "tasks", "flows") or source.within(*MAY_DESTROY):
         return
-    remedy = (
-        "trash it in the commit's transaction (Work.trash) and let lifecycle/sweep/ destroy it after the undo window"
-    )
+    remedy = "trash it in the commit's transaction (MoveContext.record_trash), for lifecycle/sweep/ to destroy"
     for node in source.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in DESTROYERS:
             yield node.lineno, f".{node.func.attr}() outside lifecycle/sweep/: {remedy}"

@@ -17,11 +17,12 @@ from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
-from tiering.deletion.unit import EFFECTS, delete_from_unit
+from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
@@ -65,7 +66,7 @@ class SelectedRows:
 
 def require_deletable(dataset: Dataset) -> None:
     """Raise BadArgument unless a dataset is a table or collection that moves between tiers."""
-    if dataset.form not in EFFECTS:
+    if not kind_of(dataset).has_rows:
         raise errors.BadArgument("delete from", dataset.name, "it is a dataset of files", "Delete them in the bucket.")
     if dataset.is_tiered and (dataset.parent or dataset.children):
         cause = "its rows are tied to those of another table by a foreign key, which the other tiers cannot follow"
@@ -78,7 +79,7 @@ def require_deletable(dataset: Dataset) -> None:
             "delete from", dataset.name, "it is `append_only`, so no key identifies its rows", hint
         )
     if not dataset.is_tiered:
-        where = EFFECTS[dataset.form].describe_direct_delete(dataset)
+        where = deletion_effects_of(dataset).describe_direct_delete(dataset)
         cause = f"it does not move between tiers (state: {dataset.state})"
         raise errors.BadArgument("delete from", dataset.name, cause, f"Delete from {where}, which reaches every row.")
 
@@ -90,11 +91,13 @@ def select_rows(
     require_deletable(dataset)
     require_definition(stores, dataset)
     records = _read_unit_records(stores, dataset)
-    bounds = EFFECTS[dataset.form].hot_bounds(stores, dataset)
+    bounds = deletion_effects_of(dataset).hot_bounds(stores, dataset)
     bounds |= {begin: record.unit.end for begin, record in records.items()}
     known_units = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
     keys = plan.group_by_unit(dataset, known_units, find(None))
-    EFFECTS[dataset.form].require_no_conflict(stores, dataset, (key for unit in keys for key in keys[unit]), span)
+    deletion_effects_of(dataset).require_no_conflict(
+        stores, dataset, (key for unit in keys for key in keys[unit]), span
+    )
     return SelectedRows(dataset, find, keys, known_units, records)
 
 
@@ -165,7 +168,7 @@ def delete(
             invalidate_cache(stores)  # an earlier delete may have been killed just before it did
         return selection.summary()
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    EFFECTS[dataset.form].prepare(stores, dataset, read_layout)
+    deletion_effects_of(dataset).prepare(stores, dataset, read_layout)
     with stores.warm.transaction("number", "a delete") as connection:
         number = takeover.new_move_id(connection)
     request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout)
@@ -191,7 +194,7 @@ def _delete_in_rounds(
         targets = _snapshot_targets(request, selection, pending_keys, is_first=not number)
         if not targets or number == ROUNDS:
             break
-        EFFECTS[request.dataset.form].hide_older_versions(request.stores, request.dataset, targets)
+        deletion_effects_of(request.dataset).hide_older_versions(request.stores, request.dataset, targets)
         unfinished_keys = {}
         for target in targets:
             count = delete_from_unit(request, target)
@@ -220,7 +223,7 @@ def _snapshot_targets(
     stores = request.stores
     dataset = request.dataset
     records = _read_unit_records(stores, dataset)
-    versions = EFFECTS[dataset.form].hash_row_versions
+    versions = deletion_effects_of(dataset).hash_row_versions
     targets = [
         DeleteSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
         for unit, keys in sorted(pending_keys.items(), reverse=True)

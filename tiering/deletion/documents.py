@@ -22,9 +22,9 @@ from tiering.lifecycle.documents.collections import without_ids
 from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.documents.rewrite import read_kept_documents
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
-from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
@@ -118,10 +118,6 @@ class DocumentDeletion(DeletionEffects):
             with stores.warm.transaction("supersede", unit.name) as connection:
                 put_superseded(connection, unit, newer_ids)
 
-    def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
-        """Return whether a committed move has yet to remove the documents that it copied."""
-        return takeover.has_unretired_source(connection, unit)
-
     def rewrite_unit(
         self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
@@ -149,7 +145,7 @@ class DocumentDeletion(DeletionEffects):
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Record the unit's next generation. A unit that has no documents left leaves the ledger."""
         if old_copy.tier is Tier.COLD:
-            forget_read_copy(context.stores, connection, context.dataset, context.unit.begin)
+            kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, context.unit.begin)
             if context.record.row_count:
                 return lake_file.publish_object(context, connection, replaces=old_copy)
             lake_file.withdraw_object(context, connection, old_copy)
@@ -164,9 +160,6 @@ class DocumentDeletion(DeletionEffects):
         else:
             takeover.forget_unit(connection, context.unit)
         return context.advance(connection, State.COMMITTED, target=warm.collection, row_count=count)
-
-    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Do nothing: MongoDB keeps no record of units."""
 
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""

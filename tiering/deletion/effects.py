@@ -41,9 +41,6 @@ class DeletionEffects(Protocol):
     def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
         """Keep older versions of the selected rows in other units from reappearing."""
 
-    def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
-        """Return whether a committed move has yet to remove its source."""
-
     def rewrite_unit(
         self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
@@ -51,9 +48,6 @@ class DeletionEffects(Protocol):
 
     def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Make the next generation authoritative. A unit without rows leaves the ledger."""
-
-    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Tell the hot store that a unit without rows has left the ledger."""
 
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot rows that have not changed to the trash, and return how many."""

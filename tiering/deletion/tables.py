@@ -20,14 +20,13 @@ from tiering.lifecycle.lake.rewrite import open_rewrite, write_verified_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults
 from tiering.lifecycle.schema.dropped_tables import require_table_for_return
-from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.schema.table_layout import require_deletable
 from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.cold_matches import find_positions, select_positions
 from tiering.lifecycle.tables.stage import WRITE_BYTES, Stage
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
-from tiering.lifecycle.tables.undo import map_trashed_columns, open_hot_transaction
+from tiering.lifecycle.tables.undo import map_trashed_columns
 from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.migration import ChangeKind
 from tiering.stores.arrow.sizes import row_sizes
@@ -84,16 +83,6 @@ class TableDeletion(DeletionEffects):
     def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
         """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
 
-    def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
-        """Return whether the hot database still has the sealed rows of a move that has committed."""
-        if request.stores.is_one_database:
-            return False
-        with request.stores.hot.transaction("delete from", unit.name, read_only=True) as hot:
-            return (
-                partitions.find_partition(hot, request.dataset, partitions.sealed_parent(unit.dataset), unit)
-                is not None
-            )
-
     def rewrite_unit(
         self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
     ) -> tuple[MoveRecord, int] | None:
@@ -122,20 +111,16 @@ class TableDeletion(DeletionEffects):
         merge.withdraw_unit(context, connection, old_copy)
         return context.record
 
-    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Stop guarding writes to the unit's range."""
-        unguard_emptied_unit(stores, dataset, unit)
-
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
-        with open_hot_transaction(context, connection) as hot:
+        with context.hot_transaction(connection) as hot:
             rows = _unit_rows(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
             return rows.delete_unchanged(target.versions, _trash_table(context))
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
-        with open_hot_transaction(context, connection) as hot:
+        with context.hot_transaction(connection) as hot:
             sealed = _unit_rows(context, hot).sealed_table()
             if sealed is None:
                 return not _unit_rows(context, hot).has_hot_rows()
@@ -153,7 +138,7 @@ class TableDeletion(DeletionEffects):
         """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
         warn_of_unconverted_trash(context.stores, context.dataset, item.move_id)
         key = tuple(column for column in context.columns() if column.name in context.dataset.key)
-        with open_hot_transaction(context, connection) as hot:
+        with context.hot_transaction(connection) as hot:
             if not partitions.relation_exists(
                 hot, item.location
             ):  # the delete was killed, or an erasure has emptied it

@@ -13,7 +13,7 @@ from functools import cache, partial
 
 from tiering import errors
 from tiering.deletion import plan
-from tiering.deletion.unit import EFFECTS
+from tiering.deletion.unit import deletion_effects_of
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
@@ -82,7 +82,7 @@ def undo_deletes(
     marks.require_reconciled(stores, "undo", needs)
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    EFFECTS[dataset.form].prepare(stores, dataset, read_layout)
+    deletion_effects_of(dataset).prepare(stores, dataset, read_layout)
     require_not_replaced(stores, dataset, "undo")
 
     def undo_delete(entry: UndoableMove) -> UndoableMove:
@@ -118,7 +118,7 @@ def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
         record = read_unit(connection, unit)
         if record:
             readable.require_readable(stores, record, context.now)
-        count = EFFECTS[context.dataset.form].restore_deleted_rows(context, connection, item, record)
+        count = deletion_effects_of(context.dataset).restore_deleted_rows(context, connection, item, record)
         takeover.mark_rows_restored(connection, context.record)
         context.audit(connection, "undo", delete=context.record.details.delete_number, rows=count, reason=reason)
     return count

@@ -21,9 +21,11 @@ from tiering.deletion.tables import TableDeletion
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext, require_no_hold, retry_policy
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.model import Form, State, Tier, TimeFormat, Transition
+from tiering.model import Dataset, State, Tier, TimeFormat, Transition
+from tiering.model.kinds import select_by_kind
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
@@ -32,10 +34,13 @@ from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
-EFFECTS: dict[Form, DeletionEffects] = {Form.TABLE: TableDeletion(), Form.DOCUMENTS: DocumentDeletion()}
-
 _retry_on_conflict = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=60, pause=0.1)
 """Waits about a minute for a run that is moving the unit, or for a lock."""
+
+
+def deletion_effects_of(dataset: Dataset) -> DeletionEffects:
+    """Return what deletes from a table or a collection."""
+    return select_by_kind(dataset, table=TableDeletion(), documents=DocumentDeletion(), files=None)
 
 
 def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
@@ -57,7 +62,7 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
             cancel_if_abandoned(context)
         if unit_record is None:
             _retry_on_conflict(
-                EFFECTS[context.dataset.form].forget_emptied, request.stores, request.dataset, target.unit
+                kind_of(context.dataset).forget_emptied_unit, request.stores, request.dataset, target.unit
             )
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
@@ -80,7 +85,7 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
     """
     stores = request.stores
     dataset = request.dataset
-    effects = EFFECTS[request.dataset.form]
+    effects = deletion_effects_of(request.dataset)
     with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         open_move = _lock_unit(stores, connection, target)
         unit_record = read_unit(connection, target.unit)
@@ -90,7 +95,7 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
             cancel_move(request.move_context(open_move), connection, "a delete")
             if not is_same_copy(read_unit(connection, target.unit), unit_record):
                 return None
-        if not (unit_record and effects.has_unretired_source(request, connection, unit_record.unit)):
+        if not (unit_record and kind_of(dataset).has_leftover_copy(stores, dataset, unit_record.unit)):
             is_stored = unit_record is not None and unit_record.tier is not Tier.EXPIRED
             unit = (
                 replace(unit_record.unit, generation=unit_record.unit.generation + is_stored)
@@ -117,7 +122,7 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
 def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitRecord) -> tuple[int, UnitRecord | None]:
     """Take the unit to its next generation. Return how many rows readers have lost, and the unit's new record."""
     stores = context.stores
-    effects = EFFECTS[context.dataset.form]
+    effects = deletion_effects_of(context.dataset)
     needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
     marks.guard_move(stores, "delete", needs, advances=False)
     result = effects.rewrite_unit(context, target, old_copy)
@@ -151,7 +156,7 @@ def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int:
     An open move has to forget its copy first, in a transaction of its own: the hot store commits before the ledger.
     """
     stores = context.stores
-    effects = EFFECTS[context.dataset.form]
+    effects = deletion_effects_of(context.dataset)
     while True:
         with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             open_move = _lock_unit(stores, connection, target)

@@ -119,9 +119,6 @@ class DocumentErasure:
                 erasure_ledger.recount_rehydrated(ledger, collection, removed_count)
                 erasure_ledger.record_outcome(ledger, erasures[item.person], item.place, {"removed": removed_count})
 
-    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Do nothing: MongoDB keeps no record of units."""
-
 
 def _document_times(
     documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject

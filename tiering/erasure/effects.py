@@ -11,7 +11,8 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, Subjects
 from tiering.erasure.stores.ledger import RunningErasures
 from tiering.erasure.tables import TableErasure
-from tiering.model import Dataset, Form, Unit
+from tiering.model import Dataset
+from tiering.model.kinds import select_by_kind
 from tiering.stores.opening import Stores
 
 
@@ -44,10 +45,8 @@ class ErasureEffects(Protocol):
     ) -> None:
         """Erase the people from these places, except in the spared time ranges."""
 
-    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Tell the hot store that a unit without rows has left the ledger."""
-
 
 def effects_of(dataset: Dataset) -> ErasureEffects:
     """Choose the effects for a dataset that has a data subject."""
-    return DocumentErasure() if dataset.form is Form.DOCUMENTS else TableErasure()
+    # The policy accepts a `subject` for files too, although they have no such column.
+    return select_by_kind(dataset, table=TableErasure(), documents=DocumentErasure(), files=TableErasure())

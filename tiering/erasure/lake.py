@@ -18,7 +18,6 @@ from datetime import UTC, datetime
 from typing import IO, cast
 
 from tiering import errors
-from tiering.erasure.effects import effects_of
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
@@ -26,10 +25,10 @@ from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.lake import SubjectMatcher
 from tiering.erasure.stores.ledger import RunningErasures
 from tiering.lifecycle.compliance import compliance_records
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, swap_cold, write_lake_file
 from tiering.lifecycle.lake.rewrite import FileRewrite, verify_new_file
 from tiering.lifecycle.plan.compliance import ErasedObjects
-from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import plural
 from tiering.stores.lake.commit import lock_publisher
@@ -237,7 +236,7 @@ def _swap_files(
         for item in swaps:
             erasure_ledger.require_no_hold(connection, item.old.unit)
             reset_for_erasure(connection, dataset.name, item.old.unit.begin)
-            forget_read_copy(stores, connection, dataset, item.old.unit.begin)
+            kind_of(dataset).read_copies.forget(stores, connection, dataset, item.old.unit.begin)
         if not swaps:
             return
         new_records = [item.new for item in swaps if item.new]
@@ -259,7 +258,7 @@ def _swap_files(
     for item in swaps:
         if not item.new:
             with suppress(errors.CommitConflict):  # the old files must still be purged; the guard only stays stricter
-                effects_of(dataset).forget_emptied(stores, dataset, item.old.unit)
+                kind_of(dataset).forget_emptied_unit(stores, dataset, item.old.unit)
 
 
 def purge_old_objects(

@@ -33,7 +33,6 @@ from tiering.erasure.stores.postgres import (
     vacuum_and_analyze,
 )
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EPOCH, unit_bounds
 from tiering.stores.ledger.takeover import reset_for_erasure
@@ -136,10 +135,6 @@ class TableErasure:
                     )
                     if removed_count < sum(counts[begin] for begin in begins) and not table.heap.is_sealed:
                         locator.forget_positions()  # an update or a move has taken a row elsewhere
-
-    def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
-        """Stop guarding writes to the unit's range."""
-        unguard_emptied_unit(stores, dataset, unit)
 
 
 def list_databases(stores: Stores) -> list[tuple[str, Postgres]]:

@@ -1,6 +1,6 @@
 """The data lifecycle: move units between the hot, warm and cold tiers, verify each copy, and expire old data.
 
-The driver of a move is at the top. Read api.py, then steps.py, movers.py, effects.py and one transition, such as
+The driver of a move is at the top. Read api.py, then steps.py, kinds.py, effects.py and one transition, such as
 tables/warm_to_cold.py. The folders hold the rest by subject:
 
 - the order of a run, for the flows and `tiering run`: runs/
@@ -15,7 +15,7 @@ A table's unit goes from the warm tier to the lake through:
 
 1. `submit_move` in flows/lifecycle.py, which submits the five tasks of tasks/lifecycle.py;
 2. `run_step` in steps.py, which leases the moves, checks the high-water marks and runs one step;
-3. `mover_of` in movers.py, which chooses tables, documents or files, each with a class per transition;
+3. `kind_of` in kinds.py, which returns the `DatasetKind` of tables, documents or files, with a class per transition;
 4. `TableWarmToCold` in tables/warm_to_cold.py, which implements the steps;
 5. `write_object` and `publish_object` in lake/lake_file.py, which upload the file and record it in the ledger;
 6. `change_files` in tiering/stores/lake/commit.py, which commits to the Iceberg table.

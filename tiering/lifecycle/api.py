@@ -13,8 +13,8 @@ from itertools import islice
 from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_abandoned, find_emptied_moves
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.movers import mover_of
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
@@ -96,7 +96,7 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
     for record in moves:
         if record.state is State.QUARANTINED and not find_dropped_relative(stores, dataset):
             resume_return(MoveContext(stores, dataset, record, now, owner))
-    return mover_of(dataset).retire_leftover_sources(
+    return kind_of(dataset).retire_leftover_sources(
         stores, dataset, now, owner, lambda move_id: run_moves(stores, [move_id], now, owner, [MoveStep.COMMIT])
     )
 
@@ -107,7 +107,7 @@ def check_conflicts(stores: Stores, dataset: Dataset, now: datetime, owner: str,
     A check that fails stops no move, because each move checks its own documents.
     """
     try:
-        count = mover_of(dataset).check_conflicts(stores, dataset, now, owner, is_forced=is_forced)
+        count = kind_of(dataset).check_conflicts(stores, dataset, now, owner, is_forced=is_forced)
     except errors.TieringError as exc:
         return f"{dataset.name} was not checked for conflicts: {exc}"
     return conflict_warning(dataset.name, count) if count else ""

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.undo_effects import UNDO_EFFECTS
 from tiering.model import Dataset, Tier, Transition
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
@@ -22,7 +22,7 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     """End a move whose lease the transaction holds. Its sealed rows are late rows again, and its object is trash."""
     stores = context.stores
     move = context.record
-    effects = UNDO_EFFECTS[context.dataset.form]
+    effects = kind_of(context.dataset).undo
     record = read_unit(connection, move.unit)
     if move.transition is not Transition.DELETE:
         effects.cancel(context, connection)
@@ -53,7 +53,7 @@ def cancel_if_class_is_refused(context: MoveContext) -> Iterator[None]:
 def find_emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
     """Return the open moves whose sealed table a delete has emptied and trashed, before it could tell the ledger."""
     hot_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
-    return UNDO_EFFECTS[dataset.form].emptied_moves(stores, dataset, hot_moves) if hot_moves else []
+    return kind_of(dataset).undo.emptied_moves(stores, dataset, hot_moves) if hot_moves else []
 
 
 def cancel_if_abandoned(context: MoveContext) -> None:

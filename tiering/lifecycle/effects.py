@@ -13,8 +13,8 @@ if TYPE_CHECKING:  # slow imports, which a survey of files must not pay for
 class TransitionEffects(Protocol):
     """The effects of one transition on one kind of dataset.
 
-    Each method advances the move to its step's state through `work`, and returns the new record. It may be killed at
-    any point and is then called again, so it records a target before writing it.
+    Each method advances the move to its step's state through `context`, and returns the new record. It may be killed
+    at any point and is then called again, so it records a target before writing it.
     """
 
     def seal(self, context: MoveContext) -> MoveRecord:

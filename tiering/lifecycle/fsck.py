@@ -26,7 +26,7 @@ from tiering.lifecycle.plan.marks import ledger_may_be_restored
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.dropped_tables import is_dropped
-from tiering.lifecycle.sweep import unused_stage_tables
+from tiering.lifecycle.sweep.leftovers import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
 from tiering.model import Dataset, Form, State, Tier
 from tiering.model.text import plural

@@ -40,6 +40,7 @@ from tiering.lifecycle.schema.table_layout import (
 )
 from tiering.lifecycle.schema.value_changes import read_state, record_changes, record_lost_columns
 from tiering.model import Column, Dataset, Form, Tier, Unit
+from tiering.model.kinds import select_by_kind
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.columns import WantedColumn, sync_columns, sync_defaults, would_change_types
@@ -173,8 +174,8 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         SchemaMismatch: the hot table (hot_table.py) or collection is unsuitable, or a column changed its type.
         PolicyError: rows have moved under another definition of the dataset, or a name that it needs is taken.
     """
-    installers = {Form.TABLE: _install_table, Form.DOCUMENTS: _install_collections, Form.FILES: _install_files}
-    return installers[dataset.form](stores, dataset, require_definition(stores, dataset))
+    install = select_by_kind(dataset, table=_install_table, documents=_install_collections, files=_install_files)
+    return install(stores, dataset, require_definition(stores, dataset))
 
 
 def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:

@@ -117,6 +117,15 @@ class MoveContext:
         with self.stores.warm.transaction("commit", str(self.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             yield connection
 
+    @contextmanager
+    def hot_transaction(self, ledger_connection: Connection) -> Iterator[Connection]:
+        """Yield a transaction of the hot database: the ledger's own if possible, or else one that commits before it."""
+        if self.stores.is_one_database:
+            yield ledger_connection
+        else:
+            with self.stores.hot.transaction("undo", self.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+                yield connection
+
     def columns(self) -> tuple[Column, ...]:
         """Return the columns that the hot table currently has.
 

@@ -10,13 +10,12 @@ from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.documents.rehydrate import DocumentReadCopies
 from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.tables.stage import Fence, Stage
 from tiering.lifecycle.tables.stored_unit import load_stage
-from tiering.model import Dataset, Form, Unit
+from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -80,11 +79,3 @@ class TableReadCopies:
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
         """Do nothing: a crash leaves only a stage table, which the sweep drops like any other."""
-
-
-READ_COPIES: dict[Form, ReadCopies] = {Form.TABLE: TableReadCopies(), Form.DOCUMENTS: DocumentReadCopies()}
-
-
-def forget_read_copy(stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
-    """Drop the read copy of a unit that is changing, whether table or collection."""
-    READ_COPIES[dataset.form].forget(stores, connection, dataset, begin)

@@ -24,8 +24,8 @@ from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.effects import CheckedTransitionEffects, SinglePassTransitionEffects, TransitionEffects
 from tiering.lifecycle.integrity import marks, validation_results
+from tiering.lifecycle.kinds import kind_of, retry_conflicts
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.movers import mover_of, retry_conflicts
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.rows.return_rows import return_quarantined_rows, seal_takes_rows
@@ -146,8 +146,8 @@ def run_step(
         for move_id in move_ids:
             with _collect_error(move_id, leased, failed):
                 context = context_of(_require_runnable(leases[move_id]))
-                mover = mover_of(context.dataset)
-                guarded = mover.changed_stores(context) if step in mover.guarded_steps else frozenset()
+                kind = kind_of(context.dataset)
+                guarded = kind.changed_stores(context) if step in kind.guarded_steps else frozenset()
                 writes_mark = step is MoveStep.COMMIT and context.record.state is State.VERIFIED and bool(guarded)
                 guard_before_effects.check_marks(guarded, advances=writes_mark)
                 results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
@@ -155,9 +155,9 @@ def run_step(
             if step is MoveStep.COMMIT and result.record.state is State.COMMITTED:
                 with _collect_error(move_id, leased, failed):
                     context = context_of(result.record)
-                    mover = mover_of(context.dataset)
-                    guard_after_commits.check_marks(mover.changed_stores(context), advances=True)
-                    mover.retire_source(context)
+                    kind = kind_of(context.dataset)
+                    guard_after_commits.check_marks(kind.changed_stores(context), advances=True)
+                    kind.retire_source(context)
     results = {
         move_id: result for move_id, result in results.items() if move_id not in leased and move_id not in failed
     }
@@ -211,7 +211,7 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
 
 
 def _effects_of(context: MoveContext) -> TransitionEffects:
-    return mover_of(context.dataset).effects[context.record.transition]
+    return kind_of(context.dataset).transitions[context.record.transition]
 
 
 def _checkpoint_of(context: MoveContext) -> Callable[[MoveContext], CheckpointReport] | None:
@@ -239,7 +239,7 @@ def _run_checkpoint(context: MoveContext) -> StepResult:
     started_at = time.perf_counter()
     try:
         if not record.forced_because:
-            mover_of(context.dataset).require_suite(context)
+            kind_of(context.dataset).require_suite(context)
         report = retry_conflicts(checkpoint, context)
     except (errors.IncompatibleColumns, errors.DocumentConflict) as exc:
         return StepResult(_quarantine_move(context, str(exc), record.state))
@@ -290,11 +290,11 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
     if step is MoveStep.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
     if step is MoveStep.SEAL:
-        mover_of(context.dataset).prepare_seal(context)
+        kind_of(context.dataset).prepare_seal(context)
     started_at = time.perf_counter()
     try:
         if step is MoveStep.SEAL and has_checkpoint:
-            mover_of(context.dataset).require_suite(context)
+            kind_of(context.dataset).require_suite(context)
         by_step = {
             MoveStep.SEAL: effects.seal,
             MoveStep.COPY: _copy_unless_copied,

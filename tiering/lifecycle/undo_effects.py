@@ -7,12 +7,10 @@ from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.documents.undo import DocumentUndo
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.lifecycle.tables.undo import TableUndo
-from tiering.model import Dataset, Form, Unit
+from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 
@@ -56,6 +54,3 @@ class UndoEffects(Protocol):
         items: Sequence[TrashRecord],
     ) -> None:
         """Complete the ledger, given the lake object that has returned, if any, and the unit's trash."""
-
-
-UNDO_EFFECTS: dict[Form, UndoEffects] = {Form.TABLE: TableUndo(), Form.DOCUMENTS: DocumentUndo()}

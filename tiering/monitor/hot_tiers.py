@@ -15,8 +15,9 @@ from tiering.lifecycle import files
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.planning.survey import survey_hot_table
 from tiering.lifecycle.stores.table_space import list_leaf_tables, read_row_estimate
-from tiering.model import Dataset, Form, Residence, Tier
+from tiering.model import Dataset, Residence, Tier
 from tiering.model.document_time import time_field
+from tiering.model.kinds import select_by_kind
 from tiering.model.table_time import off_clock, time_of
 from tiering.model.trading import (
     MARKET_COLUMN,
@@ -103,16 +104,12 @@ class _HotFileTier(HotTier):
         return files.survey_files(self.stores, self.dataset)
 
 
-_HOT_TIERS: dict[Form, type[HotTier]] = {
-    Form.TABLE: _HotTableTier,
-    Form.DOCUMENTS: _HotDocumentTier,
-    Form.FILES: _HotFileTier,
-}
-
-
 def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
     """Return the hot tier of a dataset."""
-    return _HOT_TIERS[dataset.form](stores, dataset)
+    tier_class: type[HotTier] = select_by_kind(
+        dataset, table=_HotTableTier, documents=_HotDocumentTier, files=_HotFileTier
+    )
+    return tier_class(stores, dataset)
 
 
 def measure_child_table(stores: Stores, child: Dataset) -> UnitTotal:

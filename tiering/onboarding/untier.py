@@ -33,13 +33,14 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_move
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.maintenance.convert import prepare_return
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
+from tiering.model.kinds import select_by_kind
 from tiering.onboarding import untier_documents, untier_tables
 from tiering.onboarding.subscribers import find_subscriber_conflicts
 from tiering.onboarding.untier_effects import CopyToHot, Handover, UntierEffects, require_same_copy
@@ -54,10 +55,6 @@ from tiering.stores.ledger.validations import forget_results
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
-EFFECTS: dict[Form, UntierEffects] = {
-    Form.TABLE: untier_tables.TableUntier(),
-    Form.DOCUMENTS: untier_documents.DocumentUntier(),
-}
 SEALED = "sealed"
 
 _retry_on_conflict = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=30, pause=0.1)
@@ -158,7 +155,7 @@ def resume_tiering(
         for entry in list_tiered_units(stores, dataset, begin, end):
             member = lifecycle.require_dataset(stores, entry.unit.dataset)
             has_begun = entry.tier != SEALED and overlaps_any(entry.unit.begin, entry.unit.end, ranges)
-            if has_begun and EFFECTS[member.form].is_half_copied(stores, member, entry.unit):
+            if has_begun and _effects_of(member).is_half_copied(stores, member, entry.unit):
                 hint = f"Run `tiering untier {dataset.name}` for that range first."
                 raise errors.PermanentError("resume tiering of", entry.unit.name, "its untier was interrupted", hint)
             if member.form is Form.TABLE and untier_tables.is_partly_attached(stores, member, entry.unit):
@@ -177,6 +174,12 @@ def list_kept_ranges(stores: Stores, dataset: Dataset) -> list[tuple[datetime, d
 def lock_untier(stores: Stores, dataset: Dataset) -> AbstractContextManager[object]:
     """Keep other processes from untiering a dataset."""
     return stores.warm.lock_operation(f"untier {dataset.name}", "in the ledger", "Wait until it has finished.")
+
+
+def _effects_of(dataset: Dataset) -> UntierEffects:
+    return select_by_kind(
+        dataset, table=untier_tables.TableUntier(), documents=untier_documents.DocumentUntier(), files=None
+    )
 
 
 def _validate_request(dataset: Dataset, begin: datetime | None, end: datetime | None) -> None:
@@ -223,7 +226,7 @@ def untier_units(
             else:
                 _retry_on_conflict(_cancel_open_move, stores, dataset, unit, now, actor)
                 _retry_on_conflict(_recall_unit, stores, dataset, unit, now, actor)
-                handovers = EFFECTS[dataset.form].hand_over_rows(stores, dataset, unit, now, actor)
+                handovers = _effects_of(dataset).hand_over_rows(stores, dataset, unit, now, actor)
         except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull):
             raise
         except errors.TieringError as exc:
@@ -247,14 +250,14 @@ def _cancel_open_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetim
             cancel_move(context, connection, "an untier")
             if dataset.form is Form.DOCUMENTS and not stores.ledger.unit(dataset.name, unit.begin):
                 untier_documents.trash_warm_range(context, connection)
-    if EFFECTS[dataset.form].has_unretired_source(stores, dataset, unit):
+    if kind_of(dataset).has_unretired_source(stores, dataset, unit):
         lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
         raise errors.CommitConflict("untier", unit.name, "its last move has not finished", "Run it again.")
 
 
 def _recall_unit(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str) -> None:
     """Copy a warm or cold unit to the hot store, and make that the authoritative copy."""
-    effects = EFFECTS[dataset.form]
+    effects = _effects_of(dataset)
     marks.guard_move(stores, "untier", marks.stores_of(stores, dataset), advances=False)
     effects.prepare_hot_store(stores, dataset)
     old_copy = stores.ledger.unit(dataset.name, unit.begin)
@@ -289,8 +292,8 @@ def _commit_recall(
             if (mark := marks.advance_marks(stores, needs)) is None:
                 raise errors.CommitConflict("untier", unit.name, "the stores diverge", "Run `tiering reconcile`.")
             context.advance(connection, context.record.state, details=MoveDetails(mark_number=mark.number))
-        forget_read_copy(stores, connection, dataset, unit.begin)
-        EFFECTS[dataset.form].retire_warm_copy(context, connection, old_copy)
+        kind_of(dataset).read_copies.forget(stores, connection, dataset, unit.begin)
+        _effects_of(dataset).retire_warm_copy(context, connection, old_copy)
         takeover.mark_moves_undone(connection, unit)
         takeover.forget_unit(connection, unit)
         forget_results(connection, unit)

@@ -38,12 +38,6 @@ from tiering.stores.progress import Progress
 class DocumentUntier(UntierEffects):
     """Brings a collection's unit back in batches."""
 
-    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether a committed move has yet to remove the unit's source documents."""
-        return any(
-            m.details.has_unretired_source for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
-        )
-
     def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         """Return whether documents have returned. If the unit stayed tiered, deleting one would uncover its copy."""
         return has_entries(stores.hot_documents, unit, _last_hot_move_id(stores, unit))

@@ -42,9 +42,6 @@ class Handover:
 class UntierEffects(Protocol):
     """The effects of bringing one unit back. `connection` is the ledger's open transaction."""
 
-    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether a committed move has yet to remove its source."""
-
     def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         """Return whether an interrupted untier has left rows of a tiered unit in the hot store."""
 

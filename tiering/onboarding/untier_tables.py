@@ -18,12 +18,11 @@ from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.lifecycle.tables.detach import follow_migration
-from tiering.lifecycle.tables.seal import sealer_of
+from tiering.lifecycle.tables.seal import find_sealed_table, sealer_of
 from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
 from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.stored_unit import load_stage
-from tiering.lifecycle.tables.undo import open_hot_transaction
-from tiering.model import Column, Dataset, State, Tier, Unit
+from tiering.model import Column, Dataset, Tier, Unit
 from tiering.onboarding.plan.verify import verify_returned_rows
 from tiering.onboarding.stores.waiting_rows import WaitingRows, list_action_keys
 from tiering.onboarding.untier_effects import CommitRecall, Handover, UntierEffects, require_same_copy
@@ -63,22 +62,8 @@ def list_sealed_units(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]
     return units
 
 
-def find_sealed_table(stores: Stores, dataset: Dataset, unit: Unit) -> str:
-    """Return the name of a unit's sealed table; empty if it has none."""
-    with stores.hot.transaction("find", unit.name) as connection:
-        partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
-    return partition.name if partition else ""
-
-
 class TableUntier(UntierEffects):
     """Brings a table's unit back through its sealed table."""
-
-    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
-        """Return whether a committed move has yet to trash the unit's sealed table."""
-        if stores.is_one_database or not (table := find_sealed_table(stores, dataset, unit)):
-            return False
-        moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
-        return any(move.source == table and not move.details.undone_generation for move in moves)
 
     def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         """Return whether the unit has a sealed table."""
@@ -183,7 +168,7 @@ def _seal_stage(
     stage: Stage, leftover: SplitRelation | None, context: MoveContext, connection: Connection, old_copy: UnitRecord
 ) -> Iterator[None]:
     """Run the body, and only then take the locks that make the stage table the unit's sealed table."""
-    with open_hot_transaction(context, connection) as hot:
+    with context.hot_transaction(connection) as hot:
         stage.require_intact(hot)
         partitions.block_writes(hot, stage.table)
         yield

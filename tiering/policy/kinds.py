@@ -6,6 +6,7 @@ from typing_extensions import override
 
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
+from tiering.model.kinds import select_by_kind
 from tiering.policy.usage import MONGODB
 
 
@@ -53,12 +54,9 @@ class _FileRules(DatasetRules):
         return [StoreName.LAKE]
 
 
-_RULES = {Form.TABLE: _TableRules(), Form.DOCUMENTS: _DocumentRules(), Form.FILES: _FileRules()}
-
-
 def rules_of(dataset: Dataset) -> DatasetRules:
     """Return the rules of a dataset's kind."""
-    return _RULES[dataset.form]
+    return select_by_kind(dataset, table=_TableRules(), documents=_DocumentRules(), files=_FileRules())
 
 
 def row_datasets(policies: Policies) -> list[Dataset]:

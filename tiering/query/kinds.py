@@ -11,7 +11,8 @@ from typing_extensions import override
 
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema.columns import read_layout
-from tiering.model import Column, Dataset, Form, Kind
+from tiering.model import Column, Dataset, Kind
+from tiering.model.kinds import select_by_kind
 from tiering.query import tables
 from tiering.query.defaults import lake_defaults
 from tiering.query.engine import (
@@ -143,4 +144,4 @@ def scan_class_of(dataset: Dataset) -> type[DatasetScan]:
     """Choose how to scan a dataset of rows or documents."""
     if not dataset.is_tiered:
         return UntieredScan
-    return DocumentScan if dataset.form is Form.DOCUMENTS else TableScan
+    return select_by_kind(dataset, table=TableScan, documents=DocumentScan, files=None)

@@ -24,9 +24,9 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_move
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.maintenance.rehydrate import rehydrate
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.movers import mover_of
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.undo.undo_unit import return_unit
@@ -94,7 +94,7 @@ class Application:
         self.run_steps(move_id, *BEFORE_COMMIT)
         with world.stores.ledger.lease(move_id, "killed") as record:
             context = MoveContext(world.stores, world.dataset, record, NOW, "killed")
-            mover_of(world.dataset).effects[record.transition].commit(context)
+            kind_of(world.dataset).transitions[record.transition].commit(context)
 
     def finish(self) -> None:
         assert lifecycle.finish_interrupted_moves(self.world.stores, self.world.dataset, NOW, "next") == 1

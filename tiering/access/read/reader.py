@@ -22,7 +22,8 @@ from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
+from tiering.model.kinds import select_by_kind
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -93,7 +94,8 @@ class RangeReader:
         return self._source_of(dataset).join(dataset, request, parts, as_arrow)
 
     def _source_of(self, dataset: Dataset) -> RangeSource:
-        return {Form.TABLE: self._table_source, Form.DOCUMENTS: self._document_source}[dataset.form](dataset)
+        open_source = select_by_kind(dataset, table=self._table_source, documents=self._document_source, files=None)
+        return open_source(dataset)
 
     def _table_source(self, dataset: Dataset) -> RangeSource:
         return self._table_ranges

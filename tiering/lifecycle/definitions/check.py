@@ -11,8 +11,9 @@ from tiering.lifecycle.definitions import evidence
 from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.plan import definitions as plan
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.model.definition import Definition, PinnedColumn
+from tiering.model.kinds import select_by_kind
 from tiering.model.text import plural
 from tiering.stores.ledger import definitions as ledger
 from tiering.stores.ledger.columns import table_identity, without_timeline
@@ -49,7 +50,7 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
         definitions, unpinned = ledger.read_definitions(connection)
     pinned = definitions.get(dataset.name)
-    source = _SOURCES[dataset.form](stores, dataset)
+    source = _source_of(stores, dataset)
     present, names = source.identify(pinned)
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
@@ -72,7 +73,7 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
 
 def require_free_names(stores: Stores, dataset: Dataset) -> None:
     """Raise PolicyError if an object of the application has a name that a dataset needs."""
-    if names := _SOURCES[dataset.form](stores, dataset).find_taken_names():
+    if names := _source_of(stores, dataset).find_taken_names():
         raise plan.refuse_taken_names(dataset.name, names)
 
 
@@ -191,7 +192,11 @@ class _CollectionSource(_DatasetSource):
         return [name for _, name in read_ownership(self.stores, self.dataset).foreign]
 
 
-_SOURCES = {Form.TABLE: _TableSource, Form.DOCUMENTS: _CollectionSource, Form.FILES: _DatasetSource}
+def _source_of(stores: Stores, dataset: Dataset) -> _DatasetSource:
+    source_class: type[_DatasetSource] = select_by_kind(
+        dataset, table=_TableSource, documents=_CollectionSource, files=_DatasetSource
+    )
+    return source_class(stores, dataset)
 
 
 def find_refusal(stores: Stores, dataset: Dataset, *, checks_names: bool = False) -> errors.PolicyError | None:

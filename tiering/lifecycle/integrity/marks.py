@@ -23,7 +23,8 @@ from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, 
 from tiering.lifecycle.plan.marks import Divergence as Divergence
 from tiering.lifecycle.stores import mark_ledger
 from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, open_mark_holders
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
+from tiering.model.kinds import select_by_kind
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -123,9 +124,9 @@ def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
 
 def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
     """Name the stores outside the ledger's database that hold a dataset's hot and warm rows."""
-    if dataset.form is Form.DOCUMENTS:
-        return frozenset({HOT_MONGO, WARM_MONGO})
-    return frozenset({HOT_POSTGRES} if dataset.form is Form.TABLE and not stores.is_one_database else ())
+    table_stores = [] if stores.is_one_database else [HOT_POSTGRES]
+    names: list[str] = select_by_kind(dataset, table=table_stores, documents=[HOT_MONGO, WARM_MONGO], files=[])
+    return frozenset(names)
 
 
 def detect_used_lake(stores: Stores) -> None:

@@ -14,11 +14,11 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.install import install_dataset
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
 from tiering.lifecycle.planning.survey import survey_dataset
-from tiering.lifecycle.read_copies import READ_COPIES, forget_read_copy
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.policy.spans import add_span
@@ -65,7 +65,7 @@ def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
     Raises:
         PermanentError: the range is empty, or this is a files dataset.
     """
-    if dataset.form not in READ_COPIES:
+    if not kind_of(dataset).has_rows:
         hint = "Its objects are read in place. Restore archived ones with `tiering objects restore`."
         raise errors.PermanentError("rehydrate", dataset.name, f"a dataset of {dataset.form}", hint)
     residences, _ = survey_dataset(stores, dataset)
@@ -116,7 +116,7 @@ def _rehydrate_unit(
         raise errors.CommitConflict("rehydrate", f"{dataset.name} {begin}", "the unit moved meanwhile", "Run it again.")
     with stores.warm.transaction("rehydrate", str(record.unit)) as connection:
         lock_copy(connection, dataset.name, begin)
-        may_exist = READ_COPIES[dataset.form].has_copy(stores, record.unit)
+        may_exist = kind_of(dataset).read_copies.has_copy(stores, record.unit)
         kept_until = extend_copy(connection, record.unit, until) if may_exist else None
         if kept_until is not None:
             return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept_until)
@@ -137,7 +137,7 @@ def _create_read_copy(
 ) -> CopyRecord:
     """Create and record one unit's read copy."""
     unit = record.unit
-    with READ_COPIES[dataset.form].create(stores, dataset, record, actor) as (connection, location, size):
+    with kind_of(dataset).read_copies.create(stores, dataset, record, actor) as (connection, location, size):
         copy = CopyRecord(unit, location, record.row_count, size, now, until)
         put_copy(connection, copy)
         append_audit(
@@ -163,8 +163,8 @@ def expire_read_copies(stores: Stores, now: datetime, actor: str, *, dry_run: bo
                     dropped_copies.append(copy)
             except errors.TransientError as exc:
                 problem = problem or exc
-        if dataset.form in READ_COPIES:
-            READ_COPIES[dataset.form].sweep_leftovers(stores, dataset, dry_run=dry_run)
+        if kind_of(dataset).has_rows:
+            kind_of(dataset).read_copies.sweep_leftovers(stores, dataset, dry_run=dry_run)
     if problem:
         raise problem
     return dropped_copies
@@ -175,6 +175,6 @@ def _drop_if_expired(stores: Stores, dataset: Dataset, copy: CopyRecord, now: da
         lock_copy(connection, dataset.name, copy.unit.begin)
         if not any(current.until <= now for current in list_copies(connection, dataset.name, copy.unit.begin)):
             return False  # extended or dropped since it was listed
-        forget_read_copy(stores, connection, dataset, copy.unit.begin)
+        kind_of(dataset).read_copies.forget(stores, connection, dataset, copy.unit.begin)
         append_audit(connection, actor, "drop-copy", dataset.name, copy.unit.begin, {"location": copy.location})
         return True

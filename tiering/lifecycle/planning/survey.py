@@ -33,6 +33,7 @@ from tiering.lifecycle.planning.table_search import confirm_time_reached, read_e
 from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_relative, is_dropped
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
+from tiering.model.kinds import select_by_kind
 from tiering.model.text import plural
 from tiering.policy.spans import due_time, overlaps_any
 from tiering.stores.ledger import catalogue as backup_rows
@@ -91,8 +92,10 @@ def list_remaining_units(stores: Stores, dataset: Dataset) -> list[Residence]:
 
 def surveyor_of(stores: Stores, dataset: Dataset) -> DatasetSurveyor:
     """Return the surveyor for a dataset's kind."""
-    surveyors = {Form.TABLE: _TableSurveyor, Form.DOCUMENTS: _DocumentSurveyor, Form.FILES: DatasetSurveyor}
-    return surveyors[dataset.form](stores, dataset)
+    surveyor_class: type[DatasetSurveyor] = select_by_kind(
+        dataset, table=_TableSurveyor, documents=_DocumentSurveyor, files=DatasetSurveyor
+    )
+    return surveyor_class(stores, dataset)
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from tiering.lifecycle.lake.lake_file import withdraw_object
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.moves import RESUMABLE_STATES
 from tiering.lifecycle.planning.survey import list_relatives
-from tiering.lifecycle.read_copies import forget_read_copy
+from tiering.lifecycle.read_copies import ReadCopies
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.model import Dataset, Move, Plan, State, Tier, Transition
 from tiering.stores.lake.commit import lock_publisher
@@ -37,6 +37,9 @@ from tiering.stores.postgres import partitions
 
 class UnitExpiry(TransitionEffects):
     """Hides a unit and trashes its copy."""
+
+    def __init__(self, read_copies: ReadCopies) -> None:
+        self._read_copies = read_copies
 
     def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source."""
@@ -72,7 +75,7 @@ class UnitExpiry(TransitionEffects):
     def _hide_unit(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveRecord:
         require_no_hold(context, connection)
         if unit.tier is Tier.COLD:
-            forget_read_copy(context.stores, connection, context.dataset, context.unit.begin)
+            self._read_copies.forget(context.stores, connection, context.dataset, context.unit.begin)
         details = superseding_details(unit) | self._retire_copies(context, connection, unit)
         expired_record = UnitRecord(context.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
         context.stores.ledger.put_unit(connection, expired_record)

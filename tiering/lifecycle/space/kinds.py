@@ -14,6 +14,7 @@ from tiering.lifecycle.documents import locations
 from tiering.lifecycle.plan.space import CopyProfile, RowSizes
 from tiering.lifecycle.stores import table_rewrite, table_space
 from tiering.model import Dataset, Move, Transition, Unit
+from tiering.model.kinds import select_by_kind
 from tiering.model.space import ShrinkStep
 from tiering.stores.ledger import space as ledger
 from tiering.stores.opening import Stores
@@ -31,8 +32,11 @@ VACUUM_SHARE_MIN = 0.02
 
 
 def space_of(stores: Stores, dataset: Dataset) -> DatasetSpace:
-    """Return the implementation for a dataset's hot store."""
-    return {"postgresql": _TableSpace, "mongodb": _CollectionSpace}.get(dataset.hot, DatasetSpace)(stores, dataset)
+    """Return the implementation for a dataset's kind."""
+    space_class: type[DatasetSpace] = select_by_kind(
+        dataset, table=_TableSpace, documents=_CollectionSpace, files=DatasetSpace
+    )
+    return space_class(stores, dataset)
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from datetime import datetime
 from tiering.errors import NotFound
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
-from tiering.lifecycle.sweep.successors import SuccessorCheck
+from tiering.lifecycle.sweep.successors import check_successors
 from tiering.lifecycle.sweep.trash import record_reclaimed
 from tiering.model import Dataset, Tier
 from tiering.policy.spans import subtract_span
@@ -25,9 +25,7 @@ from tiering.stores.ports import ObjectStat
 log = logging.getLogger(__name__)
 
 
-def sweep_lake(
-    run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord], check_successors: SuccessorCheck
-) -> list[SweepResult]:
+def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]) -> list[SweepResult]:
     """Delete the due objects and the leftovers that no unit, open move or live snapshot refers to.
 
     Raises:

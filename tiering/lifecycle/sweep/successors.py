@@ -12,8 +12,8 @@ from datetime import datetime
 from functools import cache, partial
 
 from tiering.errors import NotFound, TransientError
-from tiering.lifecycle.documents import locations
 from tiering.lifecycle.integrity.damage import check_object
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Tier
@@ -23,39 +23,16 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.objects.inventory import LANES, object_exists
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
-
-SuccessorCheck = Callable[[SweepRun, Dataset, Sequence[UnitRecord]], dict[datetime, str]]
-"""Returns, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
 
 
-def check_table(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Check that warm partitions are attached, and that cold objects are intact."""
-    reasons = {}
-    if warm := [record for record in records if record.tier is Tier.WARM]:
-        with run.stores.warm.transaction("list partitions of", dataset.name, read_only=True) as connection:
-            parents = (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
-            attached = {child for parent in parents for child in partitions.child_tables(connection, parent)}
-        for record in warm:
-            if record.location not in attached:
-                reasons[record.unit.begin] = f"{record.location} is not attached to the warm table"
+def check_successors(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+    """Return, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
+    kind = kind_of(dataset)
+    if not kind.has_rows:  # only expired files are trashed
+        return {}
+    warm = [record for record in records if record.tier is Tier.WARM]
+    reasons = kind.find_missing_warm_copies(run.stores, dataset, warm) if warm else {}
     return reasons | _check_cold(run, dataset, records)
-
-
-def check_documents(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Check that warm units have documents, and that cold objects are intact."""
-    reasons = {}
-    for unit in (record.unit for record in records if record.tier is Tier.WARM and record.row_count):
-        warm = locations.warm_collection(run.stores, dataset)
-        first_time = warm.documents.first_at_or_after(warm.collection, warm.time_field, unit.begin)
-        if first_time is None or first_time >= unit.end:
-            reasons[unit.begin] = f"{warm.collection} has no documents of {unit.name}"
-    return reasons | _check_cold(run, dataset, records)
-
-
-def check_files(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Check nothing: only expired files are trashed, and they have no successor."""
-    return {}
 
 
 def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:

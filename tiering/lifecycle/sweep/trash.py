@@ -15,7 +15,7 @@ from tiering.lifecycle.documents.trash import parse_trash_location
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
-from tiering.lifecycle.sweep.successors import SuccessorCheck
+from tiering.lifecycle.sweep.successors import check_successors
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import time_field
@@ -31,9 +31,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lo
 log = logging.getLogger(__name__)
 
 
-def choose_due_trash(
-    run: SweepRun, dataset: Dataset, check_successors: SuccessorCheck
-) -> tuple[list[TrashRecord], list[SweepResult]]:
+def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord], list[SweepResult]]:
     """Divide the trash whose undo window has ended into what is due and what is kept. Held units are left out.
 
     A hold also protects superseded copies, which may contain other values than their successor.

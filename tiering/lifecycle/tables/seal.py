@@ -42,6 +42,13 @@ class TableSealer(Protocol):
         return reattach_unit(stores, dataset, unit, table)
 
 
+def find_sealed_table(stores: Stores, dataset: Dataset, unit: Unit) -> str:
+    """Return the name of a unit's sealed table; empty if it has none."""
+    with stores.hot.transaction("find", unit.name) as connection:
+        partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
+    return partition.name if partition else ""
+
+
 def sealer_of(stores: Stores, dataset: Dataset) -> TableSealer:
     """Return the sealer for the present layout of a dataset's table."""
     sealers: dict[type, TableSealer] = {

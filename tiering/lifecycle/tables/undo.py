@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -20,21 +19,12 @@ from tiering.stores.ledger.columns import sync_columns, tag_columns
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
+from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.late_rows import return_rows
 
 
 def _is_sealed(connection: Connection, table: str, dataset: str) -> bool:
     return table.startswith("hot.") and partitions.parent_table(connection, table) == partitions.sealed_parent(dataset)
-
-
-@contextmanager
-def open_hot_transaction(context: MoveContext, connection: Connection) -> Iterator[Connection]:
-    """Yield a transaction of the hot database: the ledger's own if possible, or else one that commits before it."""
-    stores = context.stores
-    hot_transaction = stores.hot.transaction("undo", context.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS)
-    with nullcontext(connection) if stores.is_one_database else hot_transaction as hot:
-        yield hot
 
 
 def _return_rows(context: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
@@ -91,7 +81,7 @@ class TableUndo:
         name = context.dataset.name
         sealed = partitions.hot_partition(context.unit)
         trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
-        with open_hot_transaction(context, connection) as hot:
+        with context.hot_transaction(connection) as hot:
             if context.unit.generation > 1 and _is_sealed(hot, sealed, name):
                 _return_rows(context, hot, sealed, {})
                 hot_to_warm.trash_sealed_table(hot, name, sealed, trash)
@@ -107,7 +97,7 @@ class TableUndo:
         sources = {move.move_id: move.source for move in plan.moves}
         count = 0
         for item in plan.late:
-            with open_hot_transaction(context, connection) as hot:
+            with context.hot_transaction(connection) as hot:
                 if not partitions.relation_exists(hot, item.location):
                     hot_to_warm.trash_sealed_table(hot, context.dataset.name, sources[item.move_id], item.location)
                 _return_rows(context, hot, item.location, trash.field_ids(connection, item))

@@ -16,14 +16,14 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.plan.storage_class import nearest_class, tier_of
 from tiering.lifecycle.plan.undo import UndoPlan, plan_rescue, plan_undo
-from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.undo_effects import UNDO_EFFECTS, UndoEffects
+from tiering.lifecycle.undo_effects import UndoEffects
 from tiering.model import Dataset, StorageClass, Tier, Unit
 from tiering.policy.spans import add_span
 from tiering.stores.lake.commit import change_files
@@ -94,7 +94,9 @@ def return_unit(
     if record is None:
         return None
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    if effects := UNDO_EFFECTS.get(dataset.form):
+    kind = kind_of(dataset)
+    effects = kind.undo if kind.has_rows else None
+    if effects:
         effects.prepare(dataset, read_layout)
 
     def attempt_undo() -> UndoResult | None:
@@ -143,7 +145,7 @@ def _usable_trash(
     def trash_exists(item: TrashRecord, move: MoveRecord) -> bool:
         if item.store == "lake":
             return _trashed_object_record(stores, item, moves, move.unit) is not None
-        return item.store == "files" or UNDO_EFFECTS[dataset.form].trash_exists(stores, dataset, item, move)
+        return item.store == "files" or kind_of(dataset).undo.trash_exists(stores, dataset, item, move)
 
     return [item for item in items if item.move_id in by_id and trash_exists(item, by_id[item.move_id])]
 
@@ -250,7 +252,7 @@ class _UnitUndo:
         if (plan.late or open_moves) and marks.stores_of(context.stores, context.dataset):
             self._announce_restored_rows(late_count)
         if plan.present.tier is Tier.COLD:
-            forget_read_copy(context.stores, connection, context.dataset, unit.begin)
+            kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, unit.begin)
         if plan.present.tier is not Tier.EXPIRED:
             effects.retire(context, connection, plan)
         record = cold_copy

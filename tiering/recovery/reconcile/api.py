@@ -16,9 +16,11 @@ from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.move_context import retry_policy
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
+from tiering.model.kinds import select_by_kind
 from tiering.model.originals import ORIGINALS
 from tiering.model.reconcile import Loss, Reconciled, Repair
+from tiering.policy.kinds import row_datasets
 from tiering.recovery.reconcile import deletes, iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
 from tiering.recovery.reconcile.tables import TableReconcileRun
@@ -34,10 +36,6 @@ log = logging.getLogger(__name__)
 Progress = Callable[[str, int, int], None]
 """Called with (dataset, done, total)."""
 
-RUNS: dict[Form, type[TableReconcileRun | DocumentReconcileRun]] = {
-    Form.TABLE: TableReconcileRun,
-    Form.DOCUMENTS: DocumentReconcileRun,
-}
 
 _wait_for_steps = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=20, pause=0.25)
 
@@ -151,7 +149,7 @@ def _repair_datasets(
     datasets = _moving_datasets(stores)
     for number, dataset in enumerate(datasets, start=1):
         require_definition(stores, dataset)
-        run = RUNS[dataset.form](stores, dataset, now, actor, divergences, dry_run, accept_loss, repairs, losses)
+        run = _run_class_of(dataset)(stores, dataset, now, actor, divergences, dry_run, accept_loss, repairs, losses)
         objects = lake.DatasetObjects(run)
         run.repair(objects)
         objects.finish()
@@ -159,6 +157,10 @@ def _repair_datasets(
         deletes.repeat_revived_deletes(run)
         progress(dataset.name, number, len(datasets))
     return repairs, losses
+
+
+def _run_class_of(dataset: Dataset) -> type[TableReconcileRun | DocumentReconcileRun]:
+    return select_by_kind(dataset, table=TableReconcileRun, documents=DocumentReconcileRun, files=None)
 
 
 def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
@@ -178,8 +180,7 @@ def _moving_datasets(stores: Stores) -> list[Dataset]:
     Raises:
         NotFound: a table does not exist but has lake objects, which the sweep would later take for leftovers.
     """
-    moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered and dataset.form in RUNS]
-    return [dataset for dataset in moving if RUNS[dataset.form].exists(stores, dataset)]
+    return [dataset for dataset in row_datasets(stores.policies) if _run_class_of(dataset).exists(stores, dataset)]
 
 
 def _as_repairs(texts: Sequence[str]) -> list[Repair]:

@@ -20,10 +20,10 @@ from tiering.lifecycle.documents import collections, locations, trash
 from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.install import install_dataset
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
@@ -160,7 +160,7 @@ def _forget_read_copies(run: ReconcileRun) -> None:
     """Forget the rehydrated copies, which MongoDB may have in another state or not at all."""
     with run.transaction() as connection:
         for copy in list_copies(connection, run.dataset.name):
-            forget_read_copy(run.stores, connection, run.dataset, copy.unit.begin)
+            kind_of(run.dataset).read_copies.forget(run.stores, connection, run.dataset, copy.unit.begin)
 
 
 def _units_in(run: ReconcileRun, place: DatasetCollection) -> set[Unit]:

@@ -13,8 +13,8 @@ from typing import IO, ClassVar
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.integrity.marks import Divergence
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.plan.marks import DivergenceKind
-from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import Column, Dataset, State, Tier, Transition, Unit
 from tiering.model.reconcile import Loss, Repair
 from tiering.model.text import plural
@@ -174,7 +174,7 @@ class ReconcileRun(ABC):
             return
         with self.transaction() as connection:
             cancel_move(connection, unit)
-            forget_read_copy(self.stores, connection, self.dataset, unit.begin)
+            kind_of(self.dataset).read_copies.forget(self.stores, connection, self.dataset, unit.begin)
             if old and old.tier is Tier.WARM:
                 self.set_aside_warm(connection, unit, old)
             is_object = old is not None and old.tier is Tier.COLD and old.location != (new and new.location)

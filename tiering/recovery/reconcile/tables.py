@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import install_dataset
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
@@ -23,7 +24,6 @@ from tiering.lifecycle.schema.columns import initial_defaults, read_layout, reco
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.schema.table_layout import read_table_layout, table_layout_of
 from tiering.lifecycle.tables.stored_rows import copy_rows
-from tiering.lifecycle.tables.undo import TableUndo
 from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
@@ -149,9 +149,10 @@ class TableReconcileRun(ReconcileRun):
         if table and self.report_repair(unit, "is warm again, as it was before it was untiered"):
             with self.transaction() as connection:
                 cancel_move(connection, unit)
-                work = MoveContext(stores, self.dataset, untier, self.now, self.actor)
+                context = MoveContext(stores, self.dataset, untier, self.now, self.actor)
                 plan = UndoPlan(UnitRecord(unit, Tier.HOT, "", False, 0, 0), copy=table)
-                stores.ledger.put_unit(connection, TableUndo().reinstate(work, connection, plan, unit))
+                record = kind_of(self.dataset).undo.reinstate(context, connection, plan, unit)
+                stores.ledger.put_unit(connection, record)
             self.reload_unit(unit)
         return table is not None
 

@@ -170,13 +170,6 @@ def mark_rows_restored(connection: Connection, move: MoveRecord) -> None:
     execute(connection, statement, (move.unit.dataset, move.unit.begin, move.details.delete_number))
 
 
-def has_unretired_source(connection: Connection, unit: Unit) -> bool:
-    """Return whether a committed move of the unit has yet to remove its source documents."""
-    statement = """SELECT EXISTS (SELECT FROM tiering.move WHERE dataset = %s AND begin_at = %s
-                                  AND state = 'COMMITTED' AND details->>'unsettled' IS NOT NULL)"""
-    return bool(fetch_value(connection, statement, (unit.dataset, unit.begin)))
-
-
 def cancel_move(connection: Connection, unit: Unit) -> None:
     """Forget a unit's open move, which was planned for another state of the unit.
 

@@ -1,17 +1,24 @@
-"""What the move driver (steps.py) does differently for tables, documents and files."""
+"""`DatasetKind`: what moves, undo, untier, deletes and the sweep do differently for tables, documents and files.
+
+This module imports every transition, and with them Arrow. What planning needs (planning/, definitions/, space/), and
+what the transitions call themselves (install.py), therefore keeps its own variants and selects with `select_by_kind`.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle import resolve
 from tiering.lifecycle.checkpoints.trial import require_runnable_suite
+from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents import retire as document_retirement
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.merge import DocumentMerge
+from tiering.lifecycle.documents.rehydrate import DocumentReadCopies
+from tiering.lifecycle.documents.undo import DocumentUndo
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.files import FileTransition
@@ -20,15 +27,21 @@ from tiering.lifecycle.lake.archive import LakeObjectArchival
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.read_copies import ReadCopies, TableReadCopies
 from tiering.lifecycle.retention.expire import DocumentExpiry, TableExpiry
+from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.compress import TableCompression
 from tiering.lifecycle.tables.hot_to_warm import TableHotToWarm
 from tiering.lifecycle.tables.merge import TableMerge
+from tiering.lifecycle.tables.seal import find_sealed_table
+from tiering.lifecycle.tables.undo import TableUndo
 from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
-from tiering.model import Dataset, Form, State, Transition
+from tiering.lifecycle.undo_effects import UndoEffects
+from tiering.model import Dataset, State, Transition, Unit
+from tiering.model.kinds import select_by_kind
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
@@ -36,16 +49,28 @@ retry_conflicts = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 """Conflicts on a lock or the Iceberg pointer clear in milliseconds; Prefect's retries would take minutes."""
 
 
-class DatasetMover:
-    """Moves one kind of dataset. The defaults suit data that stays in its bucket.
+class DatasetKind:
+    """The primitives of one kind of dataset. The defaults suit data that stays in its bucket.
 
     Attributes:
-        effects: what implements each transition.
+        has_rows: whether it has rows or documents, which move from a database to the lake.
+        transitions: what implements each transition.
         guarded_steps: the steps that need the high-water marks of `changed_stores` to agree with the ledger.
     """
 
-    effects: Mapping[Transition, TransitionEffects]
+    has_rows = False
+    transitions: Mapping[Transition, TransitionEffects]
     guarded_steps: tuple[MoveStep, ...] = (MoveStep.COMMIT,)
+
+    @property
+    def undo(self) -> UndoEffects:
+        """What undoes and cancels its moves. Only for a kind that `has_rows`."""
+        raise NotImplementedError
+
+    @property
+    def read_copies(self) -> ReadCopies:
+        """What creates and drops the read copies of its cold units. Only for a kind that `has_rows`."""
+        raise NotImplementedError
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
@@ -73,15 +98,35 @@ class DatasetMover:
         """Retire the sources that a crash after the commit left in another store, and return their number."""
         return 0
 
+    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether a committed move of the unit has yet to retire its source."""
+        return False
 
-class _TableMover(DatasetMover):
-    effects: Mapping[Transition, TransitionEffects] = {
+    def has_leftover_copy(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether a tiered unit has a second copy that a rewrite would miss. The unit has no open move."""
+        return self.has_unretired_source(stores, dataset, unit)
+
+    def forget_emptied_unit(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        """Record in the hot store that a unit without rows has left the ledger."""
+
+    def find_missing_warm_copies(
+        self, stores: Stores, dataset: Dataset, warm_records: Sequence[UnitRecord]
+    ) -> dict[datetime, str]:
+        """Check warm units in the warm store itself. Return what is missing, by the start of the unit."""
+        return {}
+
+
+class _TableKind(DatasetKind):
+    has_rows = True
+    undo = TableUndo()
+    read_copies = TableReadCopies()
+    transitions: Mapping[Transition, TransitionEffects] = {
         Transition.HOT_TO_WARM: TableHotToWarm(),
         Transition.MERGE: TableMerge(),
         Transition.COMPRESS: TableCompression(),
         Transition.WARM_TO_COLD: TableWarmToCold(),
         Transition.ARCHIVE: LakeObjectArchival(),
-        Transition.EXPIRE: TableExpiry(),
+        Transition.EXPIRE: TableExpiry(read_copies),
     }
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
@@ -116,14 +161,46 @@ class _TableMover(DatasetMover):
             self.retire_source(MoveContext(stores, dataset, record, now, owner))
         return len(unretired)
 
+    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        if stores.is_one_database:  # the commit retires the source in its own transaction
+            return False
+        table = find_sealed_table(stores, dataset, unit)
+        if not table:
+            return False
+        # An untier gives its sealed table the name that the source had, and marks that move as undone first.
+        moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
+        return any(move.source == table and not move.details.undone_generation for move in moves)
 
-class _DocumentMover(DatasetMover):
-    effects: Mapping[Transition, TransitionEffects] = {
+    def has_leftover_copy(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        # Any sealed table counts: an untier that is killed between its two commits leaves one that is no move's source.
+        return not stores.is_one_database and bool(find_sealed_table(stores, dataset, unit))
+
+    def forget_emptied_unit(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
+        unguard_emptied_unit(stores, dataset, unit)
+
+    def find_missing_warm_copies(
+        self, stores: Stores, dataset: Dataset, warm_records: Sequence[UnitRecord]
+    ) -> dict[datetime, str]:
+        with stores.warm.transaction("list partitions of", dataset.name, read_only=True) as connection:
+            attached = set(partitions.child_tables(connection, partitions.warm_parent(dataset.name)))
+            attached.update(partitions.child_tables(connection, partitions.compressed_parent(dataset.name)))
+        reasons = {}
+        for record in warm_records:
+            if record.location not in attached:
+                reasons[record.unit.begin] = f"{record.location} is not attached to the warm table"
+        return reasons
+
+
+class _DocumentKind(DatasetKind):
+    has_rows = True
+    undo = DocumentUndo()
+    read_copies = DocumentReadCopies()
+    transitions: Mapping[Transition, TransitionEffects] = {
         Transition.HOT_TO_WARM: DocumentHotToWarm(),
         Transition.MERGE: DocumentMerge(),
         Transition.WARM_TO_COLD: DocumentWarmToCold(),
         Transition.ARCHIVE: LakeObjectArchival(),
-        Transition.EXPIRE: DocumentExpiry(),
+        Transition.EXPIRE: DocumentExpiry(read_copies),
     }
     guarded_steps = tuple(MoveStep)
 
@@ -169,17 +246,32 @@ class _DocumentMover(DatasetMover):
             repeat_commit(record.move_id)
         return len(unretired)
 
+    def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
+        return any(move.details.has_unretired_source for move in moves)
 
-class _FileMover(DatasetMover):
-    effects: Mapping[Transition, TransitionEffects] = {
+    def find_missing_warm_copies(
+        self, stores: Stores, dataset: Dataset, warm_records: Sequence[UnitRecord]
+    ) -> dict[datetime, str]:
+        reasons = {}
+        for unit in (record.unit for record in warm_records if record.row_count):
+            warm = locations.warm_collection(stores, dataset)
+            first_time = warm.documents.first_at_or_after(warm.collection, warm.time_field, unit.begin)
+            if first_time is None or first_time >= unit.end:
+                reasons[unit.begin] = f"{warm.collection} has no documents of {unit.name}"
+        return reasons
+
+
+class _FileKind(DatasetKind):
+    transitions: Mapping[Transition, TransitionEffects] = {
         Transition.ARCHIVE: FileTransition(),
         Transition.EXPIRE: FileTransition(),
     }
 
 
-def mover_of(dataset: Dataset) -> DatasetMover:
-    """Return the mover for a dataset's kind."""
-    return {Form.TABLE: _TableMover(), Form.DOCUMENTS: _DocumentMover(), Form.FILES: _FileMover()}[dataset.form]
+def kind_of(dataset: Dataset) -> DatasetKind:
+    """Return the primitives of a dataset's kind."""
+    return select_by_kind(dataset, table=_TableKind(), documents=_DocumentKind(), files=_FileKind())
 
 
 def _with_lake(record: MoveRecord, databases: frozenset[str]) -> frozenset[str]:

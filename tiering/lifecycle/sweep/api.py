@@ -1,0 +1,105 @@
+"""The order of a sweep: the guards, each dataset's trash and lake, the leftovers, and then the ledger."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+
+from tiering.errors import NotOwner, NotReconciled, ObjectLocked, TieringError, TransientError
+from tiering.lifecycle.compliance import erased, holds
+from tiering.lifecycle.compliance.audit import anchor_head
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
+from tiering.lifecycle.lake.registrations import refresh_catalogs
+from tiering.lifecycle.maintenance import rehydrate
+from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.space.reclaim import vacuum_tables
+from tiering.lifecycle.sweep import leftovers, trash
+from tiering.lifecycle.sweep.lake import sweep_lake
+from tiering.lifecycle.sweep.run import SweepResult, SweepRun
+from tiering.model import Dataset, Form
+from tiering.stores.ledger.trash import close_moves, server_time
+from tiering.stores.ledger.validations import prune_results
+from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
+
+Job = Callable[[], list[SweepResult]]
+
+
+def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[SweepResult]:
+    """Destroy everything that is no longer needed, and list it. Idempotent and safe to run concurrently.
+
+    The list also has the copies that are kept beyond their undo window, with the reason. The undo window and the grace
+    period count back from `now`. `actor` is recorded in the audit trail. A dry run only lists.
+
+    Raises:
+        NotReconciled: the stores diverge after a restore or failover.
+        TieringError: the first error, after everything else has been swept.
+    """
+    if dry_run:
+        marks.warn_if_diverged(stores)
+    else:
+        marks.require_reconciled(stores, "sweep", needs=[LAKE])
+        holds.reapply_holds(stores, actor)
+        erased.synchronize_records(stores)
+    with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
+        run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
+    results: list[SweepResult] = []
+    problems = [] if dry_run else refresh_catalogs(stores)  # before the files that they name are deleted
+
+    def try_job(job: Job) -> None:
+        try:
+            results.extend(job())
+        except (NotOwner, NotReconciled):
+            raise
+        except TieringError as exc:  # a missing file, or a table blocked by a reader or view, must not stop the rest
+            problems.append(exc)
+
+    for dataset in stores.policies.datasets:
+        if dataset.is_tiered:
+            try_job(partial(_sweep_dataset, run, dataset, try_job))
+        if dataset.is_tiered and dataset.form is Form.TABLE:  # also before its first move
+            try_job(partial(leftovers.sweep_empty_partitions, stores, dataset, now, dry_run))
+    try_job(partial(leftovers.sweep_stage_tables, stores, dry_run))
+    try_job(partial(leftovers.sweep_read_logs, stores, now, dry_run))
+    try_job(partial(leftovers.sweep_sessions, stores, now, dry_run))
+    try_job(partial(_sweep_read_copies, run))
+    if not dry_run:
+        vacuum_tables(stores)
+        with stores.warm.transaction("close", "moves") as connection:
+            close_moves(connection)
+            prune_results(connection, RESULTS_MAX)
+        anchor_head(stores, now)
+        with suppress(TransientError, ObjectLocked):
+            stores.objects.delete(marks.outdated_keys(stores))
+    if problems:  # the caller gets no list, so what matters in it is logged
+        for result in (result for result in results if result.is_kept):
+            log.warning("%s %s", result.location, result.reason)
+        for problem in problems[1:]:
+            log.warning("%s", problem)
+        raise problems[0]
+    return results
+
+
+def _sweep_dataset(run: SweepRun, dataset: Dataset, try_job: Callable[[Job], None]) -> list[SweepResult]:
+    """Destroy a dataset's due trash and lake leftovers, each through `try_job`. Return what is kept."""
+    require_definition(run.stores, dataset)
+    due_items, kept_results = trash.choose_due_trash(run, dataset)
+    if due_items:
+        run.guard_destruction(marks.stores_of(run.stores, dataset))
+    for job in trash.destruction_jobs(run, dataset, due_items):
+        try_job(job)
+    is_known = bool(due_items) or run.stores.ledger.has_moves(dataset.name)
+    if is_known and dataset.form is not Form.FILES:
+        try_job(partial(sweep_lake, run, dataset, [item for item in due_items if item.store == "lake"]))
+    return kept_results
+
+
+def _sweep_read_copies(run: SweepRun) -> list[SweepResult]:
+    copies = rehydrate.expire_read_copies(run.stores, run.now, run.actor, dry_run=run.dry_run)
+    return [SweepResult("warm", copy.location, copy.size_bytes, "read copy expired") for copy in copies]
