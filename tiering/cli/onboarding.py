@@ -17,7 +17,7 @@ from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.onboarding.untier import TieredUnit
+    from tiering.lifecycle.untier.api import TieredUnit
 
 
 def untier(
@@ -47,8 +47,8 @@ def untier(
         tiering untier market_bars --resume-tiering
     """
     from tiering.lifecycle.planning.survey import require_dataset
-    from tiering.onboarding import untier
-    from tiering.onboarding.subscribers import find_subscriber_conflicts
+    from tiering.lifecycle.untier import api as untier
+    from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
     from tiering.settings import load_settings
     from tiering.tradingagents.gateway.api import windows_of
 
@@ -108,7 +108,7 @@ def withheld(
         tiering withheld market_bars --where true --drop
     """
     from tiering.lifecycle.planning.survey import require_dataset
-    from tiering.onboarding.withheld import change_withheld, read_withheld
+    from tiering.lifecycle.untier.withheld import change_withheld, read_withheld
     from tiering.query.export.files import format_of, write_file
 
     is_change = drops or assignments is not None

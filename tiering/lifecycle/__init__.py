@@ -7,6 +7,7 @@ tables/warm_to_cold.py. The folders hold the rest by subject:
 - what is due: plan/ (pure) and planning/
 - the transitions: tables/, rows/, documents/, lake/ and retention/, with their checkpoints/
 - superseded copies: sweep/ destroys them, and undo/ brings them back (undo_effects.py)
+- the way back to the hot tier: untier/
 - what moves cost and save on disk: space/
 - other work on cold units: maintenance/ (read_copies.py)
 - what moves rely on: schema/, definitions/, integrity/ and compliance/

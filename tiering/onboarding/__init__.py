@@ -1,4 +1,5 @@
 """Start and stop tiering a database that already exists.
 
-init.py inspects it and drafts a policy, untier.py brings units back, and uninstall.py removes what was installed.
+init.py inspects it and drafts a policy. uninstall.py removes what was installed, once lifecycle/untier/ has brought
+the units back.
 """

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from tiering import errors
-from tiering.lifecycle.integrity.damage import check_object, describe_damage
+from tiering.lifecycle.integrity.damage import check_object
 from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.query.engine import DatasetScan
 from tiering.query.stores import duck
@@ -41,6 +41,14 @@ def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.
         for file in [file for file in in_range if file.location in error.cause] or in_range:
             if _is_damaged(stores, file):
                 raise describe_damage("read", file) from error
+
+
+def describe_damage(operation: str, lake_object: LiveObject) -> errors.CorruptCopy:
+    """Build the error of an operation that has met a damaged object."""
+    cause = f"{lake_object.location} is damaged: its sha256 is not the one recorded"
+    return errors.CorruptCopy(
+        operation, lake_object.subject, cause, f"Run `tiering scrub --object {lake_object.location}`."
+    )
 
 
 def _is_damaged(stores: Stores, file: LiveObject) -> bool:

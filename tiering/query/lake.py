@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tiering import errors
-from tiering.lifecycle.integrity.damage import describe_damage
-from tiering.query.damage import find_damaged_object
+from tiering.query.damage import describe_damage, find_damaged_object
 from tiering.query.engine import ColumnDefaults, DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.lake.compact import CompactedFile, list_compacted

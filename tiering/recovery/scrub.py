@@ -15,10 +15,10 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.damage import check_object, compare_listing, record_check
 from tiering.lifecycle.plan.fsck import FsckFinding
 from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
+from tiering.recovery.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects, prune_checks
 from tiering.stores.machine import count_cores
 from tiering.stores.opening import Stores

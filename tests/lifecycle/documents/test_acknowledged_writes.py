@@ -30,8 +30,8 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.undo.undo_unit import return_unit
+from tiering.lifecycle.untier.api import untier
 from tiering.model import Span, State, Tier, Transition
-from tiering.onboarding.untier import untier
 
 DAY = days_ago(300)
 MOVES = {

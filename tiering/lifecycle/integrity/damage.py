@@ -44,14 +44,6 @@ def record_check(stores: Stores, lake_object: LiveObject, finding: FsckFinding |
         put_check(connection, lake_object.location, finding.code if finding else "")
 
 
-def describe_damage(operation: str, lake_object: LiveObject) -> errors.CorruptCopy:
-    """Build the error of an operation that has met a damaged object."""
-    cause = f"{lake_object.location} is damaged: its sha256 is not the one recorded"
-    return errors.CorruptCopy(
-        operation, lake_object.subject, cause, f"Run `tiering scrub --object {lake_object.location}`."
-    )
-
-
 def _read_and_compare(stores: Stores, lake_object: LiveObject) -> FsckFinding | None:
     key = stores.key(lake_object.location)
     wrong_hash = FsckFinding(

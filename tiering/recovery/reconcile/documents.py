@@ -24,10 +24,10 @@ from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
 from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.lifecycle.stores.untier_journal import forget_journal
 from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
-from tiering.onboarding.stores.journal import forget_journal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_bounds
 from tiering.recovery.plan.reconcile import LakeObject
 from tiering.recovery.reconcile import missing, untiered

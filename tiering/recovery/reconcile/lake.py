@@ -12,7 +12,6 @@ from tiering.backup.lake.repair import VAULT, ObjectRepair
 from tiering.lifecycle.compliance.erased import read_erased_objects
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.model import State, Tier
 from tiering.model.text import plural
@@ -23,6 +22,7 @@ from tiering.recovery.plan.reconcile import (
     successor_objects,
     unit_of_key,
 )
+from tiering.recovery.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.recovery.reconcile import files
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.recovery.stores import ledger

@@ -12,7 +12,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
-from tiering.model import Dataset, Unit
+from tiering.model import Dataset, Fingerprint, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
@@ -64,3 +64,13 @@ def require_same_copy(old_copy: UnitRecord, present_copy: UnitRecord | None) -> 
     """Raise CommitConflict if a delete or an erasure has replaced the copy that an untier is reading."""
     if present_copy != old_copy:
         raise errors.CommitConflict("untier", old_copy.unit.name, "it was changed meanwhile", "Run it again.")
+
+
+def verify_returned_rows(unit: Unit, row_count: int, expected: Fingerprint, actual: Fingerprint) -> None:
+    """Raise FingerprintMismatch unless the rows have the expected fingerprint and the ledger's row count."""
+    differences = list(expected.differences(actual))
+    if actual.row_count != row_count:
+        differences.append(f"it has {actual.row_count:,} rows, and the ledger says {row_count:,}")
+    if differences:
+        hint = "Nothing was changed. Run `tiering fsck --deep`, and restore the unit's copy from a backup."
+        raise errors.FingerprintMismatch("untier", unit.name, "; ".join(differences[:5]), hint)

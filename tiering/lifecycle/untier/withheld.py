@@ -11,10 +11,11 @@ from psycopg2 import sql
 from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.stores.waiting_rows import WaitingRows, reject_bad_sql
+from tiering.lifecycle.untier import api as untier
+from tiering.lifecycle.untier import tables as untier_tables
+from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
 from tiering.model import Dataset, Form, Unit
-from tiering.onboarding import untier, untier_tables
-from tiering.onboarding.stores.waiting_rows import WaitingRows, reject_bad_sql
-from tiering.onboarding.subscribers import find_subscriber_conflicts
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.units import lock_hold_reason

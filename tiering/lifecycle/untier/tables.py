@@ -17,15 +17,20 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.space.budget import require_disk_budget
+from tiering.lifecycle.stores.waiting_rows import WaitingRows, list_action_keys
 from tiering.lifecycle.tables.detach import follow_migration
 from tiering.lifecycle.tables.seal import find_sealed_table, sealer_of
 from tiering.lifecycle.tables.stage import WRITE_BYTES, Fence, Stage
 from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.stored_unit import load_stage
+from tiering.lifecycle.untier.effects import (
+    CommitRecall,
+    Handover,
+    UntierEffects,
+    require_same_copy,
+    verify_returned_rows,
+)
 from tiering.model import Column, Dataset, Tier, Unit
-from tiering.onboarding.plan.verify import verify_returned_rows
-from tiering.onboarding.stores.waiting_rows import WaitingRows, list_action_keys
-from tiering.onboarding.untier_effects import CommitRecall, Handover, UntierEffects, require_same_copy
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash

@@ -22,11 +22,10 @@ from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
 from tiering.lifecycle.documents.guard import record_conflicts
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.stores.untier_journal import InsertJournal, forget_journal, has_entries
+from tiering.lifecycle.untier.effects import CommitRecall, Handover, UntierEffects, verify_returned_rows
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.model.text import plural
-from tiering.onboarding.plan.verify import verify_returned_rows
-from tiering.onboarding.stores.journal import InsertJournal, forget_journal, has_entries
-from tiering.onboarding.untier_effects import CommitRecall, Handover, UntierEffects
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded

@@ -39,11 +39,12 @@ from tiering.lifecycle.maintenance.convert import prepare_return
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
+from tiering.lifecycle.untier import documents as untier_documents
+from tiering.lifecycle.untier import tables as untier_tables
+from tiering.lifecycle.untier.effects import CopyToHot, Handover, UntierEffects, require_same_copy
+from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.kinds import select_by_kind
-from tiering.onboarding import untier_documents, untier_tables
-from tiering.onboarding.subscribers import find_subscriber_conflicts
-from tiering.onboarding.untier_effects import CopyToHot, Handover, UntierEffects, require_same_copy
 from tiering.policy.obstacles import reject_blocking
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
 from tiering.stores.ledger import takeover, trash
