@@ -17,7 +17,7 @@ from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_
 
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "process", "config", "settings", "sql", "policy", "stores", "context"),
+    *("model", "errors", "launch", "process", "compat", "config", "settings", "sql", "policy", "stores", "context"),
     *("embedded", "lifecycle", "query", "lake_service", "deletion", "backup", "onboarding", "recovery", "access"),
     *("ingest", "erasure", "scaling", "regions", "monitor", "tradingagents", "kernels", "cli"),
 )

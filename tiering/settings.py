@@ -17,9 +17,9 @@ from typing import Annotated, Any, TypeVar, cast
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
+from tiering.compat.shipped_policy import UNRECORDED_RELEASE, policy_of_release, recorded_release
 from tiering.config import prefect_api
 from tiering.config.env_file import EnvFile, shared_env_file, with_live_secrets
-from tiering.config.shipped_policy import UNRECORDED_RELEASE, policy_of_release, recorded_release
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.buckets import check_endpoint, normalize_location

@@ -14,12 +14,13 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.support.seeds import choose_seed
+from tiering.compat.long_values import iter_values
 from tiering.errors import CorruptCopy, StoreFull
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.stores.arrow.pages import iter_pages
 from tiering.stores.arrow.sizes import BATCH_BYTES, row_sizes
 from tiering.stores.arrow.types import batch_schema
 from tiering.stores.parquet.file import forecast_scratch_bytes, read_parquet_batches, write_parquet
-from tiering.stores.parquet.long_values import iter_values
 from tiering.stores.parquet.row_groups import has_oversized_groups, read_row_group
 from tiering.stores.parquet.sort import SortedRows
 
@@ -93,6 +94,10 @@ def test_a_value_that_compresses_to_nothing_is_read_back(size):
     assert [len(part["body"][0].as_py()) for part in read_parquet_batches(file, COLUMNS)] == [1, size]
 
 
+def read_values(file, chunk):
+    return iter_values(file, iter_pages(file, chunk, "test"))
+
+
 def write_one_group(batch: pa.RecordBatch, **options) -> io.BytesIO:
     """Write a file with the encodings of releases up to 0.3."""
     encodings = {"use_dictionary": ["body", "_exact"], "column_encoding": {"image": "DELTA_LENGTH_BYTE_ARRAY"}}
@@ -130,11 +135,11 @@ def test_streamed_values_equal_those_written_and_damage_is_an_ordinary_error(rng
         sizes = ("write_batch_size", "data_page_size", "dictionary_pagesize_limit")
         file = write_one_group(make_batch(range(count), texts, values), **{n: rng.choice([50, MIB]) for n in sizes})
         for chunk in map(pq.read_metadata(file).row_group(0).column, (1, 2)):
-            assert list(iter_values(file, chunk, "test")) == values
+            assert list(read_values(file, chunk)) == values
             damaged = bytearray(file.getvalue())
             damaged[chunk.data_page_offset + rng.randrange(60)] = rng.randrange(256)
             with suppress(CorruptCopy, OSError):
-                assert len(list(iter_values(io.BytesIO(damaged), chunk, "test"))) == count
+                assert len(list(read_values(io.BytesIO(damaged), chunk))) == count
 
 
 def test_rows_that_are_sorted_but_for_the_last_ones_need_two_spill_files(tmp_path):

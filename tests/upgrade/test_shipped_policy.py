@@ -12,7 +12,7 @@ import yaml
 from infra.make_env import COMPOSE, make_lines
 from tests.support.wait import run_program
 from tests.upgrade.releases import RELEASES, check_out
-from tiering.config.shipped_policy import is_released_policy
+from tiering.compat.shipped_policy import is_released_policy
 from tiering.embedded import Stack
 from tiering.launch import PROJECT
 from tiering.settings import configured_policies, load_settings
@@ -100,7 +100,7 @@ def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
         "tiering/__init__.py",
         "tiering/launch.py",
         "tiering/config/__init__.py",
-        "tiering/config/shipped_policy.py",
+        "tiering/compat/shipped_policy.py",
     ):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(Path(PROJECT, name), tmp_path / name)
@@ -108,7 +108,7 @@ def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
     for file in CURRENT.parent.glob("policies-*.yaml"):
         shutil.copy(file, tmp_path / "deployments")
     pulled = CURRENT.with_name("policies-0.4.yaml").read_text() + "# A comment is no edit.\n"
-    code = "from tiering.config.shipped_policy import *\n"
+    code = "from tiering.compat.shipped_policy import *\n"
     code += "print(policy_of_release(Path('deployments/policies.yaml'), '0.3'))"
     for retention, expected in (("10y", RELEASED), ("20y", CURRENT)):
         (tmp_path / "deployments/policies.yaml").write_text(pulled.replace("10y", retention))

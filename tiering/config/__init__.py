@@ -1,1 +1,1 @@
-"""The sources of `tiering.settings`: the `.env` file, Prefect's API and Secret blocks, and the shipped policy."""
+"""The sources of `tiering.settings`: the `.env` file, and Prefect's API and Secret blocks."""

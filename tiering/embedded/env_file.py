@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from tiering.config.shipped_policy import RELEASE_VARIABLE
+from tiering.compat.shipped_policy import RELEASE_VARIABLE
 from tiering.embedded.state import env_line, write_private
 from tiering.settings import read_text
 

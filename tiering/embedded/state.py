@@ -19,7 +19,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, TextIO
 
-from tiering.config.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
+from tiering.compat.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ProcessIdentity, is_running

@@ -24,6 +24,7 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from tiering.compat.plan.released_schedules import CLASS_SCHEDULES
 from tiering.errors import PolicyError
 from tiering.model import Dataset, Policies, Span, StorageClass
 from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy
@@ -38,7 +39,6 @@ from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey, read_sections, suggest_name
-from tiering.policy.released_schedules import CLASS_SCHEDULES
 from tiering.policy.scaling import parse_scaling
 from tiering.policy.schedules import Schedule, cron_every_hours, cron_every_minutes
 from tiering.policy.usage import MONGODB, REDIS, used_stores

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 
+from tiering.compat.plan import released_components
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Incident, Objective, Objectives, Probe, Recovery
-from tiering.policy import backups, released
+from tiering.policy import backups
 from tiering.policy.probes import BUILT_IN_PROBES, CONFIG, FILES, LAKE, MONGO, read_components
 from tiering.policy.reader import PolicyKey, read_sections, read_yaml
 from tiering.policy.usage import hot_store
@@ -112,7 +113,7 @@ def _probes_of(name: object, components: Mapping[str, tuple[Probe, ...]], at: Po
 
 @cache
 def _legacy_components() -> Mapping[str, tuple[Probe, ...]]:
-    return read_components(read_yaml(released.COMPONENTS), PolicyKey(released.__name__))
+    return read_components(read_yaml(released_components.COMPONENTS), PolicyKey(released_components.__name__))
 
 
 def _check_tiers(objectives: Sequence[Objective], at: PolicyKey) -> None:

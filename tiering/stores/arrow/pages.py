@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any
 
 import pyarrow.parquet as pq
 
 from tiering.errors import CorruptCopy
+from tiering.model.parquet_page import ParquetPage
 from tiering.stores.limits import LOG_RATIO_MAX, decompressed_limit, over_limit_error
 
 CONTAINER_SIZE_MAX = 100_000
@@ -38,18 +39,6 @@ _INTEGERS = (4, 5, 6)
 _DOUBLE = 7
 _BINARY = 8
 _STRUCT = 12
-
-
-class Page(NamedTuple):
-    """A page's header. `offset` is where its stored bytes begin."""
-
-    offset: int
-    stored_bytes: int
-    plain_bytes: int
-    value_count: int
-    encoding: int
-    is_dictionary: bool
-    checksum: int | None
 
 
 def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
@@ -81,7 +70,7 @@ def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
                 pass
 
 
-def iter_pages(file: IO[bytes], chunk: pq.ColumnChunkMetaData, subject: str) -> Iterator[Page]:
+def iter_pages(file: IO[bytes], chunk: pq.ColumnChunkMetaData, subject: str) -> Iterator[ParquetPage]:
     """Yield the pages of a column chunk; CorruptCopy unless they match it and the limits."""
     offset = min(filter(None, (chunk.dictionary_page_offset, chunk.data_page_offset)), default=0)
     end = offset + chunk.total_compressed_size
@@ -102,7 +91,9 @@ def iter_pages(file: IO[bytes], chunk: pq.ColumnChunkMetaData, subject: str) -> 
         if not 0 <= values <= rows or values_seen > rows:
             raise over_limit_error("read parquet", subject, "values in a column", max(values, values_seen), rows)
         checksum = _integer_field(page, _CHECKSUM) % (1 << 32) if _CHECKSUM in page else None
-        yield Page(offset + header_bytes, stored_bytes, plain_bytes, values, encoding, _DICTIONARY in page, checksum)
+        yield ParquetPage(
+            offset + header_bytes, stored_bytes, plain_bytes, values, encoding, _DICTIONARY in page, checksum
+        )
         offset += header_bytes + stored_bytes
     if values_seen != rows:
         raise CorruptCopy("read parquet", subject, f"a column has {values_seen:,} of {rows:,} values")

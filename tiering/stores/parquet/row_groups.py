@@ -9,8 +9,9 @@ from typing import IO, Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from tiering.compat.long_values import iter_values
+from tiering.stores.arrow.pages import iter_pages
 from tiering.stores.arrow.sizes import BATCH_BYTES, split_batch
-from tiering.stores.parquet.long_values import iter_values
 
 OVERSIZED_BYTES = 48 << 20
 """A group of several rows with more text than this is from a release up to 0.3, which sized groups by the mean row."""
@@ -31,7 +32,7 @@ def read_row_group(
         CorruptCopy, OSError, ArrowException: the group is damaged.
     """
     chunks = _oversized_chunks(parquet.metadata.row_group(number))
-    streams = {name: iter_values(file, chunks[name], "lake file") for name in names if name in chunks}
+    streams = {name: iter_values(file, iter_pages(file, chunks[name], "lake file")) for name in names if name in chunks}
     other_names = [name for name in names if name not in streams]
     for batch in parquet.iter_batches(_READ_ROWS, [number], other_names, use_threads=False):
         if streams:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import io
 import tempfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from typing import IO, Any
+from typing import IO
 
 import pyarrow as pa
 
-from tiering.stores.arrow.pages import Page, iter_pages
+from tiering.model.parquet_page import ParquetPage
 
 _PLAIN = 0
 _DELTA_LENGTH_BYTE_ARRAY = 6
@@ -24,15 +24,15 @@ _RLE_DICTIONARY = 8
 _CHUNK_BYTES = 1 << 20
 
 
-def iter_values(file: IO[bytes], chunk: Any, subject: str) -> Iterator[bytes | None]:
-    """Yield the values of a column chunk. Others may move the file's position in between.
+def iter_values(file: IO[bytes], pages: Iterable[ParquetPage]) -> Iterator[bytes | None]:
+    """Yield the values in a column chunk's pages. Others may move the file's position in between.
 
     Raises:
         CorruptCopy, OSError: a page is damaged.
     """
     with tempfile.TemporaryFile(prefix="tiering-dictionary-") as words:
         word_ends = [0]
-        for page in iter_pages(file, chunk, subject):
+        for page in pages:
             content = _PageContent(file, page)
             if page.is_dictionary:
                 sizes = (words.write(content.read_prefixed()) for _ in range(page.value_count))
@@ -96,7 +96,7 @@ def _read_packed(content: _PageContent, bits: int, count: int) -> list[int]:
 class _StoredPage(io.RawIOBase):
     """A page's compressed bytes, with a position of their own."""
 
-    def __init__(self, file: IO[bytes], page: Page) -> None:
+    def __init__(self, file: IO[bytes], page: ParquetPage) -> None:
         self._file = file
         self._position = page.offset
         self._end = page.offset + page.stored_bytes
@@ -114,7 +114,7 @@ class _StoredPage(io.RawIOBase):
 class _PageContent:
     """A page's bytes, decompressed as they are read. Its checksum is verified first."""
 
-    def __init__(self, file: IO[bytes], page: Page) -> None:
+    def __init__(self, file: IO[bytes], page: ParquetPage) -> None:
         checksum = 0
         for data in iter(_StoredPage(file, page).read, b""):
             checksum = zlib.crc32(data, checksum)

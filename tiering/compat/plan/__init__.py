@@ -1,0 +1,1 @@
+"""The defaults that the policy files of earlier releases rely on."""

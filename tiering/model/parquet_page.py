@@ -1,0 +1,17 @@
+"""The header of a page in a Parquet file."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class ParquetPage(NamedTuple):
+    """A page's header. `offset` is where its stored bytes begin."""
+
+    offset: int
+    stored_bytes: int
+    plain_bytes: int
+    value_count: int
+    encoding: int
+    is_dictionary: bool
+    checksum: int | None
