@@ -67,7 +67,12 @@ IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io",
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
               "delete_objects", "delete_one", "delete_many")  # fmt: skip
 DESTROYING_SQL = re.compile(r"\b(DELETE\s+FROM|DROP\s+(TABLE|SCHEMA|DATABASE|COLUMN)|TRUNCATE)\b")
-LEDGER_WRITE = re.compile(r"\b(UPDATE|INTO|DELETE\s+FROM|TRUNCATE)\s+tiering\.(unit|move|trash)\b")
+# A table of the schema `tiering` in a statement. Its name is empty if it is filled in later; functions do not match.
+OWN_TABLE_SQL = re.compile(
+    r"(?:\b(?:FROM|JOIN|USING|INTO|UPDATE|TABLE|ONLY|EXISTS|TRUNCATE|COPY)\s+|to_regclass\(')tiering\.(\w*)(?![\w(])"
+)
+# These tables describe the database that they are in, which need not be the ledger's.
+NOT_LEDGER_TABLES = ("heartbeat", "hot_mark", "journal", "late_rule", "late_unit", "text_column")
 FUNCTION_LINES_MAX = 70
 
 # An erasure is deletion on request and has no undo window. The embedded servers delete their own files: incomplete
@@ -122,6 +127,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/lifecycle/untier/tables.py", "remove_older_rows"): "rows of its own stage table",
     ("destroys", "tiering/lifecycle/untier/tables.py", "_seal_stage"): "the table of a killed run, after copying it",
     ("imports", "tiering/model/document_time.py", "_object_id_range"): "a value type, which only the driver can encode",
+    ("ledger_sql", "tiering/stores/postgres/locks.py", "block_unit_changes"): "for DDL in a folder below the ledger",
     ("pure", "tiering/lifecycle/plan/undo.py", ""): "the ledger's rows as values, without the ledger",
     ("destroys", "tiering/backup/postgres/wal/keeper.py", "finish"): "the WAL that it staged, once that is archived",
     ("destroys", "tiering/regions/drill.py", "discard"): "forwards the call to the wrapped records",
@@ -250,12 +256,13 @@ def destroys(source: Source) -> Iterator[Finding]:
             yield line, f"{found[0]} outside lifecycle/sweep/: {remedy}"
 
 
-def writes_ledger(source: Source) -> Iterator[Finding]:
-    """Every write to units, moves and trash is in stores/ledger/."""
+def ledger_sql(source: Source) -> Iterator[Finding]:
+    """All SQL on the ledger's tables is in stores/ledger/."""
     if source.within("tiering", "tasks", "flows", "deployments") and not source.within("tiering/stores/ledger"):
         for line, text in source.strings():
-            if write := LEDGER_WRITE.search(text):
-                yield line, f"{write[0]}: call or extend a function of tiering/stores/ledger/"
+            for match in OWN_TABLE_SQL.finditer(text):
+                if match[1] not in NOT_LEDGER_TABLES:
+                    yield line, f"{match[0]}: call or extend a function of tiering/stores/ledger/"
 
 
 def thin(source: Source) -> Iterator[Finding]:
@@ -333,7 +340,7 @@ def explains(source: Source) -> Iterator[Finding]:
 
 
 RULES: tuple[Callable[[Source], Iterator[Finding]], ...] = (
-    imports, pure, environment, destroys, writes_ledger, thin, sizes, swallows, speaks, honest, independent, explains,
+    imports, pure, environment, destroys, ledger_sql, thin, sizes, swallows, speaks, honest, independent, explains,
 )  # fmt: skip
 
 
@@ -405,7 +412,9 @@ PLANTED = [
     (destroys, "tiering/lifecycle/tables/hot_to_warm.py", "def copy():\n    tables.drop(c, t)"),
     (destroys, "tiering/backup/a.py", "catalogue.vault.discard(names)"),
     (destroys, "tiering/access/a.py", 'q = f"DELETE FROM {t}"'),
-    (writes_ledger, "tiering/erasure/stores/ledger.py", 'q = f"UPDATE tiering.move SET {column} = 1"'),
+    (ledger_sql, "tiering/erasure/stores/ledger.py", 'q = f"UPDATE tiering.move SET {column} = 1"'),
+    (ledger_sql, "tiering/stores/lake/a.py", 'q = "SELECT 1 FROM tiering.journal JOIN tiering.hold ON true"'),
+    (ledger_sql, "deployments/a.py", 'q = f"SELECT count(*) FROM tiering.{table}"'),
     (thin, "tasks/a.py", "class A: pass"),
     (sizes, "tests/a.py", "def f():\n" + "    x = 1\n" * 71),
     (swallows, "tiering/a.py", "try:\n    f()\nexcept Exception:\n    pass"),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
-from typing import Any
 
 from psycopg2 import sql
 
@@ -18,9 +17,11 @@ from tiering.lifecycle.install import install_dataset, install_tables, prepare_u
 from tiering.model import Form, Receipt, Tier, Unit
 from tiering.model.text import plural
 from tiering.query.api import query
+from tiering.stores.ledger.statistics import list_committed_since, read_move_progress, sum_swept_since
+from tiering.stores.ledger.trash import server_time
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, fetch, identifier
+from tiering.stores.postgres.connection import execute, identifier
 from tiering.tradingagents.seed import api as seed_api
 
 HOUR = "%Y-%m-%dT%H"
@@ -214,30 +215,26 @@ def require_clean_fsck(stores: Stores, now: datetime) -> str:
 # -- ledger queries ---------------------------------------------------------------------------------------------
 
 
-def _read_ledger(stores: Stores, statement: str, *parameters: object) -> list[tuple[Any, ...]]:
-    with stores.warm.transaction("read", "the ledger") as connection:
-        return fetch(connection, statement, parameters)
-
-
 def database_time(stores: Stores) -> datetime:
     """Read the clock that timestamps the ledger's rows."""
-    now: datetime = _read_ledger(stores, "SELECT clock_timestamp()")[0][0]
-    return now
+    with stores.warm.transaction("read", "the ledger") as connection:
+        return server_time(connection)
 
 
 def read_progress(stores: Stores) -> object:
     """Return a value that changes with every step of any move."""
-    return _read_ledger(stores, "SELECT count(*), max(changed_at) FROM tiering.move")
+    with stores.warm.transaction("read", "the ledger") as connection:
+        return read_move_progress(connection)
 
 
 def receipts_since(stores: Stores, mark: datetime) -> list[Receipt]:
     """List the receipts of the moves committed since `mark`."""
-    statement = "SELECT move_id FROM tiering.move WHERE changed_at >= %s AND state = 'COMMITTED' ORDER BY move_id"
-    return [lifecycle.read_receipt(stores, move_id) for (move_id,) in _read_ledger(stores, statement, mark)]
+    with stores.warm.transaction("read", "the ledger") as connection:
+        move_ids = list_committed_since(connection, mark)
+    return [lifecycle.read_receipt(stores, move_id) for move_id in move_ids]
 
 
 def swept_since(stores: Stores, mark: datetime) -> tuple[int, int]:
     """Count the copies destroyed since `mark`, and their bytes."""
-    statement = "SELECT count(*), coalesce(sum(size_bytes), 0) FROM tiering.trash WHERE reclaimed_at >= %s"
-    ((copies, size_bytes),) = _read_ledger(stores, statement, mark)
-    return int(copies), int(size_bytes)
+    with stores.warm.transaction("read", "the ledger") as connection:
+        return sum_swept_since(connection, mark)

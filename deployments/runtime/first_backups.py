@@ -19,7 +19,7 @@ from tiering.errors import TieringError
 from tiering.model.backup import StoreName
 from tiering.process.service import Reporter
 from tiering.settings import Settings, load_settings, require_prefect_server
-from tiering.stores.postgres import partitions
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.postgres.connection import Postgres
 
 POLL_SECONDS = 5.0
@@ -89,7 +89,7 @@ def _is_installed(settings: Settings) -> bool:
         closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
         database.transaction("inspect", "the ledger", read_only=True) as connection,
     ):
-        return partitions.relation_exists(connection, "tiering.unit")
+        return is_ledger_installed(connection)
 
 
 def _find_untested(settings: Settings) -> list[tuple[StoreName, bool]]:

@@ -13,8 +13,8 @@ from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
 from tiering.settings import configured_policies, load_settings
 from tiering.stores.ledger.definitions import has_been_installed
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.partitions import relation_exists
 
 
 def first_commands() -> tuple[str, str]:
@@ -41,7 +41,7 @@ def is_installed() -> bool:
             closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
             database.transaction("inspect", "the ledger", read_only=True) as connection,
         ):
-            has_ledger = relation_exists(connection, "tiering.unit")
+            has_ledger = is_ledger_installed(connection)
             return has_ledger and all(has_been_installed(connection, name) for name in names)
     except TieringError:
         return False

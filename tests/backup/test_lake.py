@@ -29,7 +29,6 @@ from tiering.backup.lake.backups import LakeBackups
 from tiering.backup.lake.inventory import read_inventory
 from tiering.backup.lake.upload import upload_inventory
 from tiering.backup.listing import read_chunks
-from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.backup.vault.transfer import Transfer
 from tiering.erasure.api import reapply_erasures
@@ -39,6 +38,7 @@ from tiering.model import Transition
 from tiering.model.backup import Backup, BackupState
 from tiering.recovery.reconcile import reconcile
 from tiering.settings import Settings
+from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 
 OLD = days_ago(2200)
@@ -93,7 +93,7 @@ def cool(world: InstalledTable, day: datetime) -> None:
 def take(catalogue: Catalogue, world: InstalledTable) -> Backup:
     buckets = {"lake": world.stores.objects, "files": world.stores.files}
     names = {"lake": world.stores.objects.bucket, "files": world.stores.files.bucket}
-    pointed = partial(lake_walk.read_table_pointers, world.stores.warm)
+    pointed = partial(read_table_pointers, world.stores.warm)
     return backup_lake.take_inventory(catalogue, buckets, pointed, datetime.now(UTC), names=names)
 
 

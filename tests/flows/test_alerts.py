@@ -42,8 +42,8 @@ from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan.alerts import BY_NAME
 from tiering.monitor.polling import Poller
 from tiering.monitor.runs import PAGE_RUNS, RunCollector
-from tiering.monitor.stores.silences import put_silence
 from tiering.settings import load_settings
+from tiering.stores.ledger.silences import put_silence
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import execute
 

@@ -12,7 +12,7 @@ from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.installation import NOW
 from tiering.context import open_current_stores
 from tiering.lifecycle.plan.marks import NEW_LEDGER
-from tiering.lifecycle.stores import mark_ledger
+from tiering.stores.ledger import marks as mark_ledger
 
 LISTED = f"SELECT count(f1) FROM slice.t WHERE files <> (SELECT {TOKEN_LINE} || %s)"
 

@@ -25,7 +25,7 @@ from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
-from tiering.stores.lake.compact import list_compacted
+from tiering.stores.ledger.compacted import list_compacted
 from tiering.stores.postgres.connection import execute
 
 DAYS = (803, 802, 801, 800)

@@ -28,9 +28,9 @@ from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, StorageClass, Tier, Transition
 from tiering.policy.spans import parse_span
 from tiering.settings import Settings
+from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
-from tiering.stores.warm.rehydrate import list_copies
 
 pytestmark = pytest.mark.slow
 

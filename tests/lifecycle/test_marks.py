@@ -22,10 +22,11 @@ from tiering.lifecycle import install
 from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.marks import HOT_MONGO, LAKE, DivergenceKind, Mark, MarkState, compare_marks
+from tiering.lifecycle.plan.marks import HOT_MONGO, LAKE, compare_marks
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
 from tiering.model import Transition
+from tiering.model.marks import DivergenceKind, Mark, MarkState
 from tiering.monitor.data import collect_divergences
 from tiering.monitor.plan import alerts
 from tiering.query.api import query

@@ -22,9 +22,9 @@ from tiering.lifecycle.sweep import sweep
 from tiering.model import Form, Span, State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
+from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch_one
-from tiering.stores.warm.rehydrate import list_copies
 
 WEEK = Span(days=7)
 FIRST = 803

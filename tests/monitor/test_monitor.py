@@ -43,10 +43,10 @@ from tiering.monitor.api import open_targets
 from tiering.monitor.liveness import check_monitor
 from tiering.monitor.polling import Poller
 from tiering.monitor.stores.collectors import RedisCollector
-from tiering.monitor.stores.silences import list_silences, put_silence
 from tiering.monitor.web import MonitorServer
 from tiering.recovery.evidence import signers_of, store_record
 from tiering.settings import Settings
+from tiering.stores.ledger.silences import list_silences, put_silence
 from tiering.stores.postgres.connection import Postgres, execute
 
 

@@ -20,9 +20,10 @@ from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier
 from tiering.model.definition import Definition
 from tiering.model.table_time import time_of
-from tiering.model.trash_name import GIVE_BACK
 from tiering.policy.spans import EARLIEST, LATEST
+from tiering.stores.ledger.audit import AUDIT_POSITION
 from tiering.stores.ledger.definitions import DEFINITIONS
+from tiering.stores.ledger.reader_sql import CONFLICT_COUNT, STORED_UNITS, UNITS_OF_RANGE
 
 WRITE_DELAY_MAX = timedelta(hours=1)
 """How late an accepted row may reach its table: it waits in the journal while the database is down."""
@@ -31,8 +32,6 @@ SIGNATURE = """(SELECT string_agg(concat_ws(' ', attnum, attname, atttypid, attt
                 FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0)"""
 """An expression whose value changes with the columns of the table that `{}` names."""
 
-GIVEN_BACK = f"EXISTS (SELECT FROM tiering.audit WHERE audit_id > {{}} AND action = '{GIVE_BACK}' AND dataset = {{}})"
-"""Whether an undo has returned rows to the hot tier since an audit position. A reader may have missed them."""
 
 _COLUMNS = f"""
     WITH RECURSIVE
@@ -59,12 +58,6 @@ _VIEW = """SELECT attname, format_type(atttypid, NULL) FROM pg_attribute
 _KEY = """SELECT a.attname FROM pg_index i JOIN unnest(i.indkey) WITH ORDINALITY k(attnum, place) ON true
           JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
           WHERE i.indrelid = to_regclass($1) AND i.indisprimary ORDER BY k.place"""
-_UNITS = """SELECT dataset, begin_at, end_at, tier, generation, storage_class FROM tiering.unit
-            WHERE tier <> 'expired' ORDER BY dataset, begin_at"""
-_UNITS_OF_RANGE = f"""SELECT {GIVEN_BACK.format("$4", "$1")}, ARRAY(
-                          SELECT ROW(begin_at, end_at, tier::text, generation) FROM tiering.unit
-                          WHERE dataset = $1 AND tier <> 'expired' AND begin_at < $3 AND end_at > $2
-                          ORDER BY begin_at)"""
 
 
 @dataclass(frozen=True)
@@ -272,15 +265,14 @@ class DatasetDirectory:
         """Return the ID of an audit record that exists already. An old one only causes a needless retry."""
         position = self._position
         if position is None:
-            statement = "SELECT coalesce(max(audit_id), 0) FROM tiering.audit"
-            position = self._position = (await self._ledger.fetch(statement, seconds=seconds, subject="ledger"))[0][0]
+            rows = await self._ledger.fetch(AUDIT_POSITION, seconds=seconds, subject="ledger")
+            position = self._position = rows[0][0]
         return int(position)
 
     async def conflict_count(self, dataset: str, seconds: float) -> int:
         """Return how many conflicts the last check of a collection found."""
-        statement = "SELECT conflict_count FROM tiering.conflict_check WHERE dataset = $1"
         with suppress(errors.NotFound):  # a ledger of an earlier version
-            for (count,) in await self._ledger.fetch(statement, dataset, seconds=seconds, subject="ledger"):
+            for (count,) in await self._ledger.fetch(CONFLICT_COUNT, dataset, seconds=seconds, subject="ledger"):
                 return int(count)
         return 0
 
@@ -289,7 +281,7 @@ class DatasetDirectory:
     ) -> bool:
         """Ask the ledger whether a range still has the units `seen`, and no undo has returned rows since `position`."""
         [(is_given_back, units)] = await self._ledger.fetch(
-            _UNITS_OF_RANGE, dataset, *span, position, seconds=seconds, subject="ledger"
+            UNITS_OF_RANGE, dataset, *span, position, seconds=seconds, subject="ledger"
         )
         if not is_given_back and units == [(unit.begin, unit.end, unit.tier, unit.generation) for unit in seen]:
             return True
@@ -309,7 +301,7 @@ class DatasetDirectory:
     async def _load_locations(self, seconds: float) -> dict[str, list[UnitLocation]]:
         while self._locations is None:
             changes_before = self._changes
-            rows = await self._ledger.fetch(_UNITS, seconds=seconds, subject="ledger")
+            rows = await self._ledger.fetch(STORED_UNITS, seconds=seconds, subject="ledger")
             locations: dict[str, list[UnitLocation]] = {}
             for row in rows:
                 locations.setdefault(row[0], []).append(UnitLocation(row[1], row[2], Tier(row[3]), row[4], row[5]))

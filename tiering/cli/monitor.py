@@ -135,8 +135,8 @@ def list_alerts(as_json: Json = False) -> None:
     from tiering.monitor.plan.alerts import ALERTS
     from tiering.monitor.plan.causes import OUTAGE_SECONDS
     from tiering.monitor.plan.metrics import BY_NAME, format_metric, format_seconds
-    from tiering.monitor.stores.silences import list_silences
     from tiering.settings import load_settings
+    from tiering.stores.ledger.silences import list_silences
     from tiering.stores.postgres.connection import Postgres
 
     silences = list_silences(Postgres(load_settings().warm_pg_url, "silences"))
@@ -174,9 +174,9 @@ def silence_alert(
         tiering alerts silence StorageFills --for 2d --reason "new disk on Monday"
     """
     from tiering.monitor.plan.alerts import BY_NAME
-    from tiering.monitor.stores.silences import put_silence
     from tiering.policy.spans import add_span, parse_span
     from tiering.settings import load_settings
+    from tiering.stores.ledger.silences import put_silence
     from tiering.stores.postgres.connection import Postgres
 
     if name not in BY_NAME:

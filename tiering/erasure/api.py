@@ -16,15 +16,20 @@ from typing import Any
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.effects import effects_of
 from tiering.erasure.locator import RowLocator as RowLocator
-from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, OutstandingPlace, refusal_error
+from tiering.erasure.plan import (
+    SCAN_MEGABYTES_PER_SECOND,
+    DataSubject,
+    OutstandingPlace,
+    RunningErasure,
+    RunningErasures,
+    refusal_error,
+)
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import ErasurePlans
 from tiering.erasure.rounds import plan_erasure as plan_erasure
 from tiering.erasure.rounds import plan_erasures as plan_erasures
 from tiering.erasure.search import subject_datasets as subject_datasets
-from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.erasure.stores.ledger import RunningErasure, RunningErasures
 from tiering.erasure.verification import ErasureProof
 from tiering.erasure.verification import TraceSearch as TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
@@ -34,6 +39,7 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.compliance import ErasureRegistry, ErasureRequest, keyed_hash
 from tiering.model import Dataset
 from tiering.model.text import plural
+from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption.stores.ledger import lock_migration
@@ -278,7 +284,7 @@ def _purge_regions(
 ) -> regions.PurgeResult:
     purge_result = regions.purge_regions(stores, registry, erased.read_erased_objects(stores, is_synchronized=True))
     for erasure in erasures:
-        erasure_ledger.record_regions(stores.warm, erasure, purge_result.deleted)
+        erasure_ledger.record_regions(stores.warm, erasure.erasure_id, purge_result.deleted)
     return purge_result
 
 
@@ -339,7 +345,7 @@ def _finish_erasures(
         erasure = certificate.open_erasure(stores, replace(requests[old_certificate["subject_hash"]], asked_by=actor))
         kept_places = [place for place in old_certificate["places"] if place["state"] == "KEPT"]
         erasure_ledger.restore_places(stores.warm, erasure.erasure_id, kept_places)
-        erasure_ledger.record_regions(stores.warm, erasure, purge_result.deleted)
+        erasure_ledger.record_regions(stores.warm, erasure.erasure_id, purge_result.deleted)
         document = certificate.issue_certificate(stores, erasure, old_certificate["proof"], outstanding, now, actor)
         state = "complete" if document["complete"] else "continued"
         messages.append(f"Erasure {erasure.follows} is {state}; the certificate is {document['object']}.")

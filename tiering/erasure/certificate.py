@@ -14,13 +14,12 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from tiering import errors
-from tiering.erasure.plan import OUT_OF_REACH, OutstandingPlace, certificate_text
-from tiering.erasure.stores import ledger as erasure_ledger
-from tiering.erasure.stores.ledger import RunningErasure
+from tiering.erasure.plan import OUT_OF_REACH, OutstandingPlace, RunningErasure, certificate_text
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.plan.compliance import ErasureCertificate, ErasureRegistry, ErasureRequest
-from tiering.stores.ledger.compliance import erasure_rows, server_time
+from tiering.stores.ledger import erasures as erasure_ledger
+from tiering.stores.ledger.compliance import ErasureRow, erasure_rows, server_time
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
@@ -48,7 +47,7 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
         )
     compliance_records.add_records(stores, [request], requires_lake=True)
     if row is None:
-        erasure_ledger.put_erasure(stores.warm, request, request.asked_by, "erase-begun")
+        erasure_ledger.put_erasure(stores.warm, _open_row(request), request.asked_by, "erase-begun")
     first_id = next((row.erasure_id for row in rows if row.closed_at), None)
     return RunningErasure(request, first_id)
 
@@ -65,7 +64,7 @@ def issue_certificate(
 ) -> dict[str, Any]:
     """Store the certificate and add its hash to the audit chain. Return it with its location and hash."""
     request = erasure.request
-    places = _to_json_types(erasure_ledger.list_places(stores.warm, erasure))
+    places = _to_json_types(erasure_ledger.list_places(stores.warm, erasure.erasure_id))
     closed_at = max(server_time(stores.warm), request.opened_at)
     is_kept = any(place["state"] != "ERASED" for place in places)
     certificate = {
@@ -118,9 +117,10 @@ def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, 
     lost_keys = [key for key in unclosed_keys if key not in rows or key in certificates]
     for key in [] if dry_run else lost_keys:
         row = rows.get(key)
-        erasure_id = (
-            row.erasure_id if row else erasure_ledger.put_erasure(stores.warm, requests[key], actor, "erase-restored")
-        )
+        if row:
+            erasure_id = row.erasure_id
+        else:
+            erasure_id = erasure_ledger.put_erasure(stores.warm, _open_row(requests[key]), actor, "erase-restored")
         if certificate := certificates.get(key):
             data = json.dumps(certificate, sort_keys=True, ensure_ascii=False).encode()
             erasure_ledger.restore_places(stores.warm, erasure_id, certificate["places"])
@@ -130,3 +130,15 @@ def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, 
 
 def _to_json_types(value: Any) -> Any:
     return json.loads(json.dumps(value, default=str))
+
+
+def _open_row(request: ErasureRequest) -> ErasureRow:
+    return ErasureRow(
+        request.erasure_id,
+        request.salt,
+        request.subject_hash,
+        request.reason,
+        request.asked_by,
+        request.opened_at,
+        closed_at=None,
+    )

@@ -12,11 +12,9 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, Subjects
-from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores.lake import SubjectMatcher
-from tiering.erasure.stores.ledger import RunningErasures
 from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.plan.compliance import subject_path
@@ -27,6 +25,8 @@ from tiering.model.text import plural
 from tiering.policy.spans import unit_bounds
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.ledger import erasures as erasure_ledger
+from tiering.stores.ledger.read_copies import recount_rehydrated
 from tiering.stores.ledger.takeover import recount_unit, reset_for_erasure
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
@@ -116,8 +116,10 @@ class DocumentErasure:
                 )
                 if collection == f"warm_{dataset.name}":
                     _recount_warm_units(stores, dataset, by_store[store], collection, begins)
-                erasure_ledger.recount_rehydrated(ledger, collection, removed_count)
-                erasure_ledger.record_outcome(ledger, erasures[item.person], item.place, {"removed": removed_count})
+                recount_rehydrated(ledger, collection, removed_count)
+                erasure_ledger.record_outcome(
+                    ledger, erasures[item.person].erasure_id, item.place, {"removed": removed_count}
+                )
 
 
 def _document_times(

@@ -8,8 +8,7 @@ from typing import Protocol
 
 from tiering.erasure.documents import DocumentErasure
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, Subjects
-from tiering.erasure.stores.ledger import RunningErasures
+from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.tables import TableErasure
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind

@@ -19,11 +19,9 @@ from typing import IO, cast
 
 from tiering import errors
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, parse_unit_begin
+from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, RunningErasures, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
-from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.lake import SubjectMatcher
-from tiering.erasure.stores.ledger import RunningErasures
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, swap_cold, write_lake_file
@@ -32,15 +30,16 @@ from tiering.lifecycle.plan.compliance import ErasedObjects
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import plural
 from tiering.stores.lake.commit import lock_publisher
+from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
-from tiering.stores.ledger.units import append_audit, read_units
+from tiering.stores.ledger.units import append_audit, lock_holds, read_units
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.progress import Progress
 
 PARALLEL_READS = 8
@@ -250,7 +249,9 @@ def _swap_files(
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
             for place in places[item.old.location]:
-                erasure_ledger.record_outcome(connection, erasures[place.person], place.place, details, "FOUND")
+                erasure_ledger.record_outcome(
+                    connection, erasures[place.person].erasure_id, place.place, details, "FOUND"
+                )
                 row_counts[place.person].append(place.row_count)
         for person, counts in row_counts.items():
             details = {"erasure": erasures[person].erasure_id, "files": len(counts), "rows": sum(counts)}
@@ -275,7 +276,7 @@ def purge_old_objects(
         for begin in sorted(begins):
             erasure_ledger.require_no_hold(connection, Unit(dataset.name, begin, begin))
             reset_for_erasure(connection, dataset.name, begin)
-        execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
+        lock_holds(connection)
         referenced = _expire_snapshots(stores, dataset)
         records = {record.unit.begin: record for record in read_units(connection, dataset.name, fingerprints=False)}
         referenced |= {record.location for record in records.values()}
@@ -297,7 +298,7 @@ def purge_old_objects(
             set_reclaimed(connection, "lake", place, is_gone=True)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
         for item in old_places:
-            erasure_ledger.record_outcome(connection, erasures[item.person], item.place, {})
+            erasure_ledger.record_outcome(connection, erasures[item.person].erasure_id, item.place, {})
         file_counts = Counter(item.person for item in old_places)
         for person, erasure in erasures.items():
             details = {"erasure": erasure.erasure_id, "files": file_counts[person]}

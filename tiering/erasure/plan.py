@@ -14,6 +14,7 @@ from mmap import mmap
 from typing import Any
 
 from tiering.errors import PermanentError
+from tiering.lifecycle.plan.compliance import ErasureRequest
 from tiering.model.text import one_line, plural
 
 SHORT_NAME_BYTES_MAX = 5
@@ -79,6 +80,22 @@ class DataSubject:
         # The pattern begins with the name, because `re` finds a literal prefix 30 times as fast as a lookbehind.
         literal = re.escape(name)
         return re.search(literal + rb"(?<!\w" + literal + rb")(?!\w)", data) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class RunningErasure:
+    """A running erasure. `follows` is the id of the person's first one, if this is not it."""
+
+    request: ErasureRequest
+    follows: int | None
+
+    @property
+    def erasure_id(self) -> int:
+        """The id of its row in tiering.erasure."""
+        return self.request.erasure_id
+
+
+RunningErasures = Mapping[DataSubject, RunningErasure]
 
 
 @dataclass(frozen=True, slots=True)

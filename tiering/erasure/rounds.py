@@ -20,11 +20,9 @@ from tiering.access.plan.sessions import all_user_keys
 from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows
+from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows, RunningErasure, RunningErasures
 from tiering.erasure.search import subject_datasets
-from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.erasure.stores.ledger import RunningErasure, RunningErasures
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
@@ -33,6 +31,7 @@ from tiering.lifecycle.planning.survey import read_grid
 from tiering.model import Dataset, State
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due_time, unit_bounds
+from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.opening import Stores
 
 ROUNDS_MAX = 5
@@ -180,7 +179,7 @@ def run_rounds(
     changed_tables: set[str] = set()
     for person, erasure in erasures.items():
         _record_outcomes(stores, erasure, plans[person])
-        places = erasure_ledger.list_places(stores.warm, erasure)
+        places = erasure_ledger.list_places(stores.warm, erasure.erasure_id)
         changed_tables.update(place["place"] for place in places if place["store"] in ("hot", "warm", samples.STORE))
     tables.refresh_statistics(stores, locator.people, sorted(changed_tables))
     return plans
@@ -191,7 +190,7 @@ def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasureP
         for item in plan.erasable:
             begin = next(iter(item.counts)) if len(item.counts) == 1 else None
             erasure_ledger.record_place(
-                connection, erasure, item.place, item.store, item.dataset, begin, item.row_count
+                connection, erasure.erasure_id, item.place, item.store, item.dataset, begin, item.row_count
             )
 
 
@@ -201,7 +200,7 @@ def _run_round(
     """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
     unpurged: dict[str, dict[DataSubject, RunningErasure]] = defaultdict(dict)
     for person, erasure in erasures.items():
-        for place in erasure_ledger.list_places(stores.warm, erasure):
+        for place in erasure_ledger.list_places(stores.warm, erasure.erasure_id):
             if place["store"] == "lake" and place["state"] == "FOUND":
                 unpurged[place["dataset"]][person] = erasure
     for dataset in subject_datasets(stores):
@@ -238,9 +237,13 @@ def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan)
     """Mark each location as erased if nothing is left, or as kept, with the reason, if it was blocked."""
     remaining_places = {item.place for item in plan.found}
     with stores.warm.transaction("conclude", "erasure") as connection:
-        for place in erasure_ledger.list_places(stores.warm, erasure):
+        for place in erasure_ledger.list_places(stores.warm, erasure.erasure_id):
             if place["state"] == "FOUND" and place["place"] not in remaining_places:
-                erasure_ledger.record_outcome(connection, erasure, place["place"], {})
+                erasure_ledger.record_outcome(connection, erasure.erasure_id, place["place"], {})
         for o in plan.obstacles:
-            erasure_ledger.record_place(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
-            erasure_ledger.record_outcome(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")
+            erasure_ledger.record_place(
+                connection, erasure.erasure_id, o.place, "kept", o.dataset, o.begin, o.row_count
+            )
+            erasure_ledger.record_outcome(
+                connection, erasure.erasure_id, o.place, {"reason": o.reason, "until": o.until}, "KEPT"
+            )

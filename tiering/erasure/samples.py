@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from tiering.erasure.plan import RunningErasure
 from tiering.erasure.search import subject_datasets
-from tiering.erasure.stores import ledger as erasure_ledger
-from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model.text import plural
+from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger import validations
 from tiering.stores.ledger.compliance import erasure_rows
 from tiering.stores.opening import Stores
@@ -28,12 +28,14 @@ def erase_samples(stores: Stores, erasures: Collection[RunningErasure]) -> None:
         if not count:
             return
         for erasure, earlier_count in zip(erasures, earlier_counts, strict=True):
-            erasure_ledger.record_place(connection, erasure, validations.SAMPLES, STORE, "", None, 0)
-            erasure_ledger.record_outcome(connection, erasure, validations.SAMPLES, {"results": earlier_count + count})
+            erasure_ledger.record_place(connection, erasure.erasure_id, validations.SAMPLES, STORE, "", None, 0)
+            erasure_ledger.record_outcome(
+                connection, erasure.erasure_id, validations.SAMPLES, {"results": earlier_count + count}
+            )
 
 
 def _count_erased_results(stores: Stores, erasure: RunningErasure) -> int:
-    places = erasure_ledger.list_places(stores.warm, erasure)
+    places = erasure_ledger.list_places(stores.warm, erasure.erasure_id)
     return sum(place["details"]["results"] for place in places if place["store"] == STORE)
 
 

@@ -17,11 +17,9 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.erasure import warm_units
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, Subjects
-from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import postgres as erasure_postgres
 from tiering.erasure.stores.heaps import ALL_ROWS, Result, pin_heap, read_heap, visit_tables
-from tiering.erasure.stores.ledger import RunningErasures
 from tiering.erasure.stores.postgres import (
     PersonTable,
     bind_people,
@@ -35,6 +33,8 @@ from tiering.erasure.stores.postgres import (
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EPOCH, unit_bounds
+from tiering.stores.ledger import erasures as erasure_ledger
+from tiering.stores.ledger.read_copies import recount_rehydrated
 from tiering.stores.ledger.takeover import reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.opening import Stores
@@ -210,7 +210,7 @@ def _delete_rows(
             _reset_moves(ledger, dataset, begins)
             bind_people(connection, people)
             counts = remove_rows(connection, dataset, table, people, spared_ranges, scope)
-            erasure_ledger.recount_rehydrated(ledger, table.name, counts.total())
+            recount_rehydrated(ledger, table.name, counts.total())
             removed_counts += counts
             if scope is not scopes[-1]:
                 continue
@@ -219,7 +219,9 @@ def _delete_rows(
                 partitions.drop(connection, table.name)
                 _mark_reclaimed(ledger, table.name)
             for person, erasure in erasures.items():
-                erasure_ledger.record_outcome(ledger, erasure, table.name, {"removed": removed_counts[person]})
+                erasure_ledger.record_outcome(
+                    ledger, erasure.erasure_id, table.name, {"removed": removed_counts[person]}
+                )
     return removed_counts.total()
 
 
@@ -242,7 +244,7 @@ def _drop_table_copy(
         partitions.drop(connection, table.name)
         _mark_reclaimed(ledger, table.name)
         for erasure in erasures.values():
-            erasure_ledger.record_outcome(ledger, erasure, table.name, {"dropped": True})
+            erasure_ledger.record_outcome(ledger, erasure.erasure_id, table.name, {"dropped": True})
 
 
 def _mark_reclaimed(ledger: Connection, table: str) -> None:

@@ -21,20 +21,19 @@ from functools import partial
 from tiering import errors
 from tiering.erasure.documents import list_servers
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, PersonRows
+from tiering.erasure.plan import DataSubject, PersonRows, RunningErasure
 from tiering.erasure.regions import other_regions
-from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.stores import table_traces
 from tiering.erasure.stores.file_traces import find_traces
 from tiering.erasure.stores.heaps import read_heap, visit_tables
-from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.stores.postgres import statistics_mentions
 from tiering.erasure.stores.table_traces import TracedTable
 from tiering.erasure.tables import list_databases
 from tiering.model import Dataset
 from tiering.model.text import plural
+from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores

@@ -16,11 +16,9 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject
-from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.plan import DataSubject, RunningErasures
 from tiering.erasure.stores import postgres as erasure_postgres
 from tiering.erasure.stores.heaps import pin_heap
-from tiering.erasure.stores.ledger import RunningErasures
 from tiering.erasure.stores.postgres import (
     PersonTable,
     bind_people,
@@ -33,6 +31,7 @@ from tiering.lifecycle.schema.columns import warm_columns
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables.merge import swap_warm
 from tiering.model import Dataset, Fingerprint, Tier, Unit
+from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.units import append_audit, read_units
@@ -107,7 +106,7 @@ def _erase_in_place(
             if is_emptied or scope is scopes[-1]:
                 details = {"rows_before": rows_before, "rows_after": record.row_count}
                 for erasure in erasures.values():
-                    erasure_ledger.record_outcome(connection, erasure, table.name, details)
+                    erasure_ledger.record_outcome(connection, erasure.erasure_id, table.name, details)
         if is_emptied:
             unguard_emptied_unit(stores, dataset, unit)
             return
@@ -183,7 +182,7 @@ def _rebuild_warm_unit(
             "rows_after": after.row_count,
         }
         for person, erasure in erasures.items():
-            erasure_ledger.record_outcome(connection, erasure, record.location, details)
+            erasure_ledger.record_outcome(connection, erasure.erasure_id, record.location, details)
             audit_details = {"erasure": erasure.erasure_id, "rows": counts[person]}
             append_audit(connection, actor, "erase-rebuild", dataset.name, unit.begin, audit_details)
     if not after.row_count:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from tiering.stores.postgres.connection import execute, fetch_value
+from tiering.stores.ledger.cache_epoch import advance_cache_epoch
+from tiering.stores.postgres.connection import fetch_value
 
 if TYPE_CHECKING:
     from tiering.stores.opening import Stores
@@ -24,8 +25,7 @@ CLIENT_NAME = "tiering-access"
 def invalidate_cache(stores: Stores) -> None:
     """Start a new cache epoch, and return once every connected client ignores the entries of earlier ones."""
     with stores.warm.transaction("invalidate", "the cache") as connection:
-        # A random step, so that a restored ledger does not repeat an epoch of the abandoned history.
-        execute(connection, "UPDATE tiering.access_epoch SET epoch = epoch + 1000 + floor(random() * 10000)")
+        advance_cache_epoch(connection)
     with stores.warm.transaction("invalidate", "the cache", read_only=True) as connection:
         statement = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %s"
         has_clients = fetch_value(connection, statement, (CLIENT_NAME,))

@@ -31,14 +31,14 @@ from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restora
 from tiering.model import Dataset, Form, State, Tier
 from tiering.model.text import plural
 from tiering.policy.spans import subtract_span
-from tiering.stores.lake.compact import CompactedFile, list_compacted
+from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
+from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
+from tiering.stores.ledger.survey import list_stale_moves
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import fetch
-from tiering.stores.warm.rehydrate import list_copies
 
 STALE_AFTER = timedelta(days=1)
 """A move that has not advanced for this long is stuck: any schedule would have resumed it."""
@@ -308,12 +308,7 @@ class _DatasetCheck:
 
     def _check_moves(self) -> Iterator[FsckFinding]:
         with self.stores.warm.transaction("check moves of", self.dataset.name, read_only=True) as connection:
-            rows = fetch(
-                connection,
-                """SELECT move_id, transition, begin_at, state, changed_at FROM tiering.move
-                   WHERE dataset = %s AND state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED') AND changed_at < %s""",
-                (self.dataset.name, self.now - STALE_AFTER),
-            )
+            rows = list_stale_moves(connection, self.dataset.name, self.now - STALE_AFTER)
         for move_id, transition, begin, state, changed_at in rows:
             text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {changed_at:%Y-%m-%d %H:%M}Z"
             yield FsckFinding(FindingCode.STALE_MOVE, f"move {move_id}", text)

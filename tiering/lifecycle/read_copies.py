@@ -16,11 +16,12 @@ from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.tables.stage import Fence, Stage
 from tiering.lifecycle.tables.stored_unit import load_stage
 from tiering.model import Dataset, Unit
+from tiering.stores.ledger.read_copies import lock_copy, require_unit_unchanged
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-from tiering.stores.warm.rehydrate import drop_read_copy, lock_copy, require_unit_unchanged
+from tiering.stores.warm.rehydrate import drop_read_copy
 
 
 class ReadCopies(Protocol):

@@ -54,13 +54,13 @@ from tiering.monitor.stores.collectors import (
     collect_mongo,
     collect_postgres,
 )
-from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import MonitorServer
 from tiering.process.service import Reporter, Service
 from tiering.recovery.evidence import last_passed_at, signers_of
 from tiering.recovery.notify import Notice
 from tiering.regions.status import open_lag_collector
 from tiering.settings import Settings, load_prefect_server, load_settings, read_variables
+from tiering.stores.ledger.silences import list_silences
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.directory import INCOMING

@@ -18,13 +18,13 @@ from tiering.model.watched import Sample, Series
 from tiering.monitor.hot_tiers import HotTier, hot_tier_of
 from tiering.monitor.plan.alerts import BAR_AGE_MAX
 from tiering.monitor.plan.freshness import FreshnessTracker, NewestRow
-from tiering.monitor.stores.units import quarantine_counts
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.expiries import count_kept_units
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
+from tiering.stores.ledger.statistics import quarantine_counts
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
-from tiering.stores.postgres.connection import fetch
 from tiering.tradingagents.originals.stores.ledger import followed_until
 
 
@@ -41,15 +41,15 @@ def collect_data(
     """
     values: dict[Series, float] = {}
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
-        if fetch(connection, "SELECT to_regclass('tiering.move')")[0][0]:
+        if is_ledger_installed(connection):
             for name, is_proven in (("backup_age", False), ("proven_backup_age", True)):
                 for (store, source), began_at in newest_backup_times(connection, proven=is_proven).items():
                     if store in backed_up:
                         values[Series(name, f"{store}/{source}")] = max(0.0, (now - began_at).total_seconds())
-        if fetch(connection, "SELECT to_regclass('tiering.retention')")[0][0]:
+        if partitions.relation_exists(connection, "tiering.retention"):
             kept_counts = {d.name: 0 for d in stores.policies.datasets if d.is_tiered} | count_kept_units(connection)
             values |= {Series("unusually_expired_units", name): float(count) for name, count in kept_counts.items()}
-        can_follow = fetch(connection, "SELECT to_regclass('tiering.adopted')")[0][0]
+        can_follow = partitions.relation_exists(connection, "tiering.adopted")
     if until := can_follow and followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     tracker = tracker or FreshnessTracker()
@@ -75,7 +75,7 @@ def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> flo
 def collect_quarantines(stores: Stores) -> Sample:
     """Count the quarantined units, in total and for each dataset that has any."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
-        if not partitions.relation_exists(connection, "tiering.move"):
+        if not is_ledger_installed(connection):
             return Sample()
         counts = quarantine_counts(connection)
     values = {Series("dataset_quarantines", name): float(count) for name, count in counts.items()}

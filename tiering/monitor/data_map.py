@@ -8,11 +8,12 @@ from tiering import errors
 from tiering.model import State
 from tiering.monitor.hot_tiers import hot_tier_of, measure_child_table
 from tiering.monitor.plan.data_map import DatasetMap, add_child_rows, overlay_units, to_units
-from tiering.monitor.stores.units import last_moved_at, moved_units, size_when_hot
+from tiering.monitor.stores.units import moved_units, size_when_hot
 from tiering.stores.ledger.conflicts import read_conflict_count
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.ledger.kept_ranges import kept_ranges
+from tiering.stores.ledger.statistics import last_moved_at
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.partitions import relation_exists
 
 
 def collect_maps(stores: Stores) -> list[DatasetMap]:
@@ -23,7 +24,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
         TieringError: the ledger cannot be read.
     """
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
-        if not relation_exists(connection, "tiering.unit"):
+        if not is_ledger_installed(connection):
             raise errors.NotFound("read", "the ledger", "nothing is installed yet", "Run `tiering install`.")
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     hot = {}

@@ -21,6 +21,7 @@ from tiering.model import ColdRows, Dataset, Kind, Tier
 from tiering.model.text import plural
 from tiering.monitor.cold_rows import check_cold_rows
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, footprint, partitions
 from tiering.stores.postgres.row_security import direct_readers, read_row_security
@@ -38,8 +39,8 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         security = read_row_security(connection, dataset)
         refused_policies = live_policies.find_refused_policies(stores, connection, dataset, security)
     with stores.warm.transaction("inspect", name, read_only=True) as connection:
-        if not partitions.relation_exists(connection, partitions.warm_parent(name)) or not partitions.relation_exists(
-            connection, "tiering.unit"
+        if not partitions.relation_exists(connection, partitions.warm_parent(name)) or not is_ledger_installed(
+            connection
         ):
             return
     yield from _check_databases(stores, dataset)

@@ -23,8 +23,10 @@ from tiering.monitor.plan.schedules import (
     find_stalls,
 )
 from tiering.monitor.runs import PAGE_RUNS, lacks_installation
-from tiering.monitor.stores.units import last_released_at, move_times, waits_for_budget
 from tiering.settings import load_prefect_server
+from tiering.stores.ledger.audit import last_released_at
+from tiering.stores.ledger.space import waits_for_budget
+from tiering.stores.ledger.statistics import move_times
 from tiering.stores.opening import Stores
 
 _TRANSITIONS_BY_FLOW = {transition.value: transition for transition in Transition}

@@ -20,6 +20,7 @@ from tiering.model import Form, Tier
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
 from tiering.policy.spans import EARLIEST, LATEST
+from tiering.stores.ledger import installation
 from tiering.stores.ledger.kept_ranges import set_range_kept
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.trash import has_open_erasure
@@ -37,7 +38,7 @@ _retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.1)
 
 def is_installed(stores: Stores) -> bool:
     """Return whether there is a ledger."""
-    return _in_transaction(stores.warm, partitions.relation_exists, "tiering.unit")
+    return _in_transaction(stores.warm, installation.is_ledger_installed)
 
 
 def find_obstacles(stores: Stores) -> list[str]:
@@ -46,7 +47,7 @@ def find_obstacles(stores: Stores) -> list[str]:
     Raises:
         NotReconciled: the stores diverge, so the ledger may not know every row that is away.
     """
-    if not _in_transaction(stores.warm, installed.has_uninstall_begun):  # that run has removed high-water marks
+    if not _in_transaction(stores.warm, installation.has_uninstall_begun):  # that run has removed high-water marks
         needs = frozenset[str]().union(*(marks.stores_of(stores, dataset) for dataset in stores.policies.datasets))
         marks.require_reconciled(stores, "uninstall", needs)
     names = _dataset_names(stores)
@@ -65,7 +66,7 @@ def find_obstacles(stores: Stores) -> list[str]:
             obstacles.append(
                 f"These are in our schema, but are not ours: {', '.join(objects)}. Move them with SET SCHEMA."
             )
-        if _in_transaction(stores.warm, installed.has_backups) and _in_transaction(
+        if _in_transaction(stores.warm, installation.has_backups) and _in_transaction(
             database, installed.is_slot_active, SLOT
         ):
             obstacles.append(
@@ -105,7 +106,7 @@ def _remove_from_mongo(stores: Stores) -> None:
 def _find_foreign_names(stores: Stores, database: Postgres, names: Sequence[str]) -> list[str]:
     foreign_names = []
     for name in names:
-        is_installed = _in_transaction(stores.warm, installed.has_recorded_table, name)
+        is_installed = _in_transaction(stores.warm, installation.has_recorded_table, name)
         foreign_names += _in_transaction(database, partial(find_foreign_names, is_installed=is_installed), name)
     return foreign_names
 
@@ -124,7 +125,7 @@ def _remove_from_postgres(stores: Stores, database: Postgres, names: Sequence[st
         if dataset.table and f"hot.{dataset.name}_late" not in foreign_names:
             _in_transaction(database, installed.drop_late_table, dataset.name)
     if _in_transaction(database, installed.is_slot_active, SLOT) is False:
-        if _in_transaction(stores.warm, installed.has_backups):
+        if _in_transaction(stores.warm, installation.has_backups):
             _in_transaction(database, installed.drop_slot, SLOT)
         else:
             yield f"The replication slot {SLOT} retains WAL. Drop it, unless another installation uses it."
@@ -157,7 +158,7 @@ def _describe_tiered_rows(stores: Stores, name: str) -> Iterator[str]:
 def _dataset_names(stores: Stores) -> list[str]:
     return sorted(
         {
-            *_in_transaction(stores.warm, installed.known_datasets),
+            *_in_transaction(stores.warm, installation.known_datasets),
             *(dataset.name for dataset in stores.policies.datasets),
         }
     )

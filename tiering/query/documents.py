@@ -40,10 +40,10 @@ from tiering.stores.bson.id_texts import comparable_texts, is_among
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.ledger.audit import audit_position, require_nothing_given_back
 from tiering.stores.ledger.conflicts import read_conflict_count
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
-from tiering.stores.ledger.trash import audit_position, require_nothing_given_back
 from tiering.stores.ledger.units import read_units
 from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores

@@ -10,7 +10,7 @@ from tiering import errors
 from tiering.query.damage import describe_damage, find_damaged_object
 from tiering.query.engine import ColumnDefaults, DatasetScan
 from tiering.query.stores import duck
-from tiering.stores.lake.compact import CompactedFile, list_compacted
+from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores

@@ -27,10 +27,11 @@ from tiering.query.lake import open_files
 from tiering.query.plan.partitions import PartitionRange, choose_partitions
 from tiering.query.staging import fill_table
 from tiering.query.stores import catalog
+from tiering.stores.ledger.audit import audit_position, require_nothing_given_back
+from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records as homes_of
 from tiering.stores.ledger.survey import tables_with_pages
-from tiering.stores.ledger.trash import audit_position, require_nothing_given_back
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions, times
@@ -38,7 +39,6 @@ from tiering.stores.postgres.connection import Postgres, column_list, execute, i
 from tiering.stores.postgres.pieces import split_relation
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import columns_equal, has_ancestors, hot_relation
-from tiering.stores.warm.rehydrate import list_copies
 from tiering.stores.warm.segments import Segments, array_columns, series_columns
 
 TABLES_PER_STATEMENT = 100

@@ -36,6 +36,7 @@ from tiering.recovery.stores import probes, queries
 from tiering.recovery.stores.queries import QueryAnswer
 from tiering.settings import Settings
 from tiering.stores.ledger import audit
+from tiering.stores.ledger.statistics import units_by_tier
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores, open_stores
 
@@ -176,7 +177,7 @@ def _probe_due_moves(platform: RestoredPlatform) -> str:
     stores = platform.stores
     datasets = [dataset for dataset in row_datasets(stores.policies) if stores.ledger.has_moves(dataset.name)]
     plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in datasets]
-    units = ", ".join(f"{count} {tier}" for tier, count in probes.units_by_tier(stores.warm).items()) or "no units"
+    units = ", ".join(f"{count} {tier}" for tier, count in units_by_tier(stores.warm).items()) or "no units"
     return (
         f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(datasets), 'dataset')}; {units}"
     )

@@ -12,7 +12,6 @@ from typing import cast
 from tiering import errors
 from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, validate_chain
-from tiering.backup.stores.lake import read_table_pointers
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
 from tiering.model.text import plural
@@ -24,6 +23,7 @@ from tiering.recovery.plan.shapes import compare_schemas
 from tiering.recovery.probes import RestoredPlatform, open_restored_stores, run_probe
 from tiering.recovery.run import DrillRun
 from tiering.recovery.stores.queries import BadProbe, QueryAnswer
+from tiering.stores.ledger.lake_catalog import read_table_pointers
 
 LAG_BEATS = 2
 """How many heartbeats a restore may end before its target: one is being written, and one is being archived."""

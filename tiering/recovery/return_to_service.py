@@ -28,7 +28,7 @@ from tiering.lifecycle.integrity import marks
 from tiering.model.backup import StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, open_beat_ledgers
-from tiering.recovery.stores import ledger
+from tiering.recovery.stores.postgres import absent_standbys
 from tiering.settings import Settings, load_settings
 from tiering.stores.ledger.columns import known_columns
 from tiering.stores.mongo.server.connection import url_addresses
@@ -176,7 +176,7 @@ def resume_service(stores: Stores, now: datetime, actor: str, erase_again: Erase
     from tiering.recovery.reconcile import reconcile  # deferred: drills import this module, and need no Parquet
 
     with stores.warm.transaction("reconcile", "the stores", read_only=True) as connection:
-        if names := ledger.absent_standbys(connection):
+        if names := absent_standbys(connection):
             cause = f"synchronous_standby_names is {names!r}, and no such standby is connected"
             hint = "Start it, or `tiering stream postgresql` if it is the WAL archiver, then run `tiering reconcile`."
             raise errors.PermanentError("reconcile", "the stores", cause, hint)

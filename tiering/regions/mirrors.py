@@ -15,7 +15,6 @@ from datetime import UTC, datetime
 from typing_extensions import override
 
 from tiering.context import open_current_stores
-from tiering.erasure.stores.ledger import list_unfinished_certificates
 from tiering.errors import NotFound, PolicyError, TieringError, TransientError
 from tiering.model.text import plural
 from tiering.process.service import Reporter, Service
@@ -23,6 +22,7 @@ from tiering.regions.buckets import BucketPair, find_pairs
 from tiering.regions.config import RegionConfiguration, read_regions
 from tiering.regions.mirror import BucketMirror, open_mirror
 from tiering.settings import load_settings
+from tiering.stores.ledger.erasures import list_unfinished_certificates
 from tiering.stores.objects.inventory import MirrorDifference
 from tiering.stores.owner.guard import standalone_guard
 from tiering.stores.owner.plan import FILES, LAKE, VAULT

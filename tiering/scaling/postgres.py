@@ -32,18 +32,15 @@ from tiering.scaling.store import (
     read_policy,
 )
 from tiering.settings import Settings
+from tiering.stores.ledger.notes import put_note, read_note
 from tiering.stores.operators.opening import open_postgres_operator
 from tiering.stores.operators.port import PostgresOperator
-from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import data_directory
 
 HISTORY_NAME = "scaling-postgres.json"
 MEASURE_SECONDS = 1.0
 """How long CPU use is measured if there is no recent reading to compare with."""
-
-# Created on first use, because older installations do not have it.
-_CREATE = "CREATE TABLE IF NOT EXISTS tiering.note (name text PRIMARY KEY, content text NOT NULL)"
-_SAVE = "INSERT INTO tiering.note VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET content = excluded.content"
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,16 +199,12 @@ class OperatedReplicas(OperatedNodes):
     def load(self) -> str:
         """Return the saved history as JSON, or an empty string."""
         with closing(self._ledger), self._ledger.transaction("read", HISTORY_NAME, read_only=True) as connection:
-            if not fetch(connection, "SELECT to_regclass('tiering.note')")[0][0]:
-                return ""
-            rows = fetch(connection, "SELECT content FROM tiering.note WHERE name = %s", (HISTORY_NAME,))
-        return str(rows[0][0]) if rows else ""
+            return read_note(connection, HISTORY_NAME)
 
     def save(self, history: ScalingHistory) -> None:
         """Save the history."""
         with closing(self._ledger), self._ledger.transaction("save", HISTORY_NAME) as connection:
-            execute(connection, _CREATE)
-            execute(connection, _SAVE, (HISTORY_NAME, history.to_json()))
+            put_note(connection, HISTORY_NAME, history.to_json())
 
 
 def cpu_use(earlier: CpuReading, later: CpuReading, cpus: int) -> Iterator[CpuUse]:

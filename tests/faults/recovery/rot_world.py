@@ -41,7 +41,6 @@ from tiering.backup.postgres.wal.archive import LogArchive, newest_backup
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
-from tiering.backup.stores import lake as lake_walk
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
@@ -52,6 +51,7 @@ from tiering.model import Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, lsn_number
 from tiering.model.hash_slots import Slots
 from tiering.recovery import baseline, evidence
+from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.objects.s3 import S3Objects
 
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
@@ -318,7 +318,7 @@ def _fill_lake(world: BackedUpServers, lake: InstalledTable) -> None:
     stores = lake.stores
     buckets = {"lake": stores.objects, "files": stores.files}
     names = {"lake": stores.objects.bucket, "files": stores.files.bucket}
-    pointed = partial(lake_walk.read_table_pointers, stores.warm)
+    pointed = partial(read_table_pointers, stores.warm)
     found = backup_lake.take_inventory(world.catalogue(), buckets, pointed, datetime.now(UTC), names=names)
     world.backups.append(found)
 

@@ -25,7 +25,7 @@ from tiering.model import Span, State, Tier, Transition
 from tiering.model.document_time import time_field
 from tiering.policy.spans import parse_span
 from tiering.settings import Settings
-from tiering.stores.warm.rehydrate import list_copies
+from tiering.stores.ledger.read_copies import list_copies
 
 pytestmark = pytest.mark.slow
 

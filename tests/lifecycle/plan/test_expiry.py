@@ -6,13 +6,13 @@ import pytest
 
 from tiering.lifecycle.plan.expiry import (
     ExpiryRun,
-    RecordedRetention,
     arrived_overdue,
     expired_share,
     find_excess_expiries,
     update_retention,
 )
 from tiering.model import Policy, Unit
+from tiering.model.recorded_retention import RecordedRetention
 from tiering.policy.spans import parse_span
 
 NOW = datetime(2026, 6, 15, tzinfo=UTC)

@@ -22,19 +22,18 @@ from tiering.lifecycle.plan.marks import (
     HOT_POSTGRES,
     MARKS_COLLECTION,
     WARM_MONGO,
-    Mark,
-    MarkState,
     compare_marks,
     divergences_affecting,
     require_lake_known,
     require_unaffected,
 )
 from tiering.lifecycle.plan.placement import hot_until
-from tiering.lifecycle.stores.mark_ledger import STATE_QUERY
 from tiering.model import Dataset, Form
 from tiering.model.definition import Definition
+from tiering.model.marks import Mark, MarkState
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.definitions import UNITS_AWAY
+from tiering.stores.ledger.reader_sql import MARK_STATE
 from tiering.stores.ledger.time_formats import CONFLICT
 
 if TYPE_CHECKING:
@@ -43,7 +42,6 @@ else:
     definition_check = extras.COLD.module("tiering.lifecycle.definitions.check")
 
 
-_LEDGER = f"SELECT ({STATE_QUERY})::text, ARRAY(SELECT token FROM tiering.mark WHERE number = ANY($1::bigint[]))"
 _TIME_FORMAT = CONFLICT.format("$1", "$2", "$3")
 _SUBJECT = "high-water marks"
 
@@ -154,7 +152,7 @@ class ReconciliationCheck:
         return [mark for record in records if (mark := Mark.from_json(record))]
 
     async def _read_ledger(self, numbers: list[int], seconds: float) -> tuple[MarkState, list[str]]:
-        rows = await self._fetch(self._ledger, _LEDGER, seconds, numbers)
+        rows = await self._fetch(self._ledger, MARK_STATE, seconds, numbers)
         return (MarkState.from_json(json.loads(rows[0][0])), rows[0][1]) if rows else (MarkState(), [])
 
     @staticmethod

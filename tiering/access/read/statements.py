@@ -9,11 +9,12 @@ from decimal import Decimal
 from typing import Any
 
 from tiering.access.column_types import ColumnType
-from tiering.access.directory import GIVEN_BACK, SIGNATURE, TableShape, hot_table
+from tiering.access.directory import SIGNATURE, TableShape, hot_table
 from tiering.access.read.ranges import RangeQuery
 from tiering.access.stores.postgres import quote_name
 from tiering.model import Dataset
 from tiering.model.table_time import between_parameters
+from tiering.stores.ledger.reader_sql import GIVEN_BACK, HAS_UNIT
 
 
 def bindable_values(column: ColumnType, accepted: Sequence[Any]) -> list[Any]:
@@ -104,8 +105,7 @@ class SelectBuilder(StatementParameters):
 
     def has_unit(self, condition: str) -> str:
         """Return the check that the ledger lists a unit in the range that meets a condition."""
-        return f"""EXISTS (SELECT FROM tiering.unit WHERE dataset = {self.add(self._dataset.name, "text")}
-                           AND tier <> 'expired' AND begin_at < $2 AND end_at > $1 AND ({condition}))"""
+        return HAS_UNIT.format(dataset=self.add(self._dataset.name, "text"), condition=condition)
 
     def has_unexpected_unit(self, since: datetime | None) -> str:
         """Return the check that a unit in the range is cold, or starts before `since`."""

@@ -10,25 +10,17 @@ from typing import Any
 
 from tiering.access.plan.replay import ErasedPeople, PastErasure, PastRemoval
 from tiering.access.stores.postgres import AsyncPostgres
-
-_ERASURE_AGE = "extract(epoch FROM now() - coalesce(closed_at, opened_at))::float8"
-_ERASURES = f"SELECT {_ERASURE_AGE}, salt, subject_hash FROM tiering.erasure WHERE {_ERASURE_AGE} <= $1"
-_REMOVALS = """
-    SELECT age, m.begin_at, m.end_at, coalesce((
-        SELECT min(substring(location FROM '[[:alnum:]_.]+_deleted')) FROM tiering.trash t
-        WHERE t.move_id = m.move_id AND reclaimed_at IS NULL AND m.transition = 'delete'), '')
-    FROM tiering.move m, LATERAL (SELECT extract(epoch FROM now() - m.changed_at)::float8) a (age)
-    WHERE m.dataset = $2 AND transition IN ('hot-to-warm', 'merge', 'delete') AND state <> 'PLANNED' AND age <= $1"""
+from tiering.stores.ledger.reader_sql import RECENT_ERASURES, RECENT_REMOVALS
 
 
 async def erased_since(ledger: AsyncPostgres, since: float, seconds: float) -> ErasedPeople:
     """Return the people who were erased after a time. Raises like `AsyncPostgres.fetch`."""
-    return ErasedPeople([PastErasure(*row) for row in await _fetch_since(ledger, _ERASURES, since, seconds)])
+    return ErasedPeople([PastErasure(*row) for row in await _fetch_since(ledger, RECENT_ERASURES, since, seconds)])
 
 
 async def removals_since(ledger: AsyncPostgres, dataset: str, since: float, seconds: float) -> list[PastRemoval]:
     """List a dataset's moves and deletes after a time. Raises like `AsyncPostgres.fetch`."""
-    return [PastRemoval(*row) for row in await _fetch_since(ledger, _REMOVALS, since, seconds, dataset)]
+    return [PastRemoval(*row) for row in await _fetch_since(ledger, RECENT_REMOVALS, since, seconds, dataset)]
 
 
 async def _fetch_since(

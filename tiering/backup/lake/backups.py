@@ -19,7 +19,6 @@ from tiering.backup.lake.inventory import read_inventory
 from tiering.backup.lake.restore import restore_in_place
 from tiering.backup.lake.take import take_inventory
 from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
-from tiering.backup.stores.lake import read_table_pointers
 from tiering.backup.vault.opening import open_bucket
 from tiering.embedded.scratch.servers import scratch_objects
 from tiering.errors import BadArgument, HeldError, NotFound, PermanentError
@@ -28,6 +27,7 @@ from tiering.model.recovery import Defect
 from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
 from tiering.settings import Settings, load_settings
+from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.objects.s3 import S3Objects
 

@@ -21,7 +21,7 @@ from typing import IO
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.chunks import ChunkReader
 from tiering.backup.lake.inventory import LAKE, InventoryVersion, read_inventory, stream_version
-from tiering.backup.stores.lake import ObjectReference, ledger_references, read_table_pointers, table_references
+from tiering.backup.stores.lake import ObjectReference, ledger_references, table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.transfer import Transfer
 from tiering.errors import (
@@ -34,6 +34,7 @@ from tiering.errors import (
 )
 from tiering.model.backup import StoredObject, StoreName
 from tiering.model.text import plural
+from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.objects.s3 import S3Objects, has_lock
 from tiering.stores.postgres.connection import Postgres
 

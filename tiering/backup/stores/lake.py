@@ -15,17 +15,11 @@ from pyiceberg.manifest import ManifestFile
 from pyiceberg.serializers import FromInputFile
 
 from tiering.errors import CorruptCopy, TieringError
-from tiering.stores.postgres.connection import Postgres, fetch
+from tiering.stores.ledger.lake_catalog import list_referenced_files
+from tiering.stores.postgres.connection import Postgres
 
 Read = Callable[[str], bytes]
 """Returns the contents of the object at a location, or raises NotFound or CorruptCopy."""
-
-_POINTERS = "SELECT table_name, metadata_location FROM tiering.iceberg_tables ORDER BY table_name"
-_LEDGER = """
-    SELECT location, size_bytes, sha256, true FROM tiering.unit WHERE tier = 'cold'
-    UNION ALL SELECT location, size_bytes, sha256, true FROM tiering.joined
-    UNION ALL SELECT location, size_bytes, NULL, false FROM tiering.trash WHERE store = 'lake' AND reclaimed_at IS NULL
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,18 +39,10 @@ class ObjectReference:
     is_needed: bool = True
 
 
-def read_table_pointers(database: Postgres) -> dict[str, str]:
-    """Return the metadata location of every lake table, by dataset."""
-    with database.transaction("read", "lake catalog", read_only=True) as connection:
-        if fetch(connection, "SELECT to_regclass('tiering.iceberg_tables')") == [(None,)]:
-            return {}
-        return {str(name): str(location) for name, location in fetch(connection, _POINTERS)}
-
-
 def ledger_references(database: Postgres) -> list[ObjectReference]:
     """List the lake objects that the ledger references."""
     with database.transaction("read", "ledger", read_only=True) as connection:
-        rows = fetch(connection, _LEDGER)
+        rows = list_referenced_files(connection)
     lake = [row for row in rows if str(row[0]).startswith("s3://")]
     return [ObjectReference(str(name), int(size), sha256 or "", needed) for name, size, sha256, needed in lake]
 

@@ -20,17 +20,17 @@ from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
 from tiering.stores.bson.batches import hash_batches
-from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.superseded import list_superseded
-from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-from tiering.stores.warm.rehydrate import (
+from tiering.stores.ledger.read_copies import (
     list_copies,
     lock_copies,
     lock_copy,
     pop_copy_record,
     require_unit_unchanged,
 )
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.superseded import list_superseded
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 PREFIX = "rehydrated_"
 STAGE_PREFIX = "stage_rehydrated_"

@@ -17,13 +17,14 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.plan.audit import ANCHOR_PREFIX, AnchorAcceptance, ChainAnchor, parse_anchor_key
-from tiering.lifecycle.plan.marks import Mark
-from tiering.lifecycle.stores import mark_ledger
+from tiering.model.marks import Mark
+from tiering.stores.ledger import marks as mark_ledger
+from tiering.stores.ledger.audit import list_abandoned_anchors
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import Postgres, fetch
+from tiering.stores.postgres.connection import Postgres
 
 SETTLE_ACTION = "settle"
 """The action of the audit row that ends a reconciliation."""
@@ -92,12 +93,7 @@ def accept_abandoned(
 def read_acceptances(database: Postgres) -> list[AnchorAcceptance]:
     """Read the audit rows that accepted abandoned anchors."""
     with database.transaction("read", "the audit trail's reconciliations", read_only=True) as connection:
-        rows = fetch(
-            connection,
-            """SELECT audit_id, actor, at, details->'abandoned_anchors' FROM tiering.audit
-               WHERE action = %s AND jsonb_typeof(details->'abandoned_anchors') = 'array' ORDER BY audit_id""",
-            (SETTLE_ACTION,),
-        )
+        rows = list_abandoned_anchors(connection, SETTLE_ACTION)
     return [
         AnchorAcceptance(row, actor, at, anchors) for row, actor, at, keys in rows if (anchors := _parse_anchors(keys))
     ]

@@ -19,12 +19,12 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.integrity import anchors
 from tiering.lifecycle.plan import marks
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO, DivergenceKind, Mark
-from tiering.lifecycle.plan.marks import Divergence as Divergence
-from tiering.lifecycle.stores import mark_ledger
+from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO
 from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, open_mark_holders
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
+from tiering.model.marks import SEQUENCES, Divergence, DivergenceKind, Mark
+from tiering.stores.ledger import marks as mark_ledger
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -342,5 +342,5 @@ class _MarkCheck:
                 holder = self.holders[name]
                 unknown_marks.append(holder.read_full_mark(mark) if isinstance(holder, LakeHolder) else mark)
         if unknown_marks:
-            ids = {name: max(mark.ids.get(name, 0) for mark in unknown_marks) + IDS_SKIPPED for name in marks.SEQUENCES}
+            ids = {name: max(mark.ids.get(name, 0) for mark in unknown_marks) + IDS_SKIPPED for name in SEQUENCES}
             mark_ledger.skip_numbers(self.stores.warm, max(unknown_marks).number, ids)

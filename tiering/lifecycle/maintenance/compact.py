@@ -42,8 +42,8 @@ from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.lake.commit import change_files, lock_publisher
-from tiering.stores.lake.compact import CompactedFile, list_compacted, put_compacted
 from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.compacted import CompactedFile, list_compacted, put_compacted
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.ledger.units import append_audit

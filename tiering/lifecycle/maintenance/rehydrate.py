@@ -22,17 +22,11 @@ from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.policy.spans import add_span
+from tiering.stores.ledger.read_copies import CopyRecord, extend_copy, list_copies, lock_copy, put_copy
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-from tiering.stores.warm.rehydrate import (
-    CopyRecord,
-    extend_copy,
-    list_copies,
-    lock_copy,
-    put_copy,
-)
 
 log = logging.getLogger(__name__)
 

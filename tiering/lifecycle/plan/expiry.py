@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering.model import Policy, Span, Unit
+from tiering.model.recorded_retention import RecordedRetention
 from tiering.policy.spans import is_never_longer, subtract_span
 
 SHARE_MAX = 0.1
@@ -18,20 +19,6 @@ SHARE_MAX = 0.1
 
 USUAL_PAUSE = timedelta(days=1)
 """The shortest time between two runs that is assumed, which is the shipped schedule's."""
-
-
-@dataclass(frozen=True, slots=True)
-class RecordedRetention:
-    """The retention that a dataset's expiries are compared with.
-
-    Attributes:
-        usual: None means forever.
-        shorter, shortened_at: a shorter one that has expired units since then, and is not yet the usual one.
-    """
-
-    usual: Span | None
-    shorter: Span | None = None
-    shortened_at: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)

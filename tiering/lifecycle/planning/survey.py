@@ -39,13 +39,13 @@ from tiering.policy.spans import due_time, overlaps_any
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.placement import list_pins
+from tiering.stores.ledger.read_copies import read_copy_expiries
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
 from tiering.stores.ledger.survey import (
     estimate_row_counts,
     lease_owners,
     list_unit_records,
     newest_row_time,
-    read_copy_expiries,
     tables_with_rows,
 )
 from tiering.stores.opening import Stores

@@ -25,6 +25,7 @@ from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_histogram
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger import searches
+from tiering.stores.ledger.audit import audit_position
 from tiering.stores.ledger.searches import SearchRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, time_survey
@@ -120,7 +121,7 @@ def search_if_due(stores: Stores, estimate: TableEstimate, grid: UnitGrid, now: 
     if estimate.record and not is_due:
         return
     with stores.warm.transaction("search", dataset.name, read_only=True) as ledger:
-        audit_id = searches.latest_audit_id(ledger)
+        audit_id = audit_position(ledger)
     # Without a search, this record only starts the wait for the first one.
     record = SearchRecord(
         signature=_signature(dataset, estimate.table),

@@ -15,7 +15,6 @@ from tiering.context import select_families
 from tiering.lifecycle.plan.expiry import (
     SHARE_MAX,
     ExpiryRun,
-    RecordedRetention,
     arrived_overdue,
     expired_share,
     find_excess_expiries,
@@ -23,11 +22,11 @@ from tiering.lifecycle.plan.expiry import (
 )
 from tiering.lifecycle.plan.past_retention import count_overdue_arrivals
 from tiering.lifecycle.planning.survey import list_relatives, require_dataset, survey_dataset
-from tiering.lifecycle.stores import retentions
 from tiering.model import Dataset, Move, Plan, Tier, Transition
+from tiering.model.recorded_retention import RecordedRetention
 from tiering.model.text import plural
 from tiering.policy.spans import subtract_span
-from tiering.stores.ledger import expiries
+from tiering.stores.ledger import expiries, retentions
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
 from tiering.stores.ledger.trash import server_time

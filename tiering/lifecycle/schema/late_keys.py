@@ -14,6 +14,7 @@ from tiering.lifecycle.schema.live_policies import ViewFunctions, column_definit
 from tiering.model import Column, Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
+from tiering.stores.ledger.reader_sql import COLD_UNIT_BOUNDS, UNIT_AGGREGATE
 from tiering.stores.postgres import partitions, slices
 from tiering.stores.postgres.connection import column_list, identifier
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
@@ -47,7 +48,7 @@ def warm_row_condition(
     time = sql.Identifier(helpers.dataset.time_column)
     ends = [sql.SQL("(SELECT max({}) FROM {})").format(time, identifier(table)) for table in waiting_tables(helpers)]
     if has_ledger:
-        newest = sql.SQL("(SELECT {} FROM tiering.unit WHERE dataset = {})")
+        newest = sql.SQL(UNIT_AGGREGATE)
         ends.append(newest.format(_as_time(dataset, columns, "max(end_at)"), sql.Literal(dataset.name)))
     keys = sql.SQL("SELECT {} FROM {} WHERE {} <= greatest({})").format(
         column_list(dataset.key), _late_relation(helpers, security), time, sql.SQL(", ").join(ends)
@@ -66,10 +67,7 @@ def replaced_cold_keys(
     relations = [_late_relation(helpers, security), *map(identifier, waiting_tables(helpers))]
     selects = (sql.SQL("SELECT {} FROM {}").format(column_list(dataset.key), relation) for relation in relations)
     # The cold ranges take a pass over all units, so they are computed only if a row is between the first and the last.
-    units = sql.SQL(
-        """SELECT begin_at AS begins, end_at AS ends FROM tiering.unit
-           WHERE dataset = {} AND tier = 'cold' ORDER BY begin_at"""
-    )
+    units = sql.SQL(COLD_UNIT_BOUNDS)
     keys = sql.SQL(
         """WITH cold AS MATERIALIZED (SELECT {0} AS begins, {1} AS ends FROM tiering.cold_ranges({2}))
            SELECT * FROM ({3}) late

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import tiering.sql
 from tiering import errors
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, MARKS_COLLECTION, WARM_MONGO, Mark
+from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, MARKS_COLLECTION, WARM_MONGO
+from tiering.model.marks import Mark
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores

@@ -13,8 +13,9 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.ledger.trash import lock_items
+from tiering.stores.ledger.units import lock_holds
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 OBJECTS_AT_ONCE = 200
 """Objects deleted per hold check. This bounds how long placing a hold can wait."""
@@ -64,7 +65,7 @@ class SweepRun:
         therefore either seen, or placed after the destruction.
         """
         with self.stores.warm.transaction("sweep", items[0].location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
+            lock_holds(connection)
             held_units = {(hold.dataset, hold.begin) for hold in self.stores.ledger.holds()}
             unheld_items = [t for t in items if not held_units & {(t.dataset, None), (t.dataset, t.begin)}]
             yield connection, lock_items(connection, unheld_items)

@@ -17,7 +17,7 @@ from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Tier
-from tiering.stores.lake.compact import list_compacted
+from tiering.stores.ledger.compacted import list_compacted
 from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.objects.inventory import LANES, object_exists

@@ -20,6 +20,7 @@ from tiering.lifecycle.schema.columns import column_aligner, read_layout
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.lifecycle.tables.stored_unit import RowFilter, open_stored_unit
 from tiering.model import Column, Dataset, Tier
+from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.opening import Stores
@@ -27,7 +28,6 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute_format, fetch, identifier
 from tiering.stores.postgres.matching import read_row_filter
 from tiering.stores.postgres.times import as_timestamptz
-from tiering.stores.warm.rehydrate import list_copies
 
 _UNIT_TABLE = "pg_temp.tiering_unit_rows"
 

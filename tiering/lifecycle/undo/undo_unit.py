@@ -25,11 +25,12 @@ from tiering.lifecycle.plan.undo import UndoPlan, plan_rescue, plan_undo
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.undo_effects import UndoEffects
 from tiering.model import Dataset, StorageClass, Tier, Unit
+from tiering.model.trash_name import GIVE_BACK
 from tiering.policy.spans import add_span
 from tiering.stores.lake.commit import change_files
-from tiering.stores.lake.compact import list_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger.compacted import list_compacted
 from tiering.stores.ledger.move_details import SupersededCopy
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_from_json
 from tiering.stores.ledger.survey import list_unit_moves
@@ -269,9 +270,7 @@ class _UnitUndo:
         stores = self.context.stores
         unit = self.plan.present.unit
         with stores.warm.transaction("undo", unit.name) as connection:
-            append_audit(
-                connection, self.context.owner, trash.GIVE_BACK, unit.dataset, unit.begin, {"rows": late_count}
-            )
+            append_audit(connection, self.context.owner, GIVE_BACK, unit.dataset, unit.begin, {"rows": late_count})
         marks.advance_marks(stores, marks.stores_of(stores, self.context.dataset))
 
     def _verified_object(self, unit: Unit, moves: Sequence[MoveRecord]) -> UnitRecord:

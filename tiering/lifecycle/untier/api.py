@@ -45,9 +45,10 @@ from tiering.lifecycle.untier.effects import CopyToHot, Handover, UntierEffects,
 from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.model.kinds import select_by_kind
+from tiering.model.trash_name import GIVE_BACK
 from tiering.policy.obstacles import reject_blocking
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
-from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord, superseding_details
@@ -286,9 +287,7 @@ def _commit_recall(
                 lake_file.withdraw_object(context, connection, old_copy)
         # Running queries start again once the hot store has the rows, which another store has before our commit.
         with stores.warm.transaction("untier", unit.name) if needs else nullcontext(connection) as audit_connection:
-            append_audit(
-                audit_connection, actor, trash.GIVE_BACK, dataset.name, unit.begin, {"rows": old_copy.row_count}
-            )
+            append_audit(audit_connection, actor, GIVE_BACK, dataset.name, unit.begin, {"rows": old_copy.row_count})
         if needs:  # reveals a restore of the hot store that loses the copy
             if (mark := marks.advance_marks(stores, needs)) is None:
                 raise errors.CommitConflict("untier", unit.name, "the stores diverge", "Run `tiering reconcile`.")

@@ -22,8 +22,8 @@ from tiering.monitor.coverage import CoverageCollector
 from tiering.monitor.data_map import collect_maps
 from tiering.monitor.plan.data_map import DatasetMap
 from tiering.monitor.schedules import ScheduleFindings, inspect_schedules
-from tiering.monitor.stores.units import last_runs
 from tiering.settings import Settings
+from tiering.stores.ledger.statistics import last_runs
 from tiering.stores.ledger.validations import ResultRecord
 from tiering.stores.opening import Stores
 

@@ -14,7 +14,6 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.stores.ledger.definitions import has_been_installed
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.indexes import is_own
@@ -68,29 +67,6 @@ def own_names_pattern(datasets: Collection[str], foreign_names: Collection[str])
     live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|{'|'.join(LIVE_FUNCTIONS)})"
     ours = rf"({'|'.join(OWN_SCHEMAS)})\..*|hot\.{name}_sealed|warm\.{name}(_packed|_rls_[0-9a-f]{{8}})?|{live}"
     return f"^(?!({foreign})$)({ours})$"
-
-
-def known_datasets(connection: Connection) -> list[str]:
-    """List the datasets of the ledger, which the policy may no longer name."""
-    statement = "SELECT dataset FROM tiering.lake_column UNION SELECT dataset FROM tiering.move"
-    return [name for (name,) in fetch(connection, statement)]
-
-
-def has_recorded_table(connection: Connection, dataset: str) -> bool:
-    """Return whether a dataset has been installed as a table."""
-    has_columns = fetch(connection, "SELECT FROM tiering.lake_column WHERE dataset = %s LIMIT 1", (dataset,))
-    return bool(has_columns) and has_been_installed(connection, dataset)
-
-
-def has_uninstall_begun(connection: Connection) -> bool:
-    """Return whether the ledger's last change is the start of an uninstall."""
-    last_action = fetch_value(connection, "SELECT action FROM tiering.audit ORDER BY audit_id DESC LIMIT 1")
-    return bool(last_action == "uninstall")
-
-
-def has_backups(connection: Connection) -> bool:
-    """Return whether this installation has backed up PostgreSQL, so that the archiver's slot is its own."""
-    return bool(fetch(connection, "SELECT FROM tiering.backup WHERE store = 'postgresql' LIMIT 1"))
 
 
 def is_slot_active(connection: Connection, slot: str) -> bool | None:

@@ -14,21 +14,21 @@ from tiering.lifecycle.compliance import holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
+from tiering.model.marks import Divergence
 from tiering.model.originals import ORIGINALS
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.policy.kinds import row_datasets
 from tiering.recovery.reconcile import deletes, iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
 from tiering.recovery.reconcile.tables import TableReconcileRun
-from tiering.recovery.stores import ledger
+from tiering.stores.ledger.installation import is_ledger_installed
 from tiering.stores.ledger.objects import relocate_lake
+from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
 from tiering.tradingagents.stubs.check import reconcile_stubs
 
 log = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ def _require_owner(stores: Stores, *, dry_run: bool) -> None:
 
 def _is_installed(stores: Stores) -> bool:
     with stores.warm.transaction("find", "the ledger", read_only=True) as connection:
-        return partitions.relation_exists(connection, "tiering.unit")
+        return is_ledger_installed(connection)
 
 
 def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:
@@ -166,7 +166,7 @@ def _run_class_of(dataset: Dataset) -> type[TableReconcileRun | DocumentReconcil
 def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
     """Point the ledger at this region's lake bucket, if its name is not that of the bucket in the ledger."""
     with stores.warm.transaction("relocate", "the lake") as connection:
-        old_buckets = ledger.lake_buckets(connection) - {stores.lake_bucket}
+        old_buckets = lake_buckets(connection) - {stores.lake_bucket}
         for bucket in () if dry_run else old_buckets:
             relocate_lake(connection, bucket, stores.lake_bucket)
     return _as_repairs(

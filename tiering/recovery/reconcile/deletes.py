@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.deletion.repeat import repeat_delete
 from tiering.model import Form, Transition
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.recovery.stores import ledger
+from tiering.stores.ledger.reconciliation import unreported_audit_rows
 from tiering.stores.ledger.records import MoveRecord
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ def repeat_revived_deletes(run: ReconcileRun) -> None:
     if run.dry_run or run.dataset.form is not Form.TABLE:
         return
     with run.stores.warm.transaction("list undos of", run.dataset.name, read_only=True) as connection:
-        undos = ledger.unreported_audit_rows(connection, run.dataset.name, "undo")
+        undos = unreported_audit_rows(connection, run.dataset.name, "undo")
     for undo in undos:
         if not undo.get("revived_deletes"):
             continue

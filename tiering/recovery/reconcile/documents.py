@@ -35,12 +35,12 @@ from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.bson.columns import document_columns
+from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
 from tiering.stores.ledger.trash import forget_trash
 from tiering.stores.mongo.move_journal import forget_entries
 from tiering.stores.opening import Stores
-from tiering.stores.warm.rehydrate import list_copies
 
 
 @dataclass(frozen=True, slots=True)

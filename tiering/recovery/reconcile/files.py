@@ -24,8 +24,8 @@ from tiering.recovery.plan.reconcile import LakeObject, key_matches_hash
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.arrow.times import row_times
 from tiering.stores.arrow.types import columns_in_file
-from tiering.stores.lake.compact import CompactedFile
 from tiering.stores.ledger.columns import replace_columns, table_identity
+from tiering.stores.ledger.compacted import CompactedFile
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.parquet.description import read_footer

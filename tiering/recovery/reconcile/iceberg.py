@@ -15,10 +15,10 @@ from tiering.model import Tier
 from tiering.model.text import plural
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.recovery.stores import ledger
 from tiering.stores.lake.commit import lock_publisher
-from tiering.stores.lake.compact import forget_compacted, list_compacted
 from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.compacted import forget_compacted, list_compacted
+from tiering.stores.ledger.lake_catalog import forget_lake_table
 
 
 def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
@@ -48,7 +48,7 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
         return
     if published is None:
         with run.transaction() as connection:
-            ledger.forget_lake_table(connection, name)
+            forget_lake_table(connection, name)
     ensure_table(stores, run.dataset, run.stored_columns(), [record.unit for record in run.units.values()])
     with run.transaction() as connection:
         lock_publisher(connection, name)

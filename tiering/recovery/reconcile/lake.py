@@ -25,9 +25,9 @@ from tiering.recovery.plan.reconcile import (
 from tiering.recovery.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.recovery.reconcile import files
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.recovery.stores import ledger
-from tiering.stores.lake.compact import CompactedFile, list_compacted
+from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
+from tiering.stores.ledger.reconciliation import committed_targets, erased_objects
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ports import ObjectStat
 
@@ -49,8 +49,8 @@ class DatasetObjects:
         stores = run.stores
         name = run.dataset.name
         with stores.warm.transaction("list objects of", name, read_only=True) as connection:
-            self._targets = ledger.committed_targets(connection, name)
-            self._erased = ledger.erased_objects(connection, name)
+            self._targets = committed_targets(connection, name)
+            self._erased = erased_objects(connection, name)
             self._live = {live.location: live for live in list_live_objects(connection, name)}
         self.listed = {stores.location(stat.key): stat for stat in stores.objects.list(f"lake/{name}/")}
         self.assumed: set[str] = set()

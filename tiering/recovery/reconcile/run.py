@@ -12,15 +12,14 @@ from typing import IO, ClassVar
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.plan.marks import DivergenceKind
 from tiering.model import Column, Dataset, State, Tier, Transition, Unit
+from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Loss, Repair
 from tiering.model.text import plural
 from tiering.recovery.plan.reconcile import LakeObject, is_past_retention
-from tiering.recovery.stores import ledger
 from tiering.stores.ledger import trash
+from tiering.stores.ledger.reconciliation import ever_trashed, first_sources, undone_sources, unreported_audit_rows
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move, forget_unit, new_move_id
 from tiering.stores.ledger.units import append_audit
@@ -68,10 +67,10 @@ class ReconcileRun(ABC):
         self.moving = {move.unit.begin: move.target for move in self.stores.ledger.moves(name, OPEN_STATES)}
         self.units = {record.unit.begin: record for record in self.stores.ledger.units(name)}
         with self.stores.warm.transaction("list trash of", name, read_only=True) as connection:
-            self.trashed = ledger.ever_trashed(connection, name)
-            self.losses += [Loss(name, **loss) for loss in ledger.unreported_audit_rows(connection, name, LOSS_ACTION)]
+            self.trashed = ever_trashed(connection, name)
+            self.losses += [Loss(name, **loss) for loss in unreported_audit_rows(connection, name, LOSS_ACTION)]
             self.given_back = sum(
-                row["row_count"] for row in ledger.unreported_audit_rows(connection, name, RETURNED_ROWS_ACTION)
+                row["row_count"] for row in unreported_audit_rows(connection, name, RETURNED_ROWS_ACTION)
             )
 
     @abstractmethod
@@ -124,7 +123,7 @@ class ReconcileRun(ABC):
     def first_sources(self) -> set[str]:
         """The trash of the hot-to-warm moves, which has the earliest version of each row."""
         with self.transaction() as connection:
-            return ledger.first_sources(connection, self.dataset.name)
+            return first_sources(connection, self.dataset.name)
 
     @cached_property
     def untier_moves(self) -> dict[datetime, MoveRecord]:
@@ -138,7 +137,7 @@ class ReconcileRun(ABC):
     def undone_sources(self, origin: str) -> set[str]:
         """Return the trash that an undo has copied to the hot tier, if that store has gone back and may lack it."""
         with self.transaction() as connection:
-            return ledger.undone_sources(connection, self.dataset.name) if self.is_behind(origin) else set()
+            return undone_sources(connection, self.dataset.name) if self.is_behind(origin) else set()
 
     def report_repair(self, unit: Unit | None, text: str) -> bool:
         """Report a repair, and return whether to carry it out."""
@@ -219,7 +218,7 @@ class ReconcileRun(ABC):
         if not self.found:
             return
         with self.transaction() as connection:
-            trashed = ledger.ever_trashed(connection, self.dataset.name)
+            trashed = ever_trashed(connection, self.dataset.name)
             copies = [
                 (at, is_gone) for (kind, at), is_gone in trashed.items() if (kind, at) in self.trashed and kind == store
             ]

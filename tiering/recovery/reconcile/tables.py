@@ -31,9 +31,10 @@ from tiering.recovery.plan.reconcile import LakeObject, find_renumbered_column, 
 from tiering.recovery.reconcile import files, missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import LOCK_WAIT_MS, RETURNED_ROWS_ACTION, ReconcileRun
-from tiering.recovery.stores import ledger
+from tiering.recovery.stores.postgres import count_rows, trash_tables
 from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import column_history, known_columns, put_columns
+from tiering.stores.ledger.reconciliation import read_install_time
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move
 from tiering.stores.ledger.units import append_audit
@@ -100,7 +101,7 @@ class TableReconcileRun(ReconcileRun):
         missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
         for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)) if self.found else ():
             with database.transaction("list", "trashed tables", read_only=True) as connection:
-                self.correct_trash(store, ledger.trash_tables(connection).__contains__)
+                self.correct_trash(store, trash_tables(connection).__contains__)
         if unsettled and not self.dry_run:
             install_dataset(self.stores, self.dataset)  # an object may have brought a column
         if not self.dry_run and not is_dropped(self.stores, self.dataset):
@@ -216,7 +217,7 @@ def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: d
     """Return whether the database has no earlier state of an object's rows, which taking it back would override."""
     latest = objects.of_unit(begin)[0]
     with run.transaction() as connection:
-        installed_at = ledger.installed_at(connection)
+        installed_at = read_install_time(connection)
     if installed_at is None or installed_at > objects.listed[latest.location].modified_at + CLOCK_SKEW:
         return True  # a new database, not a restored one
     parents = partitions.hot_parent(run.dataset), partitions.sealed_parent(run.dataset.name)
@@ -229,9 +230,9 @@ def _count_rows(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
         where = partitions.unit_condition(unit, run.dataset) if unit else None
         if run.dataset.parent and table == run.dataset.table:
             if is_dropped(run.stores, run.dataset):
-                return ledger.count_rows(connection, partitions.late_partition(connection, run.dataset), where)
+                return count_rows(connection, partitions.late_partition(connection, run.dataset), where)
             return count_child_rows(connection, run.dataset, where)
-        return ledger.count_rows(connection, table, where) if partitions.relation_exists(connection, table) else 0
+        return count_rows(connection, table, where) if partitions.relation_exists(connection, table) else 0
 
 
 def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
@@ -260,7 +261,7 @@ def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
     """List the hot trash whose rows may be nowhere else, the latest first: that of unknown moves and of undone ones."""
     undone = run.undone_sources(HOT_POSTGRES)
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
-        names = [name for name in ledger.trash_tables(connection) if ("hot", name) not in run.trashed or name in undone]
+        names = [name for name in trash_tables(connection) if ("hot", name) not in run.trashed or name in undone]
     parsed = ((parse_hot_trash(run.dataset, name), name) for name in names)
     return sorted(((*origin, name) for origin, name in parsed if origin), reverse=True)
 
@@ -268,7 +269,7 @@ def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
 def _keep_delete_trash(run: ReconcileRun) -> None:
     """Hand the trash of unknown deletes to the sweep. Its rows stay deleted."""
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
-        names = sorted(name for name in ledger.trash_tables(connection) if ("hot", name) not in run.trashed)
+        names = sorted(name for name in trash_tables(connection) if ("hot", name) not in run.trashed)
     for name in names:
         if (origin := parse_hot_trash(run.dataset, name, "deleted")) and run.report_repair(
             origin[1], f"kept {name} for two weeks"

@@ -11,7 +11,7 @@ from tiering.model.hash_slots import SLOTS
 from tiering.model.text import plural
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
+from tiering.stores.postgres.connection import Postgres, execute, fetch_one
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 from tiering.stores.servers.heartbeat import TAGS
 
@@ -29,12 +29,6 @@ def write_to_postgres(database: Postgres) -> int:
         execute(connection, "CREATE TEMPORARY TABLE drill_probe (n int) ON COMMIT DROP")
         number = fetch_one(connection, "SELECT pg_current_xact_id()::text::bigint")
     return int(number[0]) if number else 0
-
-
-def units_by_tier(database: Postgres) -> dict[str, int]:
-    """Count the ledger's units in each tier."""
-    with database.transaction("query", "the ledger", read_only=True) as connection:
-        return dict(fetch(connection, "SELECT tier, count(*) FROM tiering.unit GROUP BY tier ORDER BY tier"))
 
 
 def write_to_mongo(database: MongoDatabase) -> str:

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.lake.compact import forget_compacted, list_compacted
 from tiering.stores.lake.file import LakeFile
-from tiering.stores.postgres.connection import fetch, take_advisory_lock
+from tiering.stores.ledger.compacted import forget_compacted, list_compacted
+from tiering.stores.ledger.lake_catalog import list_unit_files
+from tiering.stores.postgres.connection import take_advisory_lock
 
 if TYPE_CHECKING:
     from tiering.stores.lake.tables import IcebergLake
@@ -40,19 +41,9 @@ def change_files(
     removed = set(remove)
     dissolved = [file for file in list_compacted(connection, dataset) if removed & set(file.parts)]
     parts = {part for file in dissolved for part in file.parts}
-    republished = _unit_files(connection, dataset, parts - removed)
+    republished = [LakeFile(*row) for row in list_unit_files(connection, dataset, parts - removed)]
     unpublished = [*(removed - parts), *(file.location for file in dissolved)]
     staged = lake.stage(dataset, add=[*add, *republished], remove=unpublished)
     lake.apply(connection, staged)
     for file in dissolved:
         forget_compacted(connection, file)
-
-
-def _unit_files(connection: Connection, dataset: str, locations: Collection[str]) -> list[LakeFile]:
-    rows = fetch(
-        connection,
-        """SELECT location, size_bytes, row_count FROM tiering.unit
-           WHERE dataset = %s AND tier = 'cold' AND location = ANY(%s) ORDER BY begin_at""",
-        (dataset, list(locations)),
-    )
-    return [LakeFile(*row) for row in rows]

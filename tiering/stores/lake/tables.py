@@ -63,6 +63,7 @@ from tiering.stores.lake.schema import (
     partition_spec,
     table_properties,
 )
+from tiering.stores.ledger.lake_catalog import swap_table_pointer
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, map_errors, translate_error
 
@@ -72,12 +73,6 @@ _EVOLVE_ATTEMPTS = 3
 
 # pyiceberg would warn on the terminal about every column of long strings, since these have no bounds.
 logging.getLogger("pyiceberg.io.pyarrow").addFilter(lambda record: "statistics missing" not in str(record.msg))
-
-_SWAP_POINTER = """
-    UPDATE tiering.iceberg_tables SET metadata_location = %(new)s, previous_metadata_location = %(old)s
-    WHERE catalog_name = %(catalog)s AND table_namespace = %(namespace)s AND table_name = %(dataset)s
-      AND metadata_location = %(old)s
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,11 +226,11 @@ class IcebergLake:
         Raises:
             CommitConflict: the pointer has moved since staging. The caller must roll back and stage again.
         """
-        arguments = {"catalog": CATALOG, "namespace": NAMESPACE, "dataset": staged.dataset}
-        arguments |= {"old": staged.old_location, "new": staged.new_location}
         with map_errors("commit to lake", staged.dataset):
-            row_count = execute(connection, _SWAP_POINTER, arguments)
-        if row_count != 1:
+            is_swapped = swap_table_pointer(
+                connection, CATALOG, NAMESPACE, staged.dataset, staged.old_location, staged.new_location
+            )
+        if not is_swapped:
             raise CommitConflict("commit to lake", staged.dataset, "the pointer moved since staging", "Stage it again.")
 
     def publish(self, staged: StagedCommit) -> None:

@@ -1,1 +1,1 @@
-"""The ledger's tables in PostgreSQL. Start with `units.py`."""
+"""All SQL on the ledger's tables in PostgreSQL, with one module for each subject. Start with `units.py`."""

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
+from typing import Any
 
-from tiering.stores.postgres.connection import Postgres, fetch_one
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model.trash_name import GIVE_BACK
+from tiering.stores.postgres.connection import Postgres, fetch, fetch_one, fetch_value
+
+AUDIT_POSITION = "SELECT coalesce(max(audit_id), 0) FROM tiering.audit"
 
 _BATCH_ROWS = 10_000
 
@@ -20,6 +27,11 @@ _LINKS = """
     FROM tiering.audit_chain c FULL JOIN tiering.audit a USING (audit_id)
     ORDER BY c.position NULLS LAST, a.audit_id
 """
+
+# Only the end of the audit trail, which has no index on these columns.
+_LAST_RELEASE = """
+SELECT max(at) FROM (SELECT at, action, dataset FROM tiering.audit ORDER BY audit_id DESC LIMIT 10000) recent
+WHERE action IN ('lift-hold', 'release', 'undo') AND dataset = ANY(%s)"""
 
 
 def read_chain_links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, bytes]]:
@@ -46,3 +58,31 @@ def read_chain_head(database: Postgres) -> tuple[int, str, datetime] | None:
                ORDER BY position DESC LIMIT 1""",
         )
     return None if row is None else (int(row[0]), str(row[1]), row[2])
+
+
+def audit_position(connection: Connection) -> int:
+    """Return the id of the latest audit row, or 0 if there is none."""
+    return int(fetch_value(connection, AUDIT_POSITION))
+
+
+def require_nothing_given_back(connection: Connection, dataset: str, position: int) -> None:
+    """Raise NotFound if an undo has given rows back since: a reader that reads the hot tier first may miss them."""
+    statement = "SELECT 1 FROM tiering.audit WHERE audit_id > %s AND action = %s AND dataset = %s LIMIT 1"
+    if fetch_one(connection, statement, (position, GIVE_BACK, dataset)):
+        raise errors.NotFound("query", dataset, "rows returned to the hot tier while being read")
+
+
+def last_released_at(connection: Connection, datasets: Sequence[str]) -> datetime | None:
+    """Return when an operator last made a unit of these datasets due: by ending a hold or quarantine, or by an undo."""
+    at: datetime | None = fetch_value(connection, _LAST_RELEASE, (list(datasets),))
+    return at
+
+
+def list_abandoned_anchors(connection: Connection, action: str) -> list[tuple[int, str, datetime, list[Any]]]:
+    """List (audit id, actor, time, anchor keys) for the rows of an action that name abandoned anchors."""
+    return fetch(
+        connection,
+        """SELECT audit_id, actor, at, details->'abandoned_anchors' FROM tiering.audit
+           WHERE action = %s AND jsonb_typeof(details->'abandoned_anchors') = 'array' ORDER BY audit_id""",
+        (action,),
+    )

@@ -61,11 +61,6 @@ def put_search(connection: Connection, dataset: str, record: SearchRecord) -> No
     execute(connection, statement, (_PLATFORM, dataset, _codec().dump_json(record).decode()))
 
 
-def latest_audit_id(connection: Connection) -> int:
-    """Return the position of the audit trail's end."""
-    return int(fetch_value(connection, "SELECT coalesce(max(audit_id), 0) FROM tiering.audit"))
-
-
 def list_taken_units(connection: Connection, dataset: str, audit_id: int) -> set[datetime]:
     """Return the start of each unit whose hot rows a move has taken since a position in the audit trail."""
     statement = "SELECT begin_at FROM tiering.audit WHERE audit_id > %s AND dataset = %s AND action = ANY(%s)"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
@@ -114,3 +114,8 @@ def add_shrunk_bytes(connection: Connection, dataset: str, size_bytes: int) -> N
     statement = """INSERT INTO tiering.returned_space AS r VALUES (%s, %s)
                    ON CONFLICT (dataset) DO UPDATE SET size_bytes = r.size_bytes + excluded.size_bytes"""
     execute(connection, statement, (dataset, size_bytes))
+
+
+def waits_for_budget(connection: Connection, datasets: Sequence[str]) -> bool:
+    """Return whether a move of one of these datasets waits for disk space or WAL."""
+    return bool(fetch(connection, "SELECT FROM tiering.budget_wait WHERE dataset = ANY(%s)", (list(datasets),)))

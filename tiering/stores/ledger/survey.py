@@ -139,11 +139,6 @@ def lease_owners(connection: Connection, dataset: str) -> dict[int, str]:
     return {move_id: owner or "another run" for move_id, owner in rows}
 
 
-def read_copy_expiries(connection: Connection, dataset: str) -> dict[datetime, datetime]:
-    """Return unit start → expiry of its read copy in the warm tier."""
-    return dict(fetch(connection, "SELECT begin_at, until_at FROM tiering.rehydrated WHERE dataset = %s", (dataset,)))
-
-
 def past_moves(connection: Connection, limit: int) -> list[PastMove]:
     """List the most recent finished moves of all datasets, newest first. Estimates are based on them."""
     rows = fetch(
@@ -169,3 +164,21 @@ def list_unit_moves(connection: Connection, dataset: str, begins: Sequence[datet
            WHERE dataset = %s AND begin_at = ANY(%s) ORDER BY move_id""",
         (dataset, list(begins)),
     )
+
+
+def list_stale_moves(
+    connection: Connection, dataset: str, before: datetime
+) -> list[tuple[int, str, datetime, str, datetime]]:
+    """List (move id, transition, begin, state, last change) for the moves in progress that last changed `before`."""
+    return fetch(
+        connection,
+        """SELECT move_id, transition, begin_at, state, changed_at FROM tiering.move
+           WHERE dataset = %s AND state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED') AND changed_at < %s""",
+        (dataset, before),
+    )
+
+
+def read_ledger_state(connection: Connection) -> object:
+    """Return a value that changes with every write to a move or the audit trail; None if there is no ledger."""
+    statement = "SELECT (SELECT sum(xmin::text::bigint) FROM tiering.move), (SELECT count(*) FROM tiering.audit)"
+    return fetch_value(connection, "SELECT to_regclass('tiering.move')") and fetch(connection, statement)

@@ -10,9 +10,7 @@ from datetime import datetime, timedelta
 
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
 from tiering.model import Transition, Unit
-from tiering.model.trash_name import GIVE_BACK as GIVE_BACK
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.ledger.units import TRASH_COLUMNS, append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
@@ -147,15 +145,3 @@ def close_moves(connection: Connection) -> None:
 def has_open_erasure(connection: Connection) -> bool:
     """Return whether an erasure was begun and has not ended."""
     return bool(fetch_value(connection, "SELECT EXISTS (SELECT FROM tiering.erasure WHERE state = 'OPEN')"))
-
-
-def audit_position(connection: Connection) -> int:
-    """Return the id of the latest audit row, for `require_nothing_given_back`."""
-    return int(fetch_value(connection, "SELECT coalesce(max(audit_id), 0) FROM tiering.audit"))
-
-
-def require_nothing_given_back(connection: Connection, dataset: str, position: int) -> None:
-    """Raise NotFound if an undo has given rows back since: a reader that reads the hot tier first may miss them."""
-    statement = "SELECT 1 FROM tiering.audit WHERE audit_id > %s AND action = %s AND dataset = %s LIMIT 1"
-    if fetch_one(connection, statement, (position, GIVE_BACK, dataset)):
-        raise errors.NotFound("query", dataset, "rows returned to the hot tier while being read")

@@ -470,12 +470,17 @@ def unit_from_row(dataset: str, row: Sequence[Any]) -> UnitRecord:
     return UnitRecord(unit, _TIERS[tier], location, is_compressed, rows, size, parsed, sha256, _CLASSES[kind], at)
 
 
+def lock_holds(connection: Connection) -> None:
+    """Keep holds from being placed or lifted until the transaction ends."""
+    execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
+
+
 def lock_hold_reason(connection: Connection, unit: Unit) -> str:
     """Return the reason for the hold on a unit, or "", and block changes to holds until the transaction ends.
 
     The SHARE lock ensures that a hold placed while an expiry commits either stops the expiry or follows it.
     """
-    execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
+    lock_holds(connection)
     row = fetch_one(
         connection,
         """SELECT reason FROM tiering.hold WHERE dataset = %s AND (begin_at IS NULL OR begin_at = %s)

@@ -12,6 +12,7 @@ import psycopg2
 from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import parse_dsn
 
+from tiering.stores.ledger import installation
 from tiering.stores.owner.plan import DatabaseIdentity, LedgerFacts, OwnerClaim
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_value
 from tiering.stores.postgres.restore_settings import RECOVERY_ID, SIDE_COPY, STACK_FOLDER, UNFINISHED_SCHEMA
@@ -19,18 +20,15 @@ from tiering.stores.postgres.restore_settings import RECOVERY_ID, SIDE_COPY, STA
 _LOOPBACK = ("", "localhost", "127.0.0.1", "::1")
 _PROBE_SECONDS = 2
 
-_TABLE = "(SELECT oid FROM pg_class WHERE relname = '{}' AND relnamespace = to_regnamespace('tiering'))"
-_MAY_READ = f"has_schema_privilege(to_regnamespace('tiering'), 'USAGE') AND has_table_privilege({_TABLE}, 'SELECT')"
 _FACTS = f"""
     SELECT datname, oid, extract(epoch FROM pg_postmaster_start_time())::text, pg_is_in_recovery(),
            CASE WHEN to_regnamespace('{UNFINISHED_SCHEMA}') IS NULL THEN current_setting('{SIDE_COPY}', true)
                 ELSE 'on' END, current_setting('{RECOVERY_ID}', true),
            current_setting('{STACK_FOLDER}', true), has_function_privilege('pg_control_system()', 'EXECUTE'),
-           {_MAY_READ.format("installation")}, current_setting('transaction_read_only') = 'off'
-               AND has_table_privilege({_TABLE.format("installation")}, 'UPDATE')
+           {installation.MAY_READ_CLAIM}, current_setting('transaction_read_only') = 'off'
+               AND {installation.MAY_UPDATE_CLAIM}
     FROM pg_database WHERE datname = current_database()"""
 _SYSTEM_ID = "SELECT system_identifier::text FROM pg_control_system()"
-_CLAIM = "SELECT claim::text FROM tiering.installation"
 
 
 def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
@@ -39,8 +37,8 @@ def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
         facts = _read_identity(connection)
         if facts.claim:
             return facts
-        is_used = any(_select_if_readable(connection, table, "true", "LIMIT 1") for table in ("unit", "mark"))
-        sources = [str(source) for (source,) in _select_if_readable(connection, "lake_column", "DISTINCT source")]
+        is_used = installation.has_units_or_marks(connection)
+        sources = installation.list_table_identities(connection)
     return replace(
         facts, is_used=is_used, was_copied=is_used and bool(sources) and not _is_recorded_source(hot, sources)
     )
@@ -49,15 +47,13 @@ def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
 def has_cold_units(warm: Postgres) -> bool:
     """Return whether the ledger has units in the lake."""
     with warm.transaction("identify", warm.name) as connection:
-        return bool(
-            _select_if_readable(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1")
-        )
+        return installation.has_lake_files(connection)
 
 
 def _read_identity(connection: Connection) -> LedgerFacts:
     [row] = fetch(connection, _FACTS)
     name, oid, started_at, is_standby, side_copy, recovery_id, folder, may_identify, may_read, may_write = row
-    parts = (_SYSTEM_ID if may_identify else "SELECT ''", _CLAIM if may_read else "SELECT ''")
+    parts = (_SYSTEM_ID if may_identify else "SELECT ''", installation.CLAIM_QUERY if may_read else "SELECT ''")
     [(system_id, claim_json)] = fetch(connection, "SELECT ({}), ({})".format(*parts))
     parameters = connection.info.dsn_parameters
     addresses = [
@@ -70,15 +66,6 @@ def _read_identity(connection: Connection) -> LedgerFacts:
     )
     claim = OwnerClaim.from_json(claim_json, "the row of tiering.installation") if claim_json else None
     return LedgerFacts(database, claim, bool(may_read and may_write), is_standby)
-
-
-def _select_if_readable(
-    connection: Connection, table: str, columns: str, clauses: str = ""
-) -> list[tuple[object, ...]]:
-    """Read a table of the ledger; no rows if it does not exist, or the role may not."""
-    if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
-        return []
-    return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")
 
 
 def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
@@ -138,9 +125,5 @@ def record_claim(warm: Postgres, claim: OwnerClaim, previous: OwnerClaim | None)
     with warm.transaction("record", "the installation's owner", lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # The synchronous standby may be the WAL archiver, which is waiting for this. The stores have the claim too.
         execute(connection, "SET LOCAL synchronous_commit = local")
-        statement = """INSERT INTO tiering.installation AS old (installation_id, claim) VALUES (%s, %s)
-                       ON CONFLICT (is_only_row) DO UPDATE
-                       SET installation_id = excluded.installation_id, claim = excluded.claim
-                       WHERE old.claim ->> 'token' IN (%s, excluded.claim ->> 'token')"""
         token = previous.token if previous else ""
-        return bool(execute(connection, statement, (claim.installation_id, claim.to_json(), token)))
+        return installation.replace_claim(connection, claim.installation_id, claim.to_json(), token)

@@ -86,3 +86,8 @@ def _lock_holders(connection: Connection, tables: Sequence[str]) -> set[tuple[st
         ([regclass(table) for table in tables],),
     )
     return {(transaction, holder) for transaction, holder in rows}
+
+
+def block_unit_changes(connection: Connection) -> None:
+    """Keep the ledger's units and read copies from changing until the transaction ends."""
+    execute(connection, "LOCK TABLE tiering.rehydrated, tiering.unit IN SHARE MODE")

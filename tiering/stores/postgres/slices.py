@@ -28,6 +28,7 @@ from tiering.stores.postgres.connection import (
     typed_literal,
 )
 from tiering.stores.postgres.lake_server import SERVER, token_query, token_table
+from tiering.stores.postgres.locks import block_unit_changes
 from tiering.stores.postgres.views import find_columns_parsed_by
 
 SCHEMA = "tiering_cold"
@@ -73,7 +74,7 @@ def create_cold_table(connection: Connection, dataset: Dataset, columns: Sequenc
     table = cold_table(dataset.name)
     time = _time_column(dataset, columns)
     # Wait for the moves whose commits would not see the new table.
-    execute(connection, "LOCK TABLE tiering.rehydrated, tiering.unit IN SHARE MODE")
+    block_unit_changes(connection)
     execute(connection, tiering.sql.read("cold_rows"))
     drop_cold_table(connection, dataset.name)
     cold_columns = []

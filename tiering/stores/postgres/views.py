@@ -13,6 +13,7 @@ from tiering.model import Column, Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, qualified_names
+from tiering.stores.postgres.locks import block_unit_changes
 from tiering.stores.postgres.partitions import read_comment, regclass, relation_exists, sealed_parent, warm_parent
 
 _GRANTS = """SELECT CASE a.grantee WHEN 0 THEN '' ELSE pg_get_userbyid(a.grantee) END, a.privilege_type, a.is_grantable
@@ -142,7 +143,7 @@ def create_marker(connection: Connection, dataset: Dataset, time_type: str, *, b
     if by_range:
         create += " PARTITION BY RANGE (at)"
         # Wait for the moves whose commits would not see the new table.
-        execute(connection, "LOCK TABLE tiering.rehydrated, tiering.unit IN SHARE MODE")
+        block_unit_changes(connection)
     execute_format(connection, create, marker, sql.SQL(time_type if by_range else "timestamptz"))
     if by_range and is_epoch(dataset):
         per_second = sql.Literal(str(10**6 // MICROS_PER[dataset.time_format]))

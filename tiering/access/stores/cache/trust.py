@@ -21,6 +21,7 @@ from tiering.access.stores.cache.connection import ignore_failure
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.cache import TRUST_SECONDS as TRUST_SECONDS
+from tiering.stores.ledger.cache_epoch import BEGIN_EPOCH, POLL_EPOCH
 
 log = logging.getLogger(__name__)
 
@@ -28,20 +29,6 @@ POLL_SECONDS = 0.3
 RETRY_SECONDS = 0.25
 DISTRUST_SECONDS = 10.0
 """How long a writer that cannot reach Redis disables the cache for all clients. Renewed while that lasts."""
-
-# A restored or promoted server may have lost writes that are still cached, so the epoch includes the timeline. This
-# covers only the ledger's server; for others see docs/runbooks/restore.md. Aurora does not expose its timeline, so
-# the server's start time is used there.
-_EPOCH = """epoch + CASE WHEN to_regproc('aurora_version') IS NULL
-                         THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint << 20
-                         ELSE (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint END"""
-# Up to PostgreSQL 16, infinite timestamps cannot be subtracted, but their numeric values can.
-_DISTRUST = "(extract(epoch FROM distrust_until) - extract(epoch FROM clock_timestamp()))::float8"
-_POLL = f"""SELECT {_EPOCH}, {_DISTRUST}
-          FROM tiering.access_epoch"""
-_BEGIN = f"""UPDATE tiering.access_epoch
-            SET epoch = epoch + 1, distrust_until = greatest(distrust_until, clock_timestamp() + $1 * interval '1 s')
-            RETURNING {_EPOCH}, {_DISTRUST}"""
 
 
 class CacheTrust:
@@ -126,7 +113,7 @@ class CacheTrust:
         self._poll_now.clear()
         polled_at = time.monotonic()
         async with FairTimeout(TRUST_SECONDS):
-            row = await connection.fetchrow(_POLL)
+            row = await connection.fetchrow(POLL_EPOCH)
         if row is None:  # not installed: waiting for a confirmation is pointless
             self._polled_at = polled_at
         else:
@@ -173,7 +160,9 @@ class CacheTrust:
     async def _begin_epoch(self) -> None:
         try:
             polled_at = time.monotonic()
-            rows = await self._database.fetch(_BEGIN, DISTRUST_SECONDS, seconds=TRUST_SECONDS, subject="access epoch")
+            rows = await self._database.fetch(
+                BEGIN_EPOCH, DISTRUST_SECONDS, seconds=TRUST_SECONDS, subject="access epoch"
+            )
             if not rows:
                 raise errors.StoreUnavailable("begin", "access epoch", "no ledger", "Run `tiering install`.")
             self._record_poll(polled_at, rows[0][0], rows[0][1])

@@ -20,8 +20,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.backup.plan.dumps import DumpedDatabase, DumpedExtension
+from tiering.stores.ledger.survey import read_ledger_state
 from tiering.stores.ledger.units import STEP_GATE
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, take_advisory_lock
+from tiering.stores.postgres.connection import Postgres, execute, fetch, take_advisory_lock
 
 LOCK_WAIT_SECONDS = 60
 ATTEMPTS = 10
@@ -87,7 +88,6 @@ _OWNERS = f"""
     ORDER BY o.type <> 'schema', objid"""
 _SETTINGS = f"""SELECT coalesce(rolname, ''), unnest(setconfig) FROM pg_db_role_setting
                 LEFT JOIN pg_roles r ON r.oid = setrole WHERE setdatabase = {_THIS_DATABASE}"""
-_LEDGER_STATE = "SELECT (SELECT sum(xmin::text::bigint) FROM tiering.move), (SELECT count(*) FROM tiering.audit)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +118,12 @@ def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
             time.sleep(attempt * PAUSE_SECONDS)
             with ExitStack() as transactions:
                 with ledger.transaction("back up", ledger.name, read_only=True) as connection:
-                    ledger_state = _read_ledger_state(connection) if len(databases) > 1 else None
+                    ledger_state = read_ledger_state(connection) if len(databases) > 1 else None
                 try:
                     connections = [transactions.enter_context(_lock_and_snapshot(database)) for database in databases]
                 except errors.NotFound:
                     continue
-                if ledger_state is None or ledger_state == _read_ledger_state(connections[-1]):
+                if ledger_state is None or ledger_state == read_ledger_state(connections[-1]):
                     gate.close()
                     yield connections
                     return
@@ -224,7 +224,3 @@ def _lock_and_snapshot(database: Postgres) -> Iterator[Connection]:
 
 def _list_lockable(connection: Connection) -> list[str]:
     return [relation.name for relation in list_relations(connection) if relation.is_readable and relation.kind in "rp"]
-
-
-def _read_ledger_state(connection: Connection) -> object:
-    return fetch_value(connection, "SELECT to_regclass('tiering.move')") and fetch(connection, _LEDGER_STATE)

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Any
 
 from tiering.errors import PermanentError
+from tiering.stores.ledger.adopted import delete_adopted_value
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
 from tiering.tradingagents.adoption.stores.mongo import Watermark
@@ -80,7 +81,7 @@ def put_cutover(stores: Stores, cutover: CutoverRecord) -> None:
 def delete_cutover(stores: Stores) -> None:
     """Delete the record of the switchover."""
     with stores.warm.transaction("record", SUBJECT) as connection:
-        execute(connection, "DELETE FROM tiering.adopted WHERE platform = %s AND name = 'switched'", (ALL,))
+        delete_adopted_value(connection, ALL, "switched")
 
 
 def read_progress(stores: Stores, address: str) -> FollowProgress:

@@ -6,10 +6,8 @@ from collections.abc import Collection
 from datetime import datetime
 from typing import Any
 
-from psycopg2.extras import Json
-
+from tiering.stores.ledger.adopted import put_adopted_value, read_adopted_value
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import execute, fetch_one
 
 ALL = ""
 """The `platform` key of values that apply to every source, because one host can have several names."""
@@ -17,18 +15,14 @@ ALL = ""
 
 def read_value(stores: Stores, platform: str, name: str) -> Any:
     """Return a value, or None."""
-    statement = "SELECT value FROM tiering.adopted WHERE platform = %s AND name = %s"
     with stores.warm.transaction("read", "the state of adoption", read_only=True) as connection:
-        row = fetch_one(connection, statement, (platform, name))
-    return row[0] if row else None
+        return read_adopted_value(connection, platform, name)
 
 
 def put_value(stores: Stores, platform: str, name: str, value: Any) -> None:
     """Record a value of JSON types."""
-    statement = """INSERT INTO tiering.adopted (platform, name, value) VALUES (%s, %s, %s)
-                   ON CONFLICT (platform, name) DO UPDATE SET value = excluded.value"""
     with stores.warm.transaction("record", "the state of adoption") as connection:
-        execute(connection, statement, (platform, name, Json(value)))
+        put_adopted_value(connection, platform, name, value)
 
 
 def followed_until(stores: Stores) -> datetime | None:

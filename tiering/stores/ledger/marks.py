@@ -10,14 +10,7 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.plan.marks import (
-    SEQUENCES,
-    Divergence,
-    Horizons,
-    Mark,
-    MarkState,
-    horizons_to_json,
-)
+from tiering.model.marks import SEQUENCES, Divergence, Horizons, Mark, MarkState, horizons_to_json
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, map_errors
 
 STATE_QUERY = """

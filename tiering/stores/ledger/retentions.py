@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.expiry import RecordedRetention
+from tiering.model.recorded_retention import RecordedRetention
 from tiering.policy.spans import parse_span
 from tiering.stores.postgres.connection import execute, fetch_one
 

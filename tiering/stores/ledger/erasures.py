@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from datetime import datetime
 from typing import Any
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.erasure.plan import DataSubject
-from tiering.lifecycle.plan.compliance import ErasureRequest
 from tiering.model import Unit
+from tiering.stores.ledger.compliance import ErasureRow
 from tiering.stores.ledger.units import append_audit, lock_hold_reason
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
@@ -22,34 +21,18 @@ _SCAN = "scan"
 _SEQUENCE = "pg_get_serial_sequence('tiering.erasure', 'erasure_id')"
 
 
-@dataclass(frozen=True, slots=True)
-class RunningErasure:
-    """A running erasure. `follows` is the id of the person's first one, if this is not it."""
-
-    request: ErasureRequest
-    follows: int | None
-
-    @property
-    def erasure_id(self) -> int:
-        """The id of its row in tiering.erasure."""
-        return self.request.erasure_id
-
-
-RunningErasures = Mapping[DataSubject, RunningErasure]
-
-
 def next_erasure_id(database: Postgres) -> int:
     """Reserve an id for an erasure."""
     with database.transaction("open", "erasure") as connection:
         return int(fetch_value(connection, f"SELECT nextval({_SEQUENCE})"))
 
 
-def put_erasure(database: Postgres, request: ErasureRequest, actor: str, action: str) -> int:
-    """Insert an open erasure and return its id: the request's, or a new one if another erasure has taken that."""
+def put_erasure(database: Postgres, row: ErasureRow, actor: str, action: str) -> int:
+    """Insert an open erasure and return its id: the row's, or a new one if another erasure has taken that."""
     with database.transaction("open", "erasure") as connection:
         last_id = fetch_value(connection, f"SELECT pg_sequence_last_value({_SEQUENCE})")
-        if (last_id or 0) < request.erasure_id:
-            execute(connection, f"SELECT setval({_SEQUENCE}, %s)", (request.erasure_id,))
+        if (last_id or 0) < row.erasure_id:
+            execute(connection, f"SELECT setval({_SEQUENCE}, %s)", (row.erasure_id,))
         erasure_id = fetch_value(
             connection,
             f"""INSERT INTO tiering.erasure (erasure_id, salt, subject_hash, reason, asked_by, opened_at)
@@ -58,9 +41,9 @@ def put_erasure(database: Postgres, request: ErasureRequest, actor: str, action:
                          THEN nextval({_SEQUENCE}) ELSE %(erasure_id)s END,
                     decode(%(salt)s, 'hex'), %(subject_hash)s, %(reason)s, %(asked_by)s, %(opened_at)s)
                 RETURNING erasure_id""",
-            asdict(request),
+            asdict(row),
         )
-        details = {"erasure": erasure_id, "subject_hash": request.subject_hash, "reason": request.reason}
+        details = {"erasure": erasure_id, "subject_hash": row.subject_hash, "reason": row.reason}
         append_audit(connection, actor, action, "", None, details)
     return int(erasure_id)
 
@@ -80,12 +63,12 @@ def restore_places(database: Postgres, erasure_id: int, places: Sequence[Mapping
         )
 
 
-def record_regions(database: Postgres, erasure: RunningErasure, deleted_counts: Mapping[str, int]) -> None:
+def record_regions(database: Postgres, erasure_id: int, deleted_counts: Mapping[str, int]) -> None:
     """Record how many objects were deleted in each other region."""
     with database.transaction("note", "erasure") as connection:
         for region, count in deleted_counts.items():
-            record_place(connection, erasure, region, "region", "", None, 0)
-            record_outcome(connection, erasure, region, {"objects": count})
+            record_place(connection, erasure_id, region, "region", "", None, 0)
+            record_outcome(connection, erasure_id, region, {"objects": count})
 
 
 def kept_places(database: Postgres, subject_hash: str) -> set[str]:
@@ -147,7 +130,7 @@ def forget_scanned_pieces(database: Postgres) -> None:
 
 def record_place(
     connection: Connection,
-    erasure: RunningErasure,
+    erasure_id: int,
     place: str,
     store: str,
     dataset: str,
@@ -162,30 +145,30 @@ def record_place(
                state = 'FOUND', changed_at = clock_timestamp(),
                row_count = CASE WHEN erasure_place.state = 'ERASED' THEN erasure_place.row_count + excluded.row_count
                            ELSE greatest(erasure_place.row_count, excluded.row_count) END""",
-        (erasure.erasure_id, place, store, dataset, begin, count),
+        (erasure_id, place, store, dataset, begin, count),
     )
 
 
 def record_outcome(
-    connection: Connection, erasure: RunningErasure, place: str, details: Mapping[str, Any], state: str = "ERASED"
+    connection: Connection, erasure_id: int, place: str, details: Mapping[str, Any], state: str = "ERASED"
 ) -> None:
     """Record a location as `ERASED` or `KEPT`, in the caller's transaction."""
     execute(
         connection,
         """UPDATE tiering.erasure_place SET state = %s, details = details || %s::jsonb,
                   changed_at = clock_timestamp() WHERE erasure_id = %s AND place = %s""",
-        (state, json.dumps(dict(details), default=str), erasure.erasure_id, place),
+        (state, json.dumps(dict(details), default=str), erasure_id, place),
     )
 
 
-def list_places(database: Postgres, erasure: RunningErasure) -> list[dict[str, Any]]:
+def list_places(database: Postgres, erasure_id: int) -> list[dict[str, Any]]:
     """List the locations of an erasure, sorted by store and name."""
     with database.transaction("list places of", "erasure", read_only=True) as connection:
         rows = fetch(
             connection,
             """SELECT place, store, dataset, begin_at, row_count, state, details FROM tiering.erasure_place
                WHERE erasure_id = %s ORDER BY store, place""",
-            (erasure.erasure_id,),
+            (erasure_id,),
         )
     names = ("place", "store", "dataset", "begin", "row_count", "state", "details")
     return [dict(zip(names, row, strict=True)) for row in rows]
@@ -215,12 +198,3 @@ def require_no_hold(connection: Connection, unit: Unit) -> None:
     reason = lock_hold_reason(connection, unit)
     if reason:
         raise errors.HeldError("erase", unit.name, f"under legal hold: {reason}", "Nothing further was changed.")
-
-
-def recount_rehydrated(connection: Connection, location: str, removed_count: int) -> None:
-    """Subtract the deleted rows from a rehydrated copy's count, if the table is such a copy."""
-    execute(
-        connection,
-        "UPDATE tiering.rehydrated SET row_count = greatest(row_count - %s, 0) WHERE location = %s",
-        (removed_count, location),
-    )

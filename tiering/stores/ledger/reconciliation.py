@@ -1,16 +1,15 @@
-"""The statements with which a reconciliation reads and repairs the ledger. They join the caller's transaction."""
+"""What a reconciliation reads of the ledger's history. Functions join the caller's transaction."""
 
 from __future__ import annotations
 
 from datetime import datetime
 from typing import Any
 
-from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Transition
 from tiering.stores.ledger.records import OPEN_STATES
-from tiering.stores.postgres.connection import execute, fetch, fetch_value, identifier
+from tiering.stores.postgres.connection import fetch, fetch_value
 
 _OPEN = [str(state) for state in OPEN_STATES]
 
@@ -59,7 +58,7 @@ def undone_sources(connection: Connection, dataset: str) -> set[str]:
     return {location for (location,) in fetch(connection, statement, (dataset, transitions, _OPEN))}
 
 
-def installed_at(connection: Connection) -> datetime | None:
+def read_install_time(connection: Connection) -> datetime | None:
     """Return the time of the ledger's first audit row."""
     first: datetime | None = fetch_value(connection, "SELECT at FROM tiering.audit ORDER BY audit_id LIMIT 1")
     return first
@@ -79,27 +78,3 @@ def lake_buckets(connection: Connection) -> set[str]:
                      (SELECT location FROM tiering.unit UNION ALL SELECT location FROM tiering.trash) AS known
                    WHERE location LIKE 's3://%/lake/%.parquet'"""
     return {bucket for (bucket,) in fetch(connection, statement) if bucket}
-
-
-def trash_tables(connection: Connection) -> set[str]:
-    """List the tables in the trash schema."""
-    statement = "SELECT tablename FROM pg_tables WHERE schemaname = 'tier_trash'"
-    return {f"tier_trash.{name}" for (name,) in fetch(connection, statement)}
-
-
-def forget_lake_table(connection: Connection, dataset: str) -> None:
-    """Remove a dataset's Iceberg table from the catalog. No data file is touched."""
-    statement = "DELETE FROM tiering.iceberg_tables WHERE table_namespace = 'lake' AND table_name = %s"
-    execute(connection, statement, (dataset,))
-
-
-def count_rows(connection: Connection, table: str, where: sql.Composable | None = None) -> int:
-    """Count the rows of a table."""
-    statement = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(table), where or sql.SQL("true"))
-    return int(fetch_value(connection, statement))
-
-
-def absent_standbys(connection: Connection) -> str:
-    """Return `synchronous_standby_names` if no standby is connected, so that every commit would wait."""
-    statement = "SELECT current_setting('synchronous_standby_names') WHERE NOT EXISTS (SELECT FROM pg_stat_replication)"
-    return str(fetch_value(connection, statement) or "")

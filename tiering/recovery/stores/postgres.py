@@ -1,0 +1,26 @@
+"""Inspect a restored PostgreSQL database. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres.connection import fetch, fetch_value, identifier
+
+
+def trash_tables(connection: Connection) -> set[str]:
+    """List the tables in the trash schema."""
+    statement = "SELECT tablename FROM pg_tables WHERE schemaname = 'tier_trash'"
+    return {f"tier_trash.{name}" for (name,) in fetch(connection, statement)}
+
+
+def count_rows(connection: Connection, table: str, where: sql.Composable | None = None) -> int:
+    """Count the rows of a table."""
+    statement = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(table), where or sql.SQL("true"))
+    return int(fetch_value(connection, statement))
+
+
+def absent_standbys(connection: Connection) -> str:
+    """Return `synchronous_standby_names` if no standby is connected, so that every commit would wait."""
+    statement = "SELECT current_setting('synchronous_standby_names') WHERE NOT EXISTS (SELECT FROM pg_stat_replication)"
+    return str(fetch_value(connection, statement) or "")

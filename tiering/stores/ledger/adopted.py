@@ -1,0 +1,28 @@
+"""The state of an adoption, as named values: `tiering.adopted`. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from psycopg2.extensions import connection as Connection
+from psycopg2.extras import Json
+
+from tiering.stores.postgres.connection import execute, fetch_value
+
+
+def read_adopted_value(connection: Connection, platform: str, name: str) -> Any:
+    """Return a value, or None."""
+    statement = "SELECT value FROM tiering.adopted WHERE platform = %s AND name = %s"
+    return fetch_value(connection, statement, (platform, name))
+
+
+def put_adopted_value(connection: Connection, platform: str, name: str, value: Any) -> None:
+    """Record a value of JSON types."""
+    statement = """INSERT INTO tiering.adopted (platform, name, value) VALUES (%s, %s, %s)
+                   ON CONFLICT (platform, name) DO UPDATE SET value = excluded.value"""
+    execute(connection, statement, (platform, name, Json(value)))
+
+
+def delete_adopted_value(connection: Connection, platform: str, name: str) -> None:
+    """Delete a value, if it exists."""
+    execute(connection, "DELETE FROM tiering.adopted WHERE platform = %s AND name = %s", (platform, name))

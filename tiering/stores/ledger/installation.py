@@ -1,0 +1,81 @@
+"""Whether the ledger is installed, what it has been used for, and its copy of the owner's claim.
+
+Functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.ledger.definitions import has_been_installed
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+from tiering.stores.postgres.partitions import relation_exists
+
+_TABLE = "(SELECT oid FROM pg_class WHERE relname = '{}' AND relnamespace = to_regnamespace('tiering'))"
+_MAY_READ = f"has_schema_privilege(to_regnamespace('tiering'), 'USAGE') AND has_table_privilege({_TABLE}, 'SELECT')"
+
+# Parts of the statements that identify a database. The privilege tests work for any role, also without a ledger.
+MAY_READ_CLAIM = _MAY_READ.format("installation")
+MAY_UPDATE_CLAIM = f"has_table_privilege({_TABLE.format('installation')}, 'UPDATE')"
+CLAIM_QUERY = "SELECT claim::text FROM tiering.installation"
+
+
+def is_ledger_installed(connection: Connection) -> bool:
+    """Return whether the database has a ledger of any version."""
+    return relation_exists(connection, "tiering.unit")
+
+
+def known_datasets(connection: Connection) -> list[str]:
+    """List the datasets of the ledger, which the policy may no longer name."""
+    statement = "SELECT dataset FROM tiering.lake_column UNION SELECT dataset FROM tiering.move"
+    return [name for (name,) in fetch(connection, statement)]
+
+
+def has_recorded_table(connection: Connection, dataset: str) -> bool:
+    """Return whether a dataset has been installed as a table."""
+    has_columns = fetch(connection, "SELECT FROM tiering.lake_column WHERE dataset = %s LIMIT 1", (dataset,))
+    return bool(has_columns) and has_been_installed(connection, dataset)
+
+
+def has_uninstall_begun(connection: Connection) -> bool:
+    """Return whether the ledger's last change is the start of an uninstall."""
+    last_action = fetch_value(connection, "SELECT action FROM tiering.audit ORDER BY audit_id DESC LIMIT 1")
+    return bool(last_action == "uninstall")
+
+
+def has_backups(connection: Connection) -> bool:
+    """Return whether this installation has backed up PostgreSQL, so that the archiver's slot is its own."""
+    return bool(fetch(connection, "SELECT FROM tiering.backup WHERE store = 'postgresql' LIMIT 1"))
+
+
+def replace_claim(connection: Connection, installation_id: str, claim_json: str, previous_token: str) -> bool:
+    """Record a claim, and return True, unless the recorded one has neither its token nor `previous_token`."""
+    statement = """INSERT INTO tiering.installation AS old (installation_id, claim) VALUES (%s, %s)
+                   ON CONFLICT (is_only_row) DO UPDATE
+                   SET installation_id = excluded.installation_id, claim = excluded.claim
+                   WHERE old.claim ->> 'token' IN (%s, excluded.claim ->> 'token')"""
+    return bool(execute(connection, statement, (installation_id, claim_json, previous_token)))
+
+
+def has_units_or_marks(connection: Connection) -> bool:
+    """Return whether this role can see a unit or a high-water mark."""
+    return any(_select_if_readable(connection, table, "true", "LIMIT 1") for table in ("unit", "mark"))
+
+
+def has_lake_files(connection: Connection) -> bool:
+    """Return whether this role can see a unit that has a file in the lake."""
+    return bool(_select_if_readable(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"))
+
+
+def list_table_identities(connection: Connection) -> list[str]:
+    """List the recorded identities of the hot tables, if this role can see them."""
+    return [str(source) for (source,) in _select_if_readable(connection, "lake_column", "DISTINCT source")]
+
+
+def _select_if_readable(
+    connection: Connection, table: str, columns: str, clauses: str = ""
+) -> list[tuple[object, ...]]:
+    """Read a table of the ledger; no rows if it does not exist, or the role may not."""
+    if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
+        return []
+    return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")

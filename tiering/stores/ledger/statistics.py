@@ -1,0 +1,94 @@
+"""Counts, sizes and times of units and moves, for the monitor and for reports. Read-only."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Transition
+from tiering.stores.postgres.connection import Postgres, fetch, fetch_value
+
+_UNITS = """
+SELECT tier, storage_class, is_compressed, array_send(array_agg(begin_at)), array_send(array_agg(end_at)),
+       array_send(array_agg(row_count)), array_send(array_agg(size_bytes))
+FROM tiering.unit WHERE dataset = %s GROUP BY 1, 2, 3"""
+
+_WHEN_HOT = """
+SELECT count(*), coalesce(sum(row_count), 0)::bigint, coalesce(sum(bytes_before), 0)::bigint
+FROM (SELECT row_count, bytes_before FROM tiering.move
+      WHERE dataset = %s AND transition = 'hot-to-warm' AND row_count > 0 AND bytes_before > 0
+      ORDER BY begin_at DESC LIMIT 30) recent"""
+
+_LAST_RUNS = """
+SELECT DISTINCT ON (begin_at) begin_at, lease_owner FROM tiering.move
+WHERE dataset = %s AND lease_owner <> '' ORDER BY begin_at, move_id DESC"""
+
+# The sweep sets `changed_at` again, so the start of a reclaimed move stands in for its commit.
+_COMMITTED_MOVES = """(
+SELECT transition, begin_at, CASE state WHEN 'COMMITTED' THEN changed_at ELSE planned_at END AS at
+FROM tiering.move WHERE dataset = %s AND state IN ('COMMITTED', 'RECLAIMED')) committed"""
+
+
+def quarantine_counts(connection: Connection) -> dict[str, int]:
+    """Return dataset → the number of its quarantined units."""
+    return dict(fetch(connection, "SELECT dataset, count(*) FROM tiering.move WHERE state = 'QUARANTINED' GROUP BY 1"))
+
+
+def last_runs(connection: Connection, dataset: str) -> dict[datetime, str]:
+    """Return unit start → the run that last worked on the unit."""
+    return dict(fetch(connection, _LAST_RUNS, (dataset,)))
+
+
+def last_moved_at(connection: Connection, dataset: str) -> datetime | None:
+    """Return when a dataset's policy last moved any of its rows."""
+    statement = f"SELECT max(at) FROM {_COMMITTED_MOVES} WHERE transition NOT IN ('delete', 'untier')"
+    at: datetime | None = fetch_value(connection, statement, (dataset,))
+    return at
+
+
+def move_times(connection: Connection, dataset: str, since: datetime) -> dict[Transition, dict[datetime, datetime]]:
+    """Return transition → unit start → the time of its last such move, for the moves since a time."""
+    statement = f"SELECT transition, begin_at, max(at) FROM {_COMMITTED_MOVES} WHERE at >= %s GROUP BY 1, 2"
+    times: dict[Transition, dict[datetime, datetime]] = {}
+    for transition, begin, at in fetch(connection, statement, (dataset, since)):
+        times.setdefault(Transition(transition), {})[begin] = at
+    return times
+
+
+def units_by_tier(database: Postgres) -> dict[str, int]:
+    """Count the ledger's units in each tier."""
+    with database.transaction("query", "the ledger", read_only=True) as connection:
+        return dict(fetch(connection, "SELECT tier, count(*) FROM tiering.unit GROUP BY tier ORDER BY tier"))
+
+
+def read_unit_arrays(connection: Connection, dataset: str) -> list[tuple[Any, ...]]:
+    """Group a dataset's units by tier, storage class and compression.
+
+    Each row has those three, and then the units' begins, ends, rows and bytes as arrays in PostgreSQL's binary format.
+    """
+    return fetch(connection, _UNITS, (dataset,))
+
+
+def sum_hot_sizes(connection: Connection, dataset: str) -> tuple[int, int, int]:
+    """Count the most recently moved units, their rows, and the bytes that they had in the hot tier."""
+    return fetch(connection, _WHEN_HOT, (dataset,))[0]
+
+
+def read_move_progress(connection: Connection) -> object:
+    """Return a value that changes with every step of any move."""
+    return fetch(connection, "SELECT count(*), max(changed_at) FROM tiering.move")
+
+
+def list_committed_since(connection: Connection, since: datetime) -> list[int]:
+    """List the ids of the moves that were committed since a time, and are not yet reclaimed."""
+    statement = "SELECT move_id FROM tiering.move WHERE changed_at >= %s AND state = 'COMMITTED' ORDER BY move_id"
+    return [move_id for (move_id,) in fetch(connection, statement, (since,))]
+
+
+def sum_swept_since(connection: Connection, since: datetime) -> tuple[int, int]:
+    """Count the copies that were destroyed since a time, and their bytes."""
+    statement = "SELECT count(*), coalesce(sum(size_bytes), 0) FROM tiering.trash WHERE reclaimed_at >= %s"
+    [(copy_count, size_bytes)] = fetch(connection, statement, (since,))
+    return int(copy_count), int(size_bytes)

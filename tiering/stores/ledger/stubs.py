@@ -1,0 +1,98 @@
+"""The ledger's record of stubs: the tables `tiering.stub` and `tiering.trimmed_collection`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any
+
+from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.postgres.partitions import relation_exists
+
+KEPT_FOR = timedelta(days=366)
+"""How long after its recall a stub can be rebuilt for an old dump."""
+_SUBJECT = "the record of stubs"
+_NAME = "replace(digest::text, '-', '')"
+_MANIFESTS_AT_ONCE = 500
+
+
+class StubTables:
+    """The two tables in one ledger, with manifests as bytes. They read as empty if the ledger is not installed."""
+
+    def __init__(self, ledger: Postgres) -> None:
+        self._ledger = ledger
+
+    def identity_rows(self) -> list[tuple[str, str | None, str]]:
+        """List each collection's namespace, the UUID that has its stubs, and the UUID of its complete copy."""
+        return self._read("SELECT namespace, stubs_uuid, complete_uuid FROM tiering.trimmed_collection")
+
+    def put_identity(self, namespace: str, stubs_uuid: str | None, *, has_stubs: bool = True) -> None:
+        """Record where a collection's stubs are, or with None that it needs none any longer.
+
+        If it `has_stubs` before its first record, as after 0.3.0, what was trimmed until now is unknown.
+        """
+        statement = """INSERT INTO tiering.trimmed_collection AS c (namespace, stubs_uuid, forgotten_until)
+                       VALUES (%s, %s, CASE WHEN %s THEN now() END)
+                       ON CONFLICT (namespace) DO UPDATE SET stubs_uuid = excluded.stubs_uuid, complete_uuid = ''
+                       WHERE c.stubs_uuid IS DISTINCT FROM excluded.stubs_uuid OR c.complete_uuid <> ''"""
+        self._write(statement, namespace, stubs_uuid, has_stubs)
+
+    def put_complete(self, namespace: str, uuid: str) -> None:
+        """Record that the copy of a collection with this UUID has all its documents."""
+        self._write("UPDATE tiering.trimmed_collection SET complete_uuid = %s WHERE namespace = %s", uuid, namespace)
+
+    def add_packed(self, namespace: str, rows: Mapping[str, tuple[datetime, bytes]]) -> None:
+        """Record that stubs exist. `rows` maps a manifest's name to the time of its trim and its bytes."""
+        statement = """INSERT INTO tiering.stub (namespace, digest, trimmed_at, manifest)
+                       SELECT %s, * FROM unnest(%s::uuid[], %s::timestamptz[], %s::bytea[])
+                       ON CONFLICT (namespace, digest) DO UPDATE SET ended_at = NULL, manifest = excluded.manifest"""
+        if rows:
+            self._write(statement, namespace, list(rows), *map(list, zip(*rows.values(), strict=True)))
+
+    def end(self, namespace: str, names: Collection[str]) -> None:
+        """Record that stubs are gone."""
+        statement = """UPDATE tiering.stub SET ended_at = now()
+                       WHERE namespace = %s AND digest = ANY(%s::uuid[]) AND ended_at IS NULL"""
+        if names:
+            self._write(statement, namespace, list(names))
+
+    def forget_ended(self) -> None:
+        """Remove the stubs that have been gone for `KEPT_FOR`."""
+        statement = """WITH gone AS (DELETE FROM tiering.stub WHERE ended_at < now() - %s RETURNING namespace, ended_at)
+                       UPDATE tiering.trimmed_collection c SET forgotten_until = g.at
+                       FROM (SELECT namespace, max(ended_at) AS at FROM gone GROUP BY 1) g
+                       WHERE g.namespace = c.namespace"""
+        self._write(statement, KEPT_FOR)
+
+    def is_forgotten(self, namespace: str, at: datetime) -> bool:
+        """Return whether stubs of that time may have been removed, or never recorded."""
+        statement = """SELECT 1 FROM tiering.trimmed_collection
+                       WHERE namespace = %s AND coalesce(forgotten_until, '-infinity') < %s"""
+        return not self._read(statement, namespace, at)
+
+    def names(self, namespace: str, at: datetime | None = None) -> list[str]:
+        """List the manifests of the stubs that exist, or existed at a time, oldest first."""
+        statement = f"""SELECT {_NAME} FROM tiering.stub
+                        WHERE namespace = %s AND trimmed_at <= coalesce(%s::timestamptz, 'infinity')
+                        AND (ended_at IS NULL OR ended_at > %s) ORDER BY trimmed_at"""
+        return [name for (name,) in self._read(statement, namespace, at, at)]
+
+    def known_names(self, namespace: str) -> set[str]:
+        """List all manifests, also of stubs that are gone."""
+        return {name for (name,) in self._read(f"SELECT {_NAME} FROM tiering.stub WHERE namespace = %s", namespace)}
+
+    def packed_manifests(self, namespace: str, names: Sequence[str]) -> Iterator[bytes]:
+        """Yield the manifests with these names, in their order."""
+        statement = """SELECT manifest FROM unnest(%s::uuid[]) WITH ORDINALITY wanted (digest, place)
+                       JOIN tiering.stub USING (digest) WHERE namespace = %s ORDER BY place"""
+        for begin in range(0, len(names), _MANIFESTS_AT_ONCE):
+            for (packed,) in self._read(statement, list(names[begin : begin + _MANIFESTS_AT_ONCE]), namespace):
+                yield bytes(packed)
+
+    def _read(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        with self._ledger.transaction("read", _SUBJECT, read_only=True) as connection:
+            return fetch(connection, statement, values) if relation_exists(connection, "tiering.stub") else []
+
+    def _write(self, statement: str, *values: object) -> None:
+        with self._ledger.transaction("write", _SUBJECT) as connection:
+            execute(connection, statement, values)
