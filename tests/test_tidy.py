@@ -17,7 +17,8 @@ from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_
 
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "process", "compat", "config", "settings", "sql", "policy", "stores", "context"),
+    *("model", "errors", "hooks"),
+    *("launch", "process", "compat", "config", "settings", "sql", "policy", "stores", "context"),
     *("embedded", "lifecycle", "query", "lake_service", "deletion", "backup", "onboarding", "recovery", "access"),
     *("ingest", "erasure", "scaling", "regions", "monitor", "tradingagents", "kernels", "cli"),
 )
@@ -29,9 +30,16 @@ MAY_IMPORT = {
     # The commands that start the whole platform are implemented in deployments/.
     "tiering/cli/startup.py": (*LIBRARY, "deployments"),
     "tiering/cli/schedules.py": (*LIBRARY, "deployments"),
+    "tiering/hooks/interface.py": ("tiering.model", "tiering.stores"),  # the stores only as a type
+    "tiering/hooks/registry.py": LIBRARY[:-1],  # the engine's only way to tiering.tradingagents
     "tasks": (*LIBRARY[:-1], "tasks"),
     "flows": ("tiering.model", "tasks", "flows"),
-    "deployments": (*LIBRARY[:-1], "tasks", "flows", "deployments"),
+    "deployments": (
+        *(package for package in LIBRARY[:-1] if package != "tiering.tradingagents"),
+        "tasks",
+        "flows",
+        "deployments",
+    ),
     "deployments/bringup.py": LIBRARY,  # a released alias of three commands
     "deployments/runtime/engine.py": ("tiering.launch", "deployments.runtime.lateness"),  # starts for every run
     **dict.fromkeys(TEST_CODE, TOP_LEVEL),
@@ -63,6 +71,7 @@ THIRD_PARTY = {
     "prefect.artifacts": (("tasks/artifacts.py", *TEST_CODE), "publish through it, so that user text is escaped"),
     "prefect_dask": (("tasks", *TEST_CODE), "choose the task runner in tasks/runner.py"),
 }
+PURE_HOOKS = ("trading_names", "dataset_traits")
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
               "delete_objects", "delete_one", "delete_many")  # fmt: skip
@@ -212,6 +221,8 @@ def imports(source: Source) -> Iterator[Finding]:
 
 def _is_pure(name: str) -> bool:
     parts = name.split(".")
+    if name.startswith("tiering.hooks."):
+        return parts[-1] in PURE_HOOKS
     return parts[0] == "tiering" and ("plan" in parts[2:] and parts[1] != "cli" or parts[1] == "policy")
 
 
@@ -363,6 +374,7 @@ def _children(folder: str) -> dict[str, set[str]]:
 @pytest.mark.parametrize("folder", sorted({str(f.parent.relative_to(ROOT)) for f in (ROOT / "tiering").rglob("*.py")}))
 def test_no_folder_has_an_import_cycle(folder: str) -> None:
     graph = _children(folder)
+    graph.pop("hooks", None)  # its purpose is to call a package above it
     while leaves := {one for one, others in graph.items() if not others & graph.keys()}:
         graph = {one: others for one, others in graph.items() if one not in leaves}
     assert not graph, f"{folder}: these import each other in a circle: {graph}; move what both need below them"
@@ -391,6 +403,8 @@ PLANTED = [
     (imports, "tiering/policy/a.py", "from tiering.stores import tables"),
     (imports, "tiering/stores/a.py", "from tiering.lifecycle.plan.moves import plan"),
     (imports, "tiering/lifecycle/a.py", "from tiering.access import open_access"),
+    (imports, "tiering/monitor/a.py", "from tiering.tradingagents.gateway import api"),
+    (imports, "deployments/a.py", "from tiering.tradingagents.gateway import api"),
     (imports, "tiering/unlisted/a.py", "from tiering.stores import tables"),
     (imports, "tiering/backup/a.py", "import psycopg2"),
     (imports, "tiering/backup/a.py", "from psycopg2.extensions import cursor"),
@@ -403,6 +417,7 @@ PLANTED = [
     (imports, "tasks/a.py", "from prefect.artifacts import create_markdown_artifact"),
     (pure, "tiering/backup/plan/a.py", "from datetime import datetime\nx = datetime.now()"),
     (pure, "tiering/backup/plan/a.py", "from tiering.backup.catalogue import Catalogue"),
+    (pure, "tiering/policy/a.py", "from tiering.hooks.registry import reconcile_platform"),
     (pure, "tiering/erasure/plan.py", "import time"),
     (pure, "tiering/policy/a.py", "from random import random"),
     (pure, "tiering/policy/a.py", "x = open('f')"),

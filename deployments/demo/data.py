@@ -8,9 +8,10 @@ from datetime import date, datetime, timedelta
 
 from psycopg2 import sql
 
-from deployments.demo.expectations import scale_of
+from deployments.demo.expectations import sample_data_of
 from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
+from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
@@ -22,7 +23,6 @@ from tiering.stores.ledger.trash import server_time
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, identifier
-from tiering.tradingagents.seed import api as seed_api
 
 HOUR = "%Y-%m-%dT%H"
 
@@ -47,12 +47,12 @@ def install(stores: Stores, now: datetime) -> None:
         prepare_units(stores, dataset, now)
 
 
-def seed(stores: Stores, now: datetime) -> list[seed_api.SeedResult]:
+def seed(stores: Stores, now: datetime) -> list[SeedResult]:
     """Do what `tiering seed --class …` does for each class."""
     return [
         seeded
         for policy in stores.policies.classes
-        for seeded in seed_api.seed(stores, now, scale_of(policy.name), data_class=policy.name)
+        for seeded in sample_data_of(policy.name).load(stores, now, policy.name)
     ]
 
 

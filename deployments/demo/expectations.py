@@ -7,19 +7,14 @@ and no store, so tests/deployments/test_demo.py can run it for every day of seve
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache
-from typing import Any
 
 from deployments.demo.report import DemoFailed
-from tiering.lifecycle.plan.compliance import subject_path
-from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
+from tiering.hooks.interface import SampleData
+from tiering.hooks.registry import make_sample_data
+from tiering.model import Dataset, Policies, StorageClass, Tier, Unit
 from tiering.policy.spans import subtract_span
-from tiering.tradingagents.seed import documents, users
-from tiering.tradingagents.seed.api import SEEDABLE, SeedScale, units_to_seed
-from tiering.tradingagents.seed.samples import SHAPES, user_name
 
 SEED = 2026
 SYMBOLS = 20
@@ -74,9 +69,9 @@ class DemoExpectations:
     charts: Counter[StorageClass]
 
 
-def scale_of(data_class: str) -> SeedScale:
-    """Return how much history a class gets; except for market data, one unit per age range is enough."""
-    return SeedScale(SYMBOLS, DAYS if data_class == "market_data" else 1, None, SEED)
+def sample_data_of(data_class: str) -> SampleData:
+    """Return the history that a class gets; except for market data, one unit per age range is enough."""
+    return make_sample_data(SYMBOLS, DAYS if data_class == "market_data" else 1, SEED)
 
 
 def compute_expectations(policies: Policies, now: datetime) -> DemoExpectations:
@@ -117,9 +112,7 @@ def _require_dataset(policies: Policies, name: str) -> Dataset:
 
 def _tiers_by_unit(policies: Policies, name: str, now: datetime) -> dict[Unit, Tier]:
     dataset = _require_dataset(policies, name)
-    return {
-        unit: tier_by_age(dataset, unit, now) for unit in units_to_seed(dataset, now, scale_of(dataset.policy.name))
-    }
+    return {unit: tier_by_age(dataset, unit, now) for unit in sample_data_of(dataset.policy.name).units(dataset, now)}
 
 
 def _units_in_tier(tiers: dict[Unit, Tier], tier: Tier, count: int) -> list[Unit]:
@@ -137,14 +130,15 @@ def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[st
     members: dict[str, set[str]] = {}
     locked_users: set[str] = set()
     for dataset in policies.datasets:
-        if not dataset.subject or (dataset.is_tiered and dataset.name not in SEEDABLE):
+        sample_data = sample_data_of(dataset.policy.name)
+        if not dataset.subject or (dataset.is_tiered and not sample_data.has_history(dataset)):
             continue
         if not dataset.is_tiered:
-            members[dataset.name] = {user_name(number) for number in range(scale_of("").users)}
+            members[dataset.name] = sample_data.user_names()
             continue
         tiers = _tiers_by_unit(policies, dataset.name, now)
         by_unit = {
-            unit: _users_in_unit(dataset, unit, min(now, unit.end))
+            unit: sample_data.users_in_unit(dataset, unit, now)
             for unit, tier in tiers.items()
             if tier is not Tier.EXPIRED
         }
@@ -158,38 +152,14 @@ def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[st
     return max(places.items(), key=lambda item: (len(item[1]), item[0]))
 
 
-@lru_cache(maxsize=4096)
-def _users_in_unit(dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
-    """Return the users in a seeded unit. For a past unit, `now` is its end, so the cached result is reused."""
-    scale = scale_of(dataset.policy.name)
-    if dataset.form is Form.TABLE:
-        make = users.audit_log if dataset.name == AUDIT else users.activity
-        names = (name for table in make(unit, now, scale.users, SEED) for name in table["user_id"].to_pylist())
-    else:
-        names = (
-            _value_at_path(document, subject_path(dataset)) for document in _seeded_documents(dataset, unit, now, scale)
-        )
-    return frozenset(filter(None, names))
-
-
-def _seeded_documents(dataset: Dataset, unit: Unit, now: datetime, scale: SeedScale) -> Iterator[dict[str, Any]]:
-    for number in range(max(1, round(SHAPES[dataset.name][1] * scale.symbols))):
-        yield documents.make_document(dataset, unit, number, now, (scale.symbols, scale.users), SEED)
-
-
-def _value_at_path(document: Any, path: str) -> Any:
-    for name in path.split("."):
-        document = document[name]
-    return document
-
-
 # -- files ------------------------------------------------------------------------------------------------------
 
 
 def _chart_counts(dataset: Dataset, now: datetime) -> Counter[StorageClass]:
     counts: Counter[StorageClass] = Counter()
-    for unit in units_to_seed(dataset, now, scale_of(dataset.policy.name)):
+    sample_data = sample_data_of(dataset.policy.name)
+    for unit in sample_data.units(dataset, now):
         if tier_by_age(dataset, unit, now) is not Tier.EXPIRED:
             classes = [name for name, age in dataset.storage if unit.end <= subtract_span(now, age)]
-            counts[classes[-1] if classes else StorageClass.STANDARD] += documents.FILES[dataset.name][1]
+            counts[classes[-1] if classes else StorageClass.STANDARD] += sample_data.files_per_unit(dataset)
     return counts

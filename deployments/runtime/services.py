@@ -58,9 +58,9 @@ def make_service(name: str, log: Reporter) -> Service:
 
             return MirrorService(log, waits=True)
         case "gateway":
-            from tiering.tradingagents.gateway.service import Gateway
+            from tiering.hooks.registry import make_gateway_service
 
-            return Gateway(log)
+            return make_gateway_service(log)
         case "lake-service":
             from tiering.lake_service.service import LakeService
 

@@ -10,12 +10,11 @@ from pathlib import Path
 from random import Random
 
 from deployments.demo import expectations
-from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, compute_expectations, scale_of, tier_by_age
+from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, compute_expectations, sample_data_of, tier_by_age
 from tiering.lifecycle.plan.moves import next_storage, plan_moves
 from tiering.lifecycle.plan.storage_class import tier_of
 from tiering.model import Dataset, Form, Move, Policies, Residence, StorageClass, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
-from tiering.tradingagents.seed.api import units_to_seed
 from tiering.tradingagents.seed.documents import FILES
 from tiering.tradingagents.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_days
 
@@ -57,14 +56,13 @@ class DemoSimulation:
             if d.state == "moves" and d.name not in ("index_bars", "originals", "performance_metrics")
         ]
         self.homes = {
-            dataset.name: [Residence(unit, Tier.HOT, "") for unit in units_to_seed(dataset, now, self._scale(dataset))]
+            dataset.name: [
+                Residence(unit, Tier.HOT, "") for unit in sample_data_of(dataset.policy.name).units(dataset, now)
+            ]
             for dataset in self.datasets
         }
         self._newest = {dataset.name: self._newest_row(dataset) for dataset in self.datasets}
         self._planned: dict[str, tuple[list[Residence], tuple[Move, ...]]] = {}
-
-    def _scale(self, dataset: Dataset) -> expectations.SeedScale:
-        return scale_of(dataset.policy.name)
 
     def change(self, unit: Unit, /, **changed: object) -> None:
         """Change fields of one unit."""

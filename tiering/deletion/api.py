@@ -18,6 +18,7 @@ from tiering.deletion import plan
 from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
+from tiering.hooks.registry import require_deletable_rows
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
@@ -27,7 +28,6 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Dataset, Tier, Unit
-from tiering.model.originals import is_originals
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, add_span
 from tiering.stores.ledger import takeover
@@ -118,10 +118,7 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
         cause = f"{_describe_units(held_units)} under legal hold: {holds.get(held_units[0].begin) or holds[None]}"
         hint = "Nothing was deleted. Leave those rows out of the condition, or lift the hold: `tiering hold lift`."
         raise errors.HeldError("delete from", name, cause, hint)
-    if selection.keys and is_originals(name, selection.dataset.key):
-        from tiering.deletion.originals import require_untrimmed  # deferred: other tables need no MongoDB driver
-
-        require_untrimmed(stores, selection.dataset, selection.keys, now)
+    require_deletable_rows(stores, selection.dataset, selection.keys, now)
     cold = _cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):
         locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}

@@ -33,6 +33,7 @@ from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.verification import ErasureProof
 from tiering.erasure.verification import TraceSearch as TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
+from tiering.hooks.registry import wait_for_adoption
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
@@ -42,7 +43,6 @@ from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
-from tiering.tradingagents.adoption.stores.ledger import lock_migration
 
 WAIT_SECONDS = 600.0
 
@@ -105,7 +105,7 @@ def erase_people(
             subject_hash = keyed_hash(salt, person.name)
             request = ErasureRequest(0, salt.hex(), subject_hash, reason, actor, until, until, later, backup_days)
             erasures[person] = certificate.open_erasure(stores, request)
-        _wait_for_migration(stores, wait_seconds)
+        wait_for_adoption(stores, wait_seconds)
         certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)
         return [certificates[person] for person in people]
 
@@ -210,12 +210,6 @@ def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
 
 def _lock_erasures(stores: Stores) -> AbstractContextManager[object]:
     return stores.warm.lock_operation("erase", "a person", "Try again when the other erasure has finished.")
-
-
-def _wait_for_migration(stores: Stores, wait_seconds: float) -> None:
-    """Wait for a round of `tiering adopt` that began before the erasure was recorded, and may still copy the person."""
-    with lock_migration(stores, wait_seconds):
-        pass
 
 
 def _group_by_run(registry: ErasureRegistry, names: Iterable[str]) -> list[dict[DataSubject, ErasureRequest]]:

@@ -1,4 +1,5 @@
-"""Get data into the hot tier.
+"""Load data into the hot tier in bulk.
 
-`files` loads tabular files, `platform` migrates a TradingAgents-CN database, and `seed` generates sample data.
+Start with files/, which implements `tiering load`. Two modules also serve `tiering adopt`: documents.py writes the
+documents that a dataset lacks, and cache_invalidation.py invalidates what clients have cached of the loaded rows.
 """

@@ -23,10 +23,8 @@ from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import open_vault
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
+from tiering.hooks.registry import open_gateway_collector, trading_names
 from tiering.model.backup import StoreName
-from tiering.model.trading import (
-    has_trading_hours,
-)
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_overdue_backups
 from tiering.monitor.data import (
@@ -66,9 +64,6 @@ from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.directory import INCOMING
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
-from tiering.tradingagents.gateway.status import collect_gateway
-from tiering.tradingagents.gateway.stores.server import UpstreamServer
-from tiering.tradingagents.originals.stores.ledger import has_trimmed
 
 POLL_SECONDS = 15.0
 TIMEOUT_SECONDS = 5.0
@@ -117,8 +112,8 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
             checks.append(("the drill reports", partial(_collect_drill_age, settings), DRILL_POLLS))
         targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
-            upstream = stack.enter_context(closing(UpstreamServer(settings.platform_url, "tiering monitor")))
-            targets.append(PolledStore("gateway", partial(_collect_gateway, settings, stores, upstream), every_seconds))
+            collect_gateway = stack.enter_context(open_gateway_collector(settings, stores))
+            targets.append(PolledStore("gateway", collect_gateway, every_seconds))
         if collect_lag := open_lag_collector(settings, stack):
             targets.append(PolledStore("regions", collect_lag, MINUTE_POLLS * every_seconds))
         yield targets
@@ -149,11 +144,6 @@ def _targets_of(checks: list[Check], every_seconds: float) -> list[PolledStore]:
 
 def _collect_data(settings: Settings, stores: Stores, tracker: FreshnessTracker) -> Sample:
     return collect_data(stores, datetime.now(UTC), backed_up_stores(settings), tracker)
-
-
-def _collect_gateway(settings: Settings, stores: Stores, server: UpstreamServer) -> Sample:
-    """Leave a server alone that is only adopted: its login may be read-only, or the server retired."""
-    return collect_gateway(server) if settings.gateway_listen or has_trimmed(stores) else Sample()
 
 
 def _collect_drill_age(settings: Settings) -> Sample:
@@ -205,7 +195,7 @@ class Monitor(Service):
     @override
     def run(self, stop: threading.Event) -> None:
         settings = self._settings
-        if any(map(has_trading_hours, load_policies(settings.policies).datasets)):
+        if any(map(trading_names.has_trading_hours, load_policies(settings.policies).datasets)):
             for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
                 sessions_for(market, datetime.now(UTC))
         docs = DataDocs(Postgres(settings.warm_pg_url, "the ledger"), settings.policies)

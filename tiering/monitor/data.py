@@ -6,14 +6,11 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.hooks.registry import platform_followed_until, trading_names
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.schema.table_layout import find_family_obstacles
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
-from tiering.model.trading import (
-    PLATFORM_BARS,
-    PLATFORM_MARKET,
-)
 from tiering.model.watched import Sample, Series
 from tiering.monitor.hot_tiers import HotTier, hot_tier_of
 from tiering.monitor.plan.alerts import BAR_AGE_MAX
@@ -25,7 +22,6 @@ from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.ledger.statistics import quarantine_counts
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import inventory, partitions
-from tiering.tradingagents.originals.stores.ledger import followed_until
 
 
 def collect_data(
@@ -50,7 +46,7 @@ def collect_data(
             kept_counts = {d.name: 0 for d in stores.policies.datasets if d.is_tiered} | count_kept_units(connection)
             values |= {Series("unusually_expired_units", name): float(count) for name, count in kept_counts.items()}
         can_follow = partitions.relation_exists(connection, "tiering.adopted")
-    if until := can_follow and followed_until(stores):
+    if until := can_follow and platform_followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     tracker = tracker or FreshnessTracker()
     for dataset in stores.policies.datasets:
@@ -58,14 +54,14 @@ def collect_data(
         if dataset.is_tiered and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
             if newest_at := tracker.newest_at(dataset.name, newest, now):
                 values[Series("data_freshness", dataset.name)] = _row_age_seconds(newest_at, newest.market, now)
-            if until and dataset.name == PLATFORM_BARS:
+            if until and dataset.name == trading_names.PLATFORM_BARS:
                 values[Series("platform_bar_age")] = _bar_age_seconds(hot_tier, newest, now)
     return Sample(values)
 
 
 def _bar_age_seconds(hot_tier: HotTier, newest: NewestRow, now: datetime) -> float:
     """Return the age of a daily bar, which is dated at the start of its day. No alert fires on an estimate."""
-    seconds = _row_age_seconds(min(newest.at + timedelta(days=1), now), PLATFORM_MARKET, now)
+    seconds = _row_age_seconds(min(newest.at + timedelta(days=1), now), trading_names.PLATFORM_MARKET, now)
     is_estimate = newest.insert_count is not None
     if is_estimate and seconds >= BAR_AGE_MAX and (exact_row := hot_tier.newest_row(may_scan=True)):
         return _bar_age_seconds(hot_tier, exact_row, now)

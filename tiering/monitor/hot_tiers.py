@@ -11,6 +11,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from typing_extensions import override
 
+from tiering.hooks.registry import trading_names
 from tiering.lifecycle import files
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.planning.survey import survey_hot_table
@@ -19,10 +20,6 @@ from tiering.model import Dataset, Residence, Tier
 from tiering.model.document_time import time_field
 from tiering.model.kinds import select_by_kind
 from tiering.model.table_time import off_clock, time_of
-from tiering.model.trading import (
-    MARKET_COLUMN,
-    has_trading_hours,
-)
 from tiering.monitor.plan.data_map import UnitTotal
 from tiering.monitor.plan.freshness import NewestRow
 from tiering.stores.ledger.survey import estimate_row_counts, tables_with_pages
@@ -128,10 +125,10 @@ def _estimate_last_row(connection: Connection, name: str, dataset: Dataset) -> N
         return None
     newest, table = estimate
     market = None
-    if has_trading_hours(dataset):
+    if trading_names.has_trading_hours(dataset):
         heap = table.heaps[-1]
         statement = sql.SQL("SELECT {}::text FROM {} WHERE {} ORDER BY {} DESC LIMIT 1").format(
-            sql.Identifier(MARKET_COLUMN),
+            sql.Identifier(trading_names.MARKET_COLUMN),
             identifier(heap.name),
             time_survey.last_rows_condition(connection, heap),
             sql.Identifier(dataset.time_column),
@@ -149,7 +146,9 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> NewestRow
         connection,
         sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {dated} ORDER BY {ts} DESC LIMIT 1").format(
             ts=sql.Identifier(dataset.time_column),
-            market=sql.Identifier(MARKET_COLUMN) if has_trading_hours(dataset) else sql.Literal(""),
+            market=sql.Identifier(trading_names.MARKET_COLUMN)
+            if trading_names.has_trading_hours(dataset)
+            else sql.Literal(""),
             t=identifier(table),
             dated=partitions.dated_condition(dataset),
         ),

@@ -26,15 +26,12 @@ from dataclasses import dataclass, field, replace
 
 from tiering.compat.plan.released_schedules import CLASS_SCHEDULES
 from tiering.errors import PolicyError
+from tiering.hooks.registry import trading_names
 from tiering.model import Dataset, Policies, Span, StorageClass
 from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy
 from tiering.model.recovery import Objective
 from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
-from tiering.model.trading import (
-    BARS,
-    USER_TABLES,
-)
 from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
@@ -142,10 +139,12 @@ def derive_deployments(
         *_scaling_deployments(parse_scaling(text, file), policies, stores),
         *(
             _cache_deployments()
-            if policies.dataset(BARS) and any(map(policies.dataset, USER_TABLES)) and REDIS in stores
+            if policies.dataset(trading_names.BARS)
+            and any(map(policies.dataset, trading_names.USER_TABLES))
+            and REDIS in stores
             else ()
         ),
-        *(_adoption_deployments(has_platform) if policies.dataset(BARS) and MONGODB in stores else ()),
+        *(_adoption_deployments(has_platform) if policies.dataset(trading_names.BARS) and MONGODB in stores else ()),
         *(_trim_deployments() if sections.get(gateway.SECTION) else ()),
     )
     overrides = schedules.parse_schedules(text, file)
@@ -301,7 +300,7 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
         times = _cron_schedule("0 23 * * *", "scrub-all-daily")
         yield Deployment("scrub.scrub", "all", text, ("recovery", "scrub"), values, times)
         text = "Copies a range of cold rows into the warm tier as temporary read copies; pass the range."
-        values = {"dataset": min(lake_datasets, key=lambda dataset: dataset.name != BARS).name}
+        values = {"dataset": min(lake_datasets, key=lambda dataset: dataset.name != trading_names.BARS).name}
         values |= {"begin": "2000-01-01T00:00:00Z", "end": "2000-01-02T00:00:00Z", "keep_for": "7d", "at": None}
         yield Deployment("rehydrate.rehydrate", "range", text, ("lifecycle", "rehydrate"), values, (), needs)
 
@@ -407,7 +406,7 @@ def _scaling_deployments(
         ("redis", Scaled.REDIS, "cache", "Redis Cluster node"),
         ("postgresql", Scaled.POSTGRESQL, "hot", "PostgreSQL replica"),
     ):
-        if section in scaled_stores or (policies.dataset(BARS) and store in stores):
+        if section in scaled_stores or (policies.dataset(trading_names.BARS) and store in stores):
             text = f"Adds or removes a {node}; runs each minute if `auto_scaling` in the policy file has the store."
             times = _cron_schedule("* * * * *", f"autoscale-{store}-minutely") if section in scaled_stores else ()
             values = {"at": None, "store": store}

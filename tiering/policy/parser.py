@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import yaml
 
+from tiering.hooks.registry import dataset_traits, trading_names
 from tiering.model import (
     ColdRows,
     Dataset,
@@ -29,8 +30,6 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.model.originals import is_originals
-from tiering.model.trading import INDEX_DEFAULT
 from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
 from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
@@ -131,7 +130,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
             raise (at / key).error("missing", hint)
     policy = classes[(at / "class").read_choice(fields["class"], classes, "data class")]
     policy = replace(policy, **read_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
-    check_stages(policy, at / "overrides", expires=not is_originals(name, fields.get("key")))
+    check_stages(policy, at / "overrides", expires=dataset_traits(name, fields.get("key")).expires)
     suite, suite_file = read_suite_key(fields.get("suite", "default"), at / "suite")
     store = "mongodb" if "collection" in fields else STORES[0]
     fields = _with_time_path(fields)
@@ -304,7 +303,7 @@ def _read_schema_path(value: object, at: PolicyKey) -> str:
 def _read_index(value: object, dataset: Dataset, at: PolicyKey) -> tuple[str, ...]:
     field_names = [field.name for field in dataset.fields]
     if value is None:
-        return tuple(name for name in field_names if name in INDEX_DEFAULT)
+        return tuple(name for name in field_names if name in trading_names.INDEX_DEFAULT)
     if dataset.hot != "mongodb":
         raise at.error("applies only to documents", "Create a table's indexes on the hot table.")
     return tuple(at.read_choice(name, field_names, "declared field") for name in _read_columns(value, at))

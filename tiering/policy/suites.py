@@ -14,14 +14,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tiering.errors import PolicyError
+from tiering.hooks.registry import trading_names
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import epoch_number, is_epoch
-from tiering.model.trading import (
-    TRADING_SUITES,
-)
 from tiering.policy.reader import PolicyKey
 
-SHIPPED_SUITES = ("default", *TRADING_SUITES)
+SHIPPED_SUITES = ("default", *trading_names.TRADING_SUITES)
 """The suites in deployments/suites/, which a policy names without a path."""
 
 ROW_COUNT = "row_count"

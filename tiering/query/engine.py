@@ -14,11 +14,9 @@ from typing import Any
 import pyarrow as pa
 from psycopg2 import sql
 
+from tiering.hooks.registry import trading_names
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import epoch_number, is_epoch, time_of
-from tiering.model.trading import (
-    SYMBOL_COLUMN,
-)
 from tiering.policy.spans import EARLIEST
 from tiering.query import memory
 from tiering.query.plan.aggregates import AggregateSummary
@@ -166,7 +164,10 @@ class DatasetScan(ABC):
     def symbols(self) -> tuple[str, ...]:
         """The symbols that the query filters on; empty for all."""
         return tuple(
-            value for b in self.bounds if b.column == SYMBOL_COLUMN and b.operator == "=" for value in b.values
+            value
+            for b in self.bounds
+            if b.column == trading_names.SYMBOL_COLUMN and b.operator == "="
+            for value in b.values
         )
 
     @property

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tiering.hooks.registry import trading_names
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.model import Column, Dataset, Policy, Span
-from tiering.model.trading import QUERY_VIEWS, VIEW_TIME_COLUMN
 from tiering.policy.kinds import row_datasets
 from tiering.policy.sources import OWN_SCHEMAS
 from tiering.query.kinds import scan_class_of
@@ -38,9 +38,9 @@ def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> d
         dataset = None if reference["schema_name"] else datasets.get(name)
         if dataset is None and not reference["catalog_name"]:
             dataset = _find_in_postgres(stores, reference, allows_untiered)
-        is_trading_view = dataset is None and name in QUERY_VIEWS and name not in datasets
+        is_trading_view = dataset is None and name in trading_names.QUERY_VIEWS and name not in datasets
         if dataset is None and is_view_reference(reference):
-            dataset = datasets.get(QUERY_VIEWS[name] if is_trading_view else name)
+            dataset = datasets.get(trading_names.QUERY_VIEWS[name] if is_trading_view else name)
         if dataset is None:
             continue
         if dataset.name not in sources:
@@ -56,7 +56,7 @@ def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> d
 
 def _rename_time_column(reference: Node, source: QuerySource) -> None:
     names = [column.name for column in source.columns]
-    aliases = [*names[: names.index(source.dataset.time_column)], VIEW_TIME_COLUMN]
+    aliases = [*names[: names.index(source.dataset.time_column)], trading_names.VIEW_TIME_COLUMN]
     reference["column_name_alias"] += aliases[len(reference["column_name_alias"]) :]
 
 

@@ -15,15 +15,13 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
+from tiering.hooks.registry import trading_names
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
 from tiering.model.table_time import epoch_number, is_epoch, time_literal
-from tiering.model.trading import (
-    SYMBOL_COLUMN,
-)
 from tiering.policy.spans import EARLIEST
 from tiering.query.api import open_stored_view
 from tiering.query.document_versions import hide_other_spellings
@@ -213,7 +211,7 @@ def read_lake_documents(
         return
     readable.require_all_readable(stores, cold, now)
     begins = [record.unit.begin for record in cold] if len(cold) <= UNITS_HEATED_MAX else []
-    stores.heat.touch(dataset.name, now, begins, texts.get(SYMBOL_COLUMN, ()))
+    stores.heat.touch(dataset.name, now, begins, texts.get(trading_names.SYMBOL_COLUMN, ()))
     names = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)
     columns = tuple(column for column in document_columns(dataset) if column.name in names)
     scan = DocumentScan(dataset, columns, _range_bounds(dataset, span), wants_exact=False)

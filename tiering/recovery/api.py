@@ -22,13 +22,14 @@ from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import open_vault
 from tiering.context import load_policies
+from tiering.hooks.registry import postgres_recovery_warnings
 from tiering.lifecycle.compliance.compliance_records import read_backed_up
 from tiering.lifecycle.plan.compliance import ErasureRequest, HoldChange, holds_in_force
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.recovery import Destinations, DrillReport, Incident, Recovery, RecoveryOutcome
 from tiering.policy.backups import longest_pause, parse_strategy
 from tiering.policy.recovery import RECOVERIES, find_objectives, parse_objectives
-from tiering.recovery import baseline, evidence, recover, trimmed
+from tiering.recovery import baseline, evidence, recover
 from tiering.recovery.baseline import site_of as site_of
 from tiering.recovery.corruption import SearchResult, find_last_good
 from tiering.recovery.drill import RecoveryDrill, run_stages
@@ -225,7 +226,7 @@ def plan_recovery(
     """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
     plan = recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
     if any(step.store is StoreName.POSTGRESQL for step in plan.steps):
-        return replace(plan, warnings=(*plan.warnings, *trimmed.warn_of_later_originals(plan.at)))
+        return replace(plan, warnings=(*plan.warnings, *postgres_recovery_warnings(plan.at)))
     return plan
 
 

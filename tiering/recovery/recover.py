@@ -18,12 +18,13 @@ from tiering.backup.api import backups_for_destination
 from tiering.backup.interface import RestoreRequest, StoreBackups
 from tiering.backup.lake.backups import IN_PLACE
 from tiering.backup.lease import hold_lease
+from tiering.hooks.registry import before_postgres_recovery
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
 from tiering.model.text import markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.recovery import return_to_service, trimmed
+from tiering.recovery import return_to_service
 from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
@@ -209,7 +210,7 @@ class RecoveryRun:
         if self._live:
             self._live.pause_lifecycle(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
             if not plan.is_side_copy and any(step.store is StoreName.POSTGRESQL for step in plan.steps):
-                trimmed.recall_later_originals(self._live, plan.at)
+                before_postgres_recovery(self._live.settings, self._live.stack, plan.at)
 
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""

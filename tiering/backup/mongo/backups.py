@@ -31,6 +31,7 @@ from tiering.backup.stores.mongo.expiry import RESUME_TTL
 from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
+from tiering.hooks.registry import verify_restored_mongo
 from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import plural
@@ -42,7 +43,6 @@ from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.schema_shapes import mongo_shape
-from tiering.tradingagents.stubs.stores.server import open_stubs
 
 BEATS_MAX = 200_000
 LAG_FACTOR = 4
@@ -114,7 +114,7 @@ class MongoBackups(StoreBackups):
                     self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
                     source=backup.source, backup_id=backup.backup_id, progress=progress,
                 )  # fmt: skip
-            _check_stubs(url, backup, now)
+            verify_restored_mongo(url, backup.backup_id, now)
             details.update(
                 at=result.at, documents=result.documents, entries=result.entries, beats=_check_heartbeats(url)
             )
@@ -338,16 +338,6 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
 def _product_name(facts: Mapping[str, object]) -> str:
     """Name the server product. Earlier releases set the fact `embedded` in backups of SecantusDB."""
     return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
-
-
-def _check_stubs(url: SecretStr, backup: Backup, now: datetime) -> None:
-    with open_stubs(url) as stubs:
-        if stubs.namespaces():
-            from tiering.tradingagents.stubs.check import (
-                require_resolvable,  # deferred: other backups need no query engine
-            )
-
-            require_resolvable(stubs, backup.backup_id, now)
 
 
 def _check_heartbeats(url: SecretStr) -> int:

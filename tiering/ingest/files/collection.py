@@ -13,6 +13,7 @@ from typing import Any
 from uuid import UUID
 
 from tiering import errors
+from tiering.hooks.registry import trading_names
 from tiering.ingest import documents
 from tiering.ingest.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.files.plan.documents import build_document, parse_instant, parse_value
@@ -22,7 +23,6 @@ from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import bad_rows_error
 from tiering.model import Dataset, TimeFormat
 from tiering.model.text import plural
-from tiering.model.trading import SYMBOL_COLUMN
 from tiering.policy.spans import merge_ranges, overlaps_any
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.opening import Stores
@@ -101,7 +101,7 @@ def _to_document(dataset: Dataset, reader: TableReader, row: dict[str, Any]) -> 
     for item in reader.matched.inputs:
         if (text := row[item.column]) is None:
             continue
-        text = normalise_name(text) if item.column == SYMBOL_COLUMN else text
+        text = normalise_name(text) if item.column == trading_names.SYMBOL_COLUMN else text
         time_format = dataset.time_format if item.column == dataset.time_column else TimeFormat.DATE
         try:
             value = parse_value(text, item.pg_type, time_format, is_rounded=reader.notation.is_rounded)

@@ -23,6 +23,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.context.suite_files import load_suite
+from tiering.hooks.registry import dataset_traits
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
 from tiering.lifecycle.lake.key_ranges import measure_key_ranges
 from tiering.lifecycle.move_context import (
@@ -36,7 +37,6 @@ from tiering.lifecycle.move_context import (
 )
 from tiering.lifecycle.plan.storage_class import first_class, nearest_class
 from tiering.model import Column, Dataset, Fingerprint, Form, Span, State, StorageClass, Tier, Unit
-from tiering.model.originals import is_originals
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.lake.commit import change_files
@@ -106,16 +106,19 @@ def write_lake_file(
     """
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         order = dataset.sort or dataset.key
-        write = partial(
-            parquet.write_parquet,
+        traits = dataset_traits(dataset.name, dataset.key)
+        receipt = parquet.write_parquet(
+            batches,
+            columns,
+            order,
+            file,
             scratch=stores.scratch_dir,
             footer=footer,
             subject=dataset.name,
             expected_rows=expected_rows,
+            unique_texts=traits.unique_texts,
+            blob_column=traits.blob_column,
         )
-        if is_originals(dataset.name, dataset.key):
-            write = partial(write, unique_texts=("id", "version"), blob_column="document")
-        receipt = write(batches, columns, order, file)
         yield LocalLakeFile(stores, file, receipt)
 
 

@@ -18,6 +18,7 @@ from datetime import datetime
 import pyarrow as pa
 
 from tiering import errors
+from tiering.hooks.registry import dataset_traits
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import sum_fingerprints
 from tiering.lifecycle.integrity import marks
@@ -36,7 +37,6 @@ from tiering.lifecycle.plan.compact import (
 from tiering.lifecycle.schema.columns import read_layout, record_layout
 from tiering.lifecycle.schema.defaults import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
-from tiering.model.originals import is_originals
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
@@ -125,8 +125,8 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
         part for file in compacted_files if file.location in outdated_files for part in file.parts
     } | outdated_files
     compacted_parts = [file.parts for file in compacted_files]
-    if is_originals(dataset.name, dataset.key):
-        small_bytes = 0  # they are read by key, and a compacted file would store them twice
+    if not dataset_traits(dataset.name, dataset.key).compacts_small_files:
+        small_bytes = 0
     return plan_groups(
         parts, partition, compacted_parts, stale_locations, target_bytes=target_bytes, small_bytes=small_bytes
     )

@@ -18,6 +18,7 @@ from fractions import Fraction
 from functools import lru_cache
 from math import ceil, floor
 
+from tiering.hooks.registry import trading_names
 from tiering.model import (
     Dataset,
     Heat,
@@ -36,9 +37,6 @@ from tiering.model import (
 )
 from tiering.model.table_time import off_clock
 from tiering.model.text import plural
-from tiering.model.trading import (
-    SYMBOL_COLUMN,
-)
 from tiering.policy.spans import LATEST, add_span, due_time, subtract_span, unit_bounds
 
 HOT_ABOVE = 100.0
@@ -416,7 +414,7 @@ class _Scorer:
         return self._decide_pin(score, step, last_pin, self._wanted_shift(score, step))
 
     def hot_symbols(self, newest: datetime) -> tuple[PlacementScore, ...]:
-        if SYMBOL_COLUMN not in self.dataset.key:
+        if trading_names.SYMBOL_COLUMN not in self.dataset.key:
             return ()
         hottest = sorted(self.heat.symbols.items(), key=lambda item: (-item[1], item[0]))[:SYMBOLS_MAX]
         scores = [self.score(per_day, min(newest, self.now), None, None, symbol) for symbol, per_day in hottest]

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Protocol
 
 from tiering import errors
+from tiering.hooks.registry import reconcile_platform
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.compliance import holds
 from tiering.lifecycle.definitions.check import require_definition
@@ -18,7 +19,6 @@ from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
 from tiering.model.marks import Divergence
-from tiering.model.originals import ORIGINALS
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.policy.kinds import row_datasets
 from tiering.recovery.reconcile import deletes, iceberg, lake
@@ -29,7 +29,6 @@ from tiering.stores.ledger.objects import relocate_lake
 from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.opening import Stores
-from tiering.tradingagents.stubs.check import reconcile_stubs
 
 log = logging.getLogger(__name__)
 
@@ -78,15 +77,15 @@ def reconcile(
             repairs += _as_repairs(holds.reapply_holds(stores, actor, dry_run=True))
             repairs += _as_repairs(erase_again(stores, now, actor, dry_run=True))
             if dry_run or not repairs:
-                if not any(repair.dataset == ORIGINALS for repair in repairs):  # which may bring originals back
-                    losses += reconcile_stubs(stores, now, dry_run=dry_run)
+                unrepaired_datasets = {repair.dataset for repair in repairs}
+                losses += reconcile_platform(stores, now, dry_run=dry_run, unrepaired_datasets=unrepaired_datasets)
                 return Reconciled(texts, tuple(repairs), tuple(losses))
         divergences = _pause_moves(stores, is_diverged=bool(divergences))
         # Holds first: they decide whether a missing unit has expired. Erasures last: they search what was taken back.
         hold_repairs = _as_repairs(holds.reapply_holds(stores, actor))
         repairs, losses = _repair_datasets(stores, now, actor, divergences, False, accept_loss, progress)
         repairs += [*hold_repairs, *_as_repairs(erase_again(stores, now, actor))]
-        losses += reconcile_stubs(stores, now, dry_run=False)
+        losses += reconcile_platform(stores, now, dry_run=False)
         result = Reconciled(texts, tuple(repairs), tuple(losses))
         _resume_moves(stores, actor, divergences, result)
     log.info("reconciled repairs=%d lost_rows=%d", len(repairs), result.lost_rows)

@@ -1,5 +1,5 @@
 """Migrate the MongoDB database of TradingAgents-CN ("the platform") into the datasets: `tiering adopt`.
 
-Start with api.py. kept.py saves the originals, and sync.py converts them. plan/routes.py maps each collection to its
-dataset, and exports.py loads the platform's JSON exports.
+Start with api.py. kept_originals.py saves the originals, and sync.py converts them. plan/routes.py maps each collection
+to its dataset, and exports.py loads the platform's JSON exports.
 """

@@ -17,7 +17,6 @@ from tiering.errors import PermanentError, TieringError, VerificationError
 from tiering.ingest.documents import NOT_SAME
 from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import read_grid, require_dataset
-from tiering.model.originals import ORIGINALS
 from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.query.engine import quote_identifier
@@ -37,6 +36,7 @@ from tiering.tradingagents.originals.retention import discard_unused, expire_sup
 from tiering.tradingagents.originals.slices import SliceLimits
 from tiering.tradingagents.originals.store import Originals, has_originals
 from tiering.tradingagents.originals.stores.ledger import followed_until, put_followed_until
+from tiering.tradingagents.plan.originals import ORIGINALS
 
 log = logging.getLogger(__name__)
 

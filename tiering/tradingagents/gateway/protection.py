@@ -9,12 +9,12 @@ from tiering.backup.api import read_strategy
 from tiering.backup.sources import sources_of
 from tiering.model import Tier
 from tiering.model.backup import StoreName
-from tiering.model.originals import ORIGINALS
 from tiering.policy.spans import EPOCH
 from tiering.settings import Settings
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
+from tiering.tradingagents.plan.originals import ORIGINALS
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -11,7 +11,6 @@ from datetime import datetime
 from operator import itemgetter
 
 from tiering import errors
-from tiering.model.originals import Original
 from tiering.model.text import plural
 from tiering.policy.gateway import HotWindow
 from tiering.tradingagents.gateway.keeper import batch_stubs
@@ -22,6 +21,7 @@ from tiering.tradingagents.gateway.stores.state import NEVER, GatewayState, Stub
 from tiering.tradingagents.gateway.trim_proposals import stub_of
 from tiering.tradingagents.originals import table
 from tiering.tradingagents.originals.store import Originals
+from tiering.tradingagents.plan.originals import Original
 from tiering.tradingagents.stubs.compare import record_stubs, require_matching
 from tiering.tradingagents.stubs.plan.comparison import MARKERS, WRITING_MARKERS, WRITING_STUBS
 from tiering.tradingagents.stubs.plan.manifest import build_manifest, pack_manifest

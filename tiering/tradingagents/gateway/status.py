@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 
 from tiering import errors
 from tiering.model.watched import Sample, Series
+from tiering.settings import Settings
+from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres
 from tiering.tradingagents.gateway.stores.server import UpstreamServer
 from tiering.tradingagents.gateway.stores.state import NEVER, GatewayState
+from tiering.tradingagents.originals.stores.ledger import has_trimmed
 from tiering.tradingagents.stubs.compare import find_mismatches
 from tiering.tradingagents.stubs.stores.record import StubRecord
 from tiering.tradingagents.stubs.stores.server import ServerStubs
@@ -76,6 +80,18 @@ def compare_status(server: UpstreamServer, ledger: Postgres) -> GatewayStatus:
         log.warning("the stubs were not compared with the ledger: %s", exc.cause)
         identities = {}
     return replace(read_status(server), refused=find_mismatches(ServerStubs(server), identities))
+
+
+@contextmanager
+def open_collector(settings: Settings, stores: Stores) -> Iterator[Callable[[], Sample]]:
+    """Yield the function that the monitor polls, and close its connections on exit."""
+    with closing(UpstreamServer(settings.platform_url, "tiering monitor")) as server:
+
+        def collect() -> Sample:
+            # Leave a server alone that is only adopted: its login may be read-only, or the server retired.
+            return collect_gateway(server) if settings.gateway_listen or has_trimmed(stores) else Sample()
+
+        yield collect
 
 
 def collect_gateway(server: UpstreamServer) -> Sample:

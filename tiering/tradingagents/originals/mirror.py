@@ -15,7 +15,6 @@ from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.compliance import erased
-from tiering.model.originals import VersionReference
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
@@ -35,6 +34,7 @@ from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.documents import identity_of
 from tiering.tradingagents.originals.stores.index import VersionIndex
 from tiering.tradingagents.originals.stores.server import RESTORES, SourceServer, decode_shape, encode_shape
+from tiering.tradingagents.plan.originals import VersionReference
 from tiering.tradingagents.stubs.check import trimmed_refs
 from tiering.tradingagents.stubs.compare import list_trimmed, require_matching
 from tiering.tradingagents.stubs.plan.comparison import STATE_DATABASE

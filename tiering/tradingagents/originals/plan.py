@@ -11,12 +11,12 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
-from tiering.model.originals import DELETED as DELETED
-from tiering.model.originals import WITHHELD as WITHHELD
-from tiering.model.originals import Original as Original
-from tiering.model.originals import VersionReference as VersionReference
-from tiering.model.originals import digest_of as digest_of
 from tiering.policy.spans import EPOCH
+from tiering.tradingagents.plan.originals import DELETED as DELETED
+from tiering.tradingagents.plan.originals import WITHHELD as WITHHELD
+from tiering.tradingagents.plan.originals import Original as Original
+from tiering.tradingagents.plan.originals import VersionReference as VersionReference
+from tiering.tradingagents.plan.originals import digest_of as digest_of
 
 T = TypeVar("T")
 

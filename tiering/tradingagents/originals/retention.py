@@ -14,16 +14,16 @@ from tiering.deletion import api as deletion
 from tiering.deletion.plan import Span
 from tiering.lifecycle.integrity import marks
 from tiering.model.backup import CLOCK_AHEAD_MAX, StoreName
-from tiering.model.originals import DELETED, WITHHELD
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
-from tiering.query.originals import VERSION, select_rows
 from tiering.stores.postgres.copy_text import encode_rows
+from tiering.tradingagents.original_rows import VERSION, select_rows
 from tiering.tradingagents.originals import table
 from tiering.tradingagents.originals.confidential import PREFIX
 from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.server import SourceServer
+from tiering.tradingagents.plan.originals import DELETED, WITHHELD
 from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, mask_id
 from tiering.tradingagents.stubs.resolve import StubResolver
 from tiering.tradingagents.stubs.stores.record import StubRecord

@@ -21,7 +21,6 @@ from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model import Policies
-from tiering.model.originals import ORIGINALS, is_originals
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -39,6 +38,7 @@ from tiering.tradingagents.originals.plan import (
 )
 from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.documents import identity_of, try_decode
+from tiering.tradingagents.plan.originals import ORIGINALS, is_originals
 
 HOW_TO_ADD = f"Copy the dataset `{ORIGINALS}` from {SHIPPED.parent / 'policies.yaml'} into the policy file."
 

@@ -14,12 +14,12 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
-from tiering.query.originals import VALUES_LISTED_MAX, VERSION, BytewiseBound, select_rows
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, fetch_value, map_errors
 from tiering.stores.postgres.copy import write_rows
 from tiering.stores.postgres.late_guard import bypass_guard
+from tiering.tradingagents.original_rows import VALUES_LISTED_MAX, VERSION, BytewiseBound, select_rows
 from tiering.tradingagents.originals.plan import DELETED, IdRange, Original, VersionReference, digest_of
 from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.documents import OBJECT_ID_PATTERN

@@ -21,6 +21,7 @@ from pyarrow import csv
 
 from tiering import errors
 from tiering.context.schemas import trading_datasets
+from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
@@ -54,16 +55,6 @@ class SeedScale:
     def users(self) -> int:
         """The number of users: one per symbol, and at least three."""
         return max(3, self.symbols)
-
-
-@dataclass(frozen=True, slots=True)
-class SeedResult:
-    """What was added to one dataset."""
-
-    dataset: str
-    units: int
-    units_left_alone: int
-    rows: int
 
 
 def seed(

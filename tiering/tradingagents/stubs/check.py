@@ -11,10 +11,10 @@ from datetime import datetime
 from tiering import errors
 from tiering.context import open_current_stores
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
-from tiering.model.originals import ORIGINALS, VersionReference, is_originals
 from tiering.model.reconcile import Loss
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
+from tiering.tradingagents.plan.originals import ORIGINALS, VersionReference, is_originals
 from tiering.tradingagents.stubs.compare import find_mismatches, require_matching
 from tiering.tradingagents.stubs.plan.comparison import Document
 from tiering.tradingagents.stubs.plan.manifest import Manifest

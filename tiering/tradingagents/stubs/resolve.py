@@ -11,12 +11,12 @@ from functools import cached_property
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.lifecycle.planning.survey import require_dataset
-from tiering.model.originals import DELETED, ORIGINALS, WITHHELD, Original, VersionReference, digest_of
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
-from tiering.query.originals import VALUES_LISTED_MAX, VERSION, select_rows
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import relation_exists
+from tiering.tradingagents.original_rows import VALUES_LISTED_MAX, VERSION, select_rows
+from tiering.tradingagents.plan.originals import DELETED, ORIGINALS, WITHHELD, Original, VersionReference, digest_of
 from tiering.tradingagents.stubs.plan.manifest import (
     MASK,
     MICROSECOND,

@@ -10,8 +10,8 @@ from bson import ObjectId
 
 from tests.support.seeds import choose_seed
 from tiering import errors
-from tiering.model.originals import VersionReference
 from tiering.tradingagents.gateway.plan.id_runs import entries_for, pack_ids, unpack_ids
+from tiering.tradingagents.plan.originals import VersionReference
 from tiering.tradingagents.stubs.plan.manifest import build_manifest, pack_manifest, unpack_manifest
 
 

@@ -13,8 +13,8 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from tiering import errors
-from tiering.model.originals import VersionReference
 from tiering.policy.spans import EPOCH
+from tiering.tradingagents.plan.originals import VersionReference
 
 FORMAT = 2
 MASK = "\0"

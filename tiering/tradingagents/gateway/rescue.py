@@ -6,15 +6,17 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
+from pathlib import Path
 
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.context import load_policies
 from tiering.embedded import Stack
 from tiering.model.text import markdown, plural
 from tiering.policy.spans import EPOCH
-from tiering.recovery.return_to_service import LiveDestinations, open_configured_stores
-from tiering.settings import load_settings
+from tiering.settings import Settings, load_settings
+from tiering.stores.opening import open_stores
 from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, manifest_of
 from tiering.tradingagents.stubs.stores.server import ABSENT, open_stubs
 
@@ -36,14 +38,14 @@ def warn_of_later_originals(at: datetime) -> list[str]:
     ]
 
 
-def recall_later_originals(live: LiveDestinations, at: datetime) -> None:
+def recall_later_originals(settings: Settings, stack_dir: Path | None, at: datetime) -> None:
     """Recall those documents if that is still possible. The reconciliation reports the others as lost."""
     try:
-        if later := _count_later_originals(live.settings.platform_url, at):
+        if later := _count_later_originals(settings.platform_url, at):
             from tiering.tradingagents.gateway.api import recall_stubs  # deferred: it loads the query engine
 
-            with _running_postgres(live), open_configured_stores(live.settings) as stores:
-                count = recall_stubs(stores, live.settings, [key for counts in later.values() for key in counts])
+            with _running_postgres(stack_dir), open_stores(settings, load_policies(settings.policies)) as stores:
+                count = recall_stubs(stores, settings, [key for counts in later.values() for key in counts])
             log.warning("recalled %s before the recovery", plural(count, "trimmed document"))
     except errors.TieringError as exc:
         log.warning("trimmed documents could not be recalled before the recovery: %s", exc)
@@ -65,10 +67,10 @@ def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dic
 
 
 @contextmanager
-def _running_postgres(live: LiveDestinations) -> Iterator[None]:
+def _running_postgres(stack_dir: Path | None) -> Iterator[None]:
     """Run the embedded server for the block, if the operator has stopped it for the recovery."""
-    has_data = live.stack and (live.stack / "postgres" / "PG_VERSION").exists()
-    stack = Stack(live.stack, {"postgres"}) if live.stack and has_data else None
+    has_data = stack_dir and (stack_dir / "postgres" / "PG_VERSION").exists()
+    stack = Stack(stack_dir, {"postgres"}) if stack_dir and has_data else None
     if stack is None or stack.pids("postgres"):
         yield
         return
