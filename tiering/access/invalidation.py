@@ -76,7 +76,7 @@ def affected_key_texts(dataset: Dataset, row_keys: RowKeys, columns: Sequence[st
     # Deduplicate by the deciding columns, truncating times to the hour: every market's day starts on a whole hour.
     names = [name for name in columns if name in KEY_INPUTS]
     key_inputs = [texts[name] for name in names]
-    hourly_inputs = [[at and at[:13] for at in texts[name]] if name in _TIMES else texts[name] for name in names]
+    hourly_inputs = [_truncate_to_hours(texts[name]) if name in _TIMES else texts[name] for name in names]
     for values in dict(zip(zip(*hourly_inputs, strict=True), zip(*key_inputs, strict=True), strict=True)).values():
         row: dict[str, Any] = dict(zip(names, values, strict=True))
         row.update((name, _parse_timestamp(row[name])) for name in _TIMES if row.get(name))
@@ -89,3 +89,7 @@ def _parse_timestamp(text: str) -> datetime | None:
         return datetime.fromisoformat(text)
     except ValueError:  # infinity, or a column of that name with another type
         return None
+
+
+def _truncate_to_hours(timestamps: Sequence[str | None]) -> list[str | None]:
+    return [timestamp and timestamp[:13] for timestamp in timestamps]

@@ -146,7 +146,8 @@ class CallCounter:
         deltas = {outcome: count - self._reads.get(outcome, 0) for outcome, count in reads.items()}
         self._reads = dict(reads)
         report = ClientReport({name: count for name, count in deltas.items() if count}, self._errors, dict(self._times))
-        self._errors, self._times = Counter(), defaultdict(Counter)
+        self._errors = Counter()
+        self._times = defaultdict(Counter)
         return report if report.reads or report.times else None
 
 

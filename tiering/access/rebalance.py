@@ -66,6 +66,7 @@ def list_range_groups(url: SecretStr) -> list[RangeGroup]:
         ]
     owners = redis_slots.slot_owners(topology)
     counts = redis_slots.key_counts(url, topology, slots)
+    addresses = [_master_address(owners[slot]) for slot in slots]
     return [
         RangeGroup(
             first,
@@ -75,7 +76,7 @@ def list_range_groups(url: SecretStr) -> list[RangeGroup]:
             name,
             sum(counts[first : last + 1]),
         )
-        for first, last, name in group_ranges([_master_address(owners[slot]) for slot in slots])
+        for first, last, name in group_ranges(addresses)
     ]
 
 

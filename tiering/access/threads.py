@@ -103,7 +103,9 @@ class LoopThread:
     def leave_to_parent(self) -> None:
         """Forget the loop in a forked process, which does not have its thread."""
         never_finalize(self._loop)
-        self._loop, self._thread, self._lock = None, None, threading.Lock()
+        self._loop = None
+        self._thread = None
+        self._lock = threading.Lock()
 
     def close(self) -> None:
         """Cancel the calls in progress, and end the thread."""

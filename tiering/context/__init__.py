@@ -149,7 +149,9 @@ class _IdleStores:
     def close(self) -> None:
         """Close the idle stores now, and the others when they come back."""
         with self._lock:
-            self._is_closed, idle, self._idle = True, self._idle, []
+            self._is_closed = True
+            idle = self._idle
+            self._idle = []
         for _, _, exit_stack in idle:
             exit_stack.close()
 

@@ -57,10 +57,9 @@ def parse_report(text: str) -> ClientReport | None:
     try:
         raw = json.loads(text)
         reads, errors = (_parse_counts(raw[name]) for name in ("reads", "errors"))
-        times = {
-            str(name): {step: count for step, count in _parse_buckets(steps) if STEP_MIN <= step <= STEP_MAX}
-            for name, steps in raw["times"].items()
-        }
+        times = {}
+        for name, steps in raw["times"].items():
+            times[str(name)] = {step: count for step, count in _parse_buckets(steps) if STEP_MIN <= step <= STEP_MAX}
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
     return ClientReport(reads, errors, times)

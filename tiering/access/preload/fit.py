@@ -146,8 +146,10 @@ def export_trees(trees: object) -> PreloadModel:
     right = node_ids.copy()
     for index, tree in enumerate(nodes):
         split = np.flatnonzero(tree["is_leaf"] == 0)
-        feature[index, split], threshold[index, split] = tree["feature_idx"][split], tree["num_threshold"][split]
-        left[index, split], right[index, split] = tree["left"][split], tree["right"][split]
+        feature[index, split] = tree["feature_idx"][split]
+        threshold[index, split] = tree["num_threshold"][split]
+        left[index, split] = tree["left"][split]
+        right[index, split] = tree["right"][split]
         value[index, : len(tree)] = tree["value"]
     base = np.array([float(trees._baseline_prediction.item())])  # type: ignore[attr-defined]
     line = np.linspace(-8.0, 8.0, 65)

@@ -222,8 +222,10 @@ def parse_manifest(data: bytes, subject: str) -> TrainingResult:
     """Parse a manifest. Raises CorruptCopy if it is malformed."""
     body = parse_json(data, "load", subject, _HINT)
     try:
-        body["now"], body["until"] = datetime.fromisoformat(body["now"]), date.fromisoformat(body["until"])
-        body["scores"], body["features"] = ModelScores(**body["scores"]), tuple(body["features"])
+        body["now"] = datetime.fromisoformat(body["now"])
+        body["until"] = date.fromisoformat(body["until"])
+        body["scores"] = ModelScores(**body["scores"])
+        body["features"] = tuple(body["features"])
         return TrainingResult(**body)
     except (ValueError, TypeError, KeyError, AttributeError) as exc:
         raise errors.CorruptCopy("load", subject, f"not a manifest: {exc}", _HINT) from exc

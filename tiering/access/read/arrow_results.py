@@ -50,9 +50,10 @@ def tuples_to_table(columns: Sequence[ColumnType], tuples: Sequence[Sequence[Any
 
 def records_to_table(records: Sequence[Any], names: Sequence[str]) -> pa.Table:
     """Build a table of the named attributes of hourly records."""
-    return pa.table(
-        {name: pa.array([getattr(record, name) for record in records], _HOURLY_TYPES[name]) for name in names}
-    )
+    columns = {}
+    for name in names:
+        columns[name] = pa.array([getattr(record, name) for record in records], _HOURLY_TYPES[name])
+    return pa.table(columns)
 
 
 def concat_tables(tables: Sequence[pa.Table]) -> pa.Table:

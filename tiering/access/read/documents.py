@@ -53,12 +53,15 @@ _OBJECT_ID = re.compile(r"[0-9a-f]{24}")
 
 def conditions_of(dataset: Dataset, request: RangeQuery) -> list[dict[str, Any]]:
     """Build a MongoDB filter for each item of `where`. A single value uses equality, or the operators that it has."""
-    return [
-        {name: list(values)}
-        if name in ("$and", "$or", "$nor")
-        else {path_of(dataset, name): values[0] if len(values) == 1 else {"$in": list(values)}}
-        for name, values in request.where
-    ]
+    conditions: list[dict[str, Any]] = []
+    for name, values in request.where:
+        if name in ("$and", "$or", "$nor"):
+            conditions.append({name: list(values)})
+        elif len(values) == 1:
+            conditions.append({path_of(dataset, name): values[0]})
+        else:
+            conditions.append({path_of(dataset, name): {"$in": list(values)}})
+    return conditions
 
 
 def documents_where(dataset: Dataset, request: RangeQuery) -> dict[str, Any]:
@@ -165,7 +168,8 @@ class DocumentReader:
     async def _add_late_ids(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
         """Note late and undated documents. A filter can match their combination with a moved one, and neither alone."""
         dataset = read.dataset
-        filters = [time_filter(dataset, *span) for span in merge_ranges((unit.begin, unit.end) for unit in units)]
+        spans = merge_ranges((unit.begin, unit.end) for unit in units)
+        filters = [time_filter(dataset, *span) for span in spans]
         if read.request.where and dataset.time_format is not TimeFormat.ISO:  # no index finds undated text
             filters.append(time_field(dataset).undated_filter())
         for where in filters:
@@ -196,7 +200,8 @@ class DocumentReader:
         store, collection = self._collection_for(dataset, tier)
         size = request.limit + 1 if request.limit and dataset.time_format is TimeFormat.DATE else 0
         options: dict[str, Any] = {"seconds": read.seconds, "fields": top_fields(dataset, request.columns)}
-        options["sort"] = [(time_field(dataset).name, -1 if request.newest_first else 1)] if size else ()
+        direction = -1 if request.newest_first else 1
+        options["sort"] = [(time_field(dataset).name, direction)] if size else ()
         while True:
             documents = await store.find(collection, where, limit=size, collation=read.collation, **options)
             visible = documents if tier is Tier.HOT else await self._drop_if_in_hot(read, documents)
@@ -251,7 +256,7 @@ class DocumentReader:
                 for part in _batch_by_size(unknown if is_decided else equal + unknown):
                     documents += wait(match(part, {"$and": conditions}))
                 if fields:
-                    documents = [{name: doc[name] for name in fields if name in doc} for doc in documents]
+                    documents = [_keep_fields(document, fields) for document in documents]
                 if documents:
                     read.add(wait(self._drop_if_in_warm(read, wait(self._drop_if_in_hot(read, documents)))))
 
@@ -264,12 +269,12 @@ def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:
     """Return the filters that the lake's text columns can decide. An ObjectId is hexadecimal text there."""
     names = {field.path: field.name for field in dataset.fields if field.kind is Kind.TEXT}
-    return {
-        names[path]: list(values)
-        for name, values in request.where
-        if (path := path_of(dataset, name)) in names
-        and all(type(value) is str and not _OBJECT_ID.fullmatch(value) for value in values)
-    }
+    texts = {}
+    for name, values in request.where:
+        path = path_of(dataset, name)
+        if path in names and all(type(value) is str and not _OBJECT_ID.fullmatch(value) for value in values):
+            texts[names[path]] = list(values)
+    return texts
 
 
 def _batch_ids(ids: list[Any]) -> Iterator[list[Any]]:
@@ -288,3 +293,7 @@ def _batch_by_size(documents: Sequence[bytes]) -> Iterator[list[bytes]]:
         size += len(document)
     if part:
         yield part
+
+
+def _keep_fields(document: Document, fields: Sequence[str]) -> Document:
+    return {name: document[name] for name in fields if name in document}

@@ -83,7 +83,8 @@ class ReadLog:
         if not counts:
             return True
         try:
-            numbers = {name: await self._pseudonym_for(name) for name in {name for _, name in counts}}
+            reader_names = {name for _, name in counts}
+            numbers = {name: await self._pseudonym_for(name) for name in reader_names}
             reads = {(text, numbers[name]): count for (text, name), count in counts.items()}
             entry = await asyncio.to_thread(encode_entry, round(time.time() - SHIP_SECONDS / 2), reads)
             await self._cache.append(STREAM, FIELD, entry, ENTRIES_MAX)

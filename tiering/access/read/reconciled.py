@@ -121,7 +121,12 @@ class ReconciliationCheck:
             and hot_until(dataset, self._directory.policies.placement, min(max(begin, EARLIEST), now)) > now
         ):
             return
-        stores = [HOT_POSTGRES] if dataset.form is Form.TABLE else [HOT_MONGO, *([WARM_MONGO] if has_moved else [])]
+        if dataset.form is Form.TABLE:
+            stores = [HOT_POSTGRES]
+        elif has_moved:
+            stores = [HOT_MONGO, WARM_MONGO]
+        else:
+            stores = [HOT_MONGO]
         # Reading the marks first saves a round trip. A concurrent move can then make a store seem behind, so a
         # divergence counts only if it is still there when the marks are read after the confirmations.
         state = None

@@ -58,7 +58,10 @@ def convert_records(records: Sequence[Any], names: Sequence[str], form: ResultFo
     """Convert the named attributes of hourly records."""
     if needs_arrow(form):
         return to_form(arrow_results.records_to_table(records, names), form)
-    return [{name: getattr(record, name) for name in names} for record in records]
+    rows = []
+    for record in records:
+        rows.append({name: getattr(record, name) for name in names})
+    return rows
 
 
 def to_form(result: Any, form: ResultForm) -> Any:

@@ -182,7 +182,9 @@ class CacheLoaders:
         elif units:
             statement = _NEWEST_BARS.format("live.market_bars")
             moved_bars = await self._warm.fetch(statement, *where.values(), since, units[-1].end, seconds=self._seconds)
-        arrays = ([row[name] for row in moved_bars] for name in _SUMMED)
+        arrays = []
+        for name in _SUMMED:
+            arrays.append([bar[name] for bar in moved_bars])
         rows = await self._hot.fetch(_SUMMARY, *where.values(), since, LATEST, *arrays, seconds=self._seconds)
         return dict(rows[0]) if rows and rows[0]["symbols"] else None
 

@@ -59,7 +59,11 @@ def sort_key(value: Any) -> tuple[Any, ...]:
         return (2, ()) if is_nan else (2, (number,))
     if isinstance(value, Mapping | DBRef):
         fields = (value.as_doc() if isinstance(value, DBRef) else value).items()
-        return 4, tuple((key[0], name, key) for name, key in ((name, sort_key(member)) for name, member in fields))
+        field_keys = []
+        for name, member in fields:
+            member_key = sort_key(member)
+            field_keys.append((member_key[0], name, member_key))  # MongoDB compares the type, the name, then the value
+        return 4, tuple(field_keys)
     if isinstance(value, list):
         return 5, tuple(map(sort_key, value))
     return _rare_sort_key(value)

@@ -41,12 +41,14 @@ class KeyLookup:
         aliases = ", ".join(f"k{n}" for n in places)
         values = ", ".join(f"k{n}::{self.types[n - 1]}" for n in places)
         matches = " AND ".join(f"t.{quote_name(self.names[n - 1])} = k.k{n}" for n in places)
+        locking = "FOR NO KEY UPDATE" if locks else ""
+        limit = "LIMIT 1" if self.has_index else ""
         # OFFSET 0 casts each value once. LIMIT 1 makes it one index lookup for each key, whatever the statistics say.
         statement = f"""
             SELECT k.place, r.version
             FROM (SELECT place, {values} FROM unnest({arrays}) WITH ORDINALITY u ({aliases}, place) OFFSET 0) k,
             LATERAL (SELECT t.xmin AS version FROM {self.relation} t WHERE {matches}
-                     {"LIMIT 1" * self.has_index} {"FOR NO KEY UPDATE" * locks}) r"""
+                     {limit} {locking}) r"""
         versions = [ABSENT] * len(self.texts[0])
         for place, version in await connection.fetch(statement, *map(_array_literal, self.texts)):
             versions[place - 1] = version

@@ -71,9 +71,13 @@ async def find_interest(
     counters: list[Mapping[str, Any]] = [reads, dict(watchers), dict(holders)]
     # A symbol's market comes from its recent bars or, without any, from its format.
     markets = dict(await query("market_bars", _MARKETS, list(set().union(*counters)), since))
-    by_source = [
-        {s: n for s, n in counter.items() if markets.get(s, market_of(PRICE.key(s))) == market} for counter in counters
-    ]
+
+    def is_in_market(symbol: str) -> bool:
+        return bool(markets.get(symbol, market_of(PRICE.key(symbol))) == market)
+
+    by_source = []
+    for counter in counters:
+        by_source.append({symbol: count for symbol, count in counter.items() if is_in_market(symbol)})
     interest = MarketInterest(
         by_source[0], by_source[1], by_source[2], {user: float(actions) for user, actions in users}
     )

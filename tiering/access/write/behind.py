@@ -216,7 +216,8 @@ class WriteBehind:
     ) -> None:
         """Acknowledge a record and queue it for flushing, in journal order, even if its writer was cancelled."""
         if problem is None:
-            record.number, record.arrived_at = number, time.monotonic()
+            record.number = number
+            record.arrived_at = time.monotonic()
             self._enqueue_record(record)
             self._metrics.writes.labels(record.dataset, "analytical").inc(record.count)
         batch.resolve_callers(problem)

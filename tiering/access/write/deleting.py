@@ -112,7 +112,10 @@ class Deleter:
 def _encode_keys(
     rows: Sequence[Mapping[str, Any]], key: Sequence[str], types: Sequence[str], dataset: Dataset
 ) -> SelectedKeys:
-    lines = encode_rows([[row[name] for name in key] for row in rows], types, key).split(b"\n") if rows else []
+    key_values = []
+    for row in rows:
+        key_values.append([row[name] for name in key])
+    lines = encode_rows(key_values, types, key).split(b"\n") if rows else []
     yield from zip(lines, (table_time(time_of(dataset, row[dataset.time_column])) for row in rows), strict=False)
 
 

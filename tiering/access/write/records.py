@@ -101,11 +101,9 @@ def merge_records(records: Sequence[JournalRecord]) -> list[JournalRecord]:
             run = latest[record.dataset] = []
             runs.append(run)
         run.append(record)
-    return [
-        replace(
-            run[0],
-            body=b"".join([record.body for record in run]),
-            origins=[origin for record in run for origin in record.origins],
-        )
-        for run in runs
-    ]
+    merged = []
+    for run in runs:
+        body = b"".join([record.body for record in run])
+        origins = [origin for record in run for origin in record.origins]
+        merged.append(replace(run[0], body=body, origins=origins))
+    return merged

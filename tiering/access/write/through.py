@@ -230,7 +230,10 @@ class WriteThrough:
             statement = self._statement(dataset, shape, columns, True)
             return [(statement, *map(row.get, columns)) for row in rows]
         last = dict(zip(keys, rows, strict=True)).values()  # an upsert cannot hit a key twice
-        return [(self._statement(dataset, shape, columns, False), *([row[name] for row in last] for name in columns))]
+        arrays = []
+        for name in columns:
+            arrays.append([row[name] for row in last])
+        return [(self._statement(dataset, shape, columns, False), *arrays)]
 
     def _statement(self, dataset: str, shape: TableShape, columns: tuple[str, ...], is_one: bool) -> str:
         built_for, statement = self._statements.get((dataset, columns, is_one), (None, ""))

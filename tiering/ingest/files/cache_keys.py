@@ -24,7 +24,7 @@ def record_changed_rows(
     hot = changed.dataset.hot_table
     key = primary_key(connection, hot)
     columns = [name for name, _, _ in partitions.described_columns(connection, hot) if name in (*key, *KEY_INPUTS)]
-    has_all = all(set(columns) <= {mapping.column for mapping in reader.matched.inputs} for reader in readers)
+    has_all = all(_input_columns(reader).issuperset(columns) for reader in readers)
     if row_count > changed.rows_max or not has_all or not key:
         changed.add_unknown()
         return
@@ -34,3 +34,7 @@ def record_changed_rows(
         copy_in(connection, identifier(_TABLE), reader, columns)
     rows = fetch(connection, sql.SQL("SELECT * FROM {}").format(identifier(_TABLE)))
     changed.add(key, (dict(zip(columns, row, strict=True)) for row in rows))
+
+
+def _input_columns(reader: TableReader) -> set[str]:
+    return {mapping.column for mapping in reader.matched.inputs}

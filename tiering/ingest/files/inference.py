@@ -187,10 +187,13 @@ def _local_times(reader: TableReader, field: ColumnInput, timeframe: str, batch:
         .drop_null()
         .unique()
     )
-    timestamps = (
-        next(filter(None, (dates.try_timestamp(t, o) for o in dates.ORDERS)), None) for t in texts.to_pylist()
-    )
-    return sorted({parsed.local for parsed in timestamps if parsed})
+    local_times = set()
+    for text in texts.to_pylist():
+        for order in dates.ORDERS:
+            if parsed := dates.try_timestamp(text, order):
+                local_times.add(parsed.local)
+                break
+    return sorted(local_times)
 
 
 def _with_date_format(reader: TableReader, sample: Batch) -> TableReader:

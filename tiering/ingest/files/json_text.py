@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -17,7 +17,6 @@ import pyarrow as pa
 from tiering import errors
 from tiering.ingest.files.plan.dated_json import DatedRows, find_dated_tables
 from tiering.ingest.files.sheet import (
-    HEAD_ROWS,
     HINT,
     TRUNCATED_HINT,
     Batch,
@@ -25,7 +24,7 @@ from tiering.ingest.files.sheet import (
     bad_rows_error,
     batches_of,
     map_file_errors,
-    take_rows,
+    take_head,
 )
 from tiering.model.text import plural
 
@@ -159,7 +158,9 @@ def json_sheets(
     has_own_lines = True
     for line, row in rows():
         keys |= {} if is_grid else dict.fromkeys(row)
-        last_line, has_own_lines = line, has_own_lines and line > last_line
+        if line <= last_line:
+            has_own_lines = False
+        last_line = line
 
     def cells(skipped: int, width: int) -> Iterator[tuple[int, list[str | None]]]:
         for number, (line, row) in islice(enumerate(rows(), 1), skipped if is_grid else 0, None):
@@ -174,7 +175,7 @@ def json_sheets(
     if not is_grid:
         return [Sheet(name, path, "JSON", "", (tuple(keys),), batches, is_grid=False)]
     texts = ((line, [*map(_json_text, row)]) for line, row in islice(rows(), skipped_rows, None))
-    head = tuple(tuple(text or "" for text in row) for _, row in take_rows(texts, HEAD_ROWS))
+    head = take_head(texts)
     return [Sheet(name, path, "JSON", "", ((),) * skipped_rows + head, batches)]
 
 
@@ -190,8 +191,10 @@ def _dated_sheets(path: Path, name: str, read_tables: Callable[[], dict[str, Dat
     """List the tables of an object of dates. Their rows are not kept, because many files may be open."""
 
     def batches(member: str, keys: tuple[str, ...], _skipped: int, width: int) -> Iterator[Batch]:
-        cells = ([_json_text(row.get(key)) for key in keys] for row in read_tables()[member].rows)
-        return batches_of(enumerate(cells, 1), width)
+        def cells_of(row: Mapping[str, Any]) -> list[str | None]:
+            return [_json_text(row.get(key)) for key in keys]
+
+        return batches_of(enumerate(map(cells_of, read_tables()[member].rows), 1), width)
 
     sheets = []
     tables = read_tables()

@@ -56,7 +56,10 @@ def _row_units(
             problems.add(line, f"{IN_DOUBT} (a JSON export loads without such rows)")
         row_units.append(units or SHARES)
         sources.append(bar and source_of(bar, row_units[-1]))
-    factors = {name: np.array([getattr(units, name) for units in row_units]) for name in ("volume", "amount")}
+    factors = {
+        "volume": np.array([units.volume for units in row_units]),
+        "amount": np.array([units.amount for units in row_units]),
+    }
     return RowUnits(factors, pa.array(sources, pa.string()))
 
 

@@ -122,9 +122,20 @@ def batches_of(rows: Iterable[NumberedRow], width: int) -> Iterator[Batch]:
     """Group numbered rows into batches of `width` text columns. Empty strings become NULL."""
     remaining = iter(rows)
     while chunk := take_rows(remaining, BATCH_ROWS):
-        padded = [[*(cell or None for cell in row[:width]), *[None] * (width - len(row))] for _, row in chunk]
+        padded = []
+        for _, row in chunk:
+            cells = [cell or None for cell in row[:width]]
+            padded.append(cells + [None] * (width - len(cells)))
         arrays = [pa.array(column, pa.string()) for column in zip(*padded, strict=True)]
         yield (
             pa.array([line for line, _ in chunk], pa.int64()),
             pa.RecordBatch.from_arrays(arrays, names=[str(position) for position in range(width)]),
         )
+
+
+def take_head(rows: Iterator[NumberedRow]) -> tuple[tuple[str, ...], ...]:
+    """Take the first rows, from which the layout is inferred. NULL becomes an empty string."""
+    head = []
+    for _, row in take_rows(rows, HEAD_ROWS):
+        head.append(tuple(cell or "" for cell in row))
+    return tuple(head)

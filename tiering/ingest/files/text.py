@@ -223,7 +223,7 @@ def _parse_block(block: bytes, name: str, separator: str, line: int, width: int)
     ).combine_chunks()
     spans = np.ones(table.num_rows + len(malformed), np.int64)
     records = np.flatnonzero(~np.isin(np.arange(len(spans)), list(malformed)))
-    if QUOTE in block and block.count(b"\n") + (not block.endswith(b"\n")) > len(spans):  # values span lines
+    if QUOTE in block and _count_lines(block) > len(spans):  # values span lines
         spans[records] += sum(pc.count_substring(column, "\n").fill_null(0).to_numpy() for column in table.columns)
         spans[list(malformed)] += np.array([text.count("\n") for text, _ in malformed.values()], np.int64)
     lines = line + np.cumsum(spans) - spans
@@ -256,3 +256,8 @@ def _refuse_malformed(malformed: dict[int, tuple[str, int]], name: str, separato
         raise bad_rows_error(
             name, problems[:20], len(problems), "Correct these lines (a bad last line suggests a truncated file)"
         )
+
+
+def _count_lines(block: bytes) -> int:
+    line_ends = block.count(b"\n")
+    return line_ends if block.endswith(b"\n") else line_ends + 1

@@ -111,13 +111,18 @@ def _record_violations(
     batch: pa.RecordBatch,
     parsed: Mapping[str, Any],
 ) -> None:
-    names = {column.name for checks in rules.values() for check in checks for column in check.columns}
+    names: set[str] = set()
+    for checks in rules.values():
+        for check in checks:
+            names.update(column.name for column in check.columns)
     floats = {name: parsed[name] if name in parsed else values.to_floats(batch.column(name)) for name in names}
     numbers = {name: pa.array(array, pa.float64(), from_pandas=True) for name, array in floats.items()}  # NaN is NULL
     for description, checks in rules.items():
-        mask = union_masks(
-            unexpected_rows(check, [numbers[column.name] for column in check.columns]) for check in checks
-        )
+        masks = []
+        for check in checks:
+            arrays = [numbers[column.name] for column in check.columns]
+            masks.append(unexpected_rows(check, arrays))
+        mask = union_masks(masks)
         if mask is not None:
             count, lines = summary.violations.get(description, (0, []))
             new_lines = batch.column(LINE).filter(mask).to_pylist()

@@ -16,7 +16,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.ingest.files.plan.columns import is_figure
-from tiering.ingest.files.sheet import HEAD_ROWS, HINT, Batch, Sheet, batches_of, select_members, take_rows
+from tiering.ingest.files.sheet import HINT, Batch, Sheet, batches_of, select_members, take_head
 
 CELLS_MAX = 3_000_000
 """The limit for all worksheets together: about 250,000 bars, which take 400 MB."""
@@ -100,7 +100,7 @@ def workbook_sheets(path: Path, wanted: Sequence[str], skipped_rows: int) -> lis
             yield from batches_of(((line, _row_texts(row)) for line, row in islice(rows, skipped, None)), width)
 
     titles = {name: path.name if len(heads) == 1 and not wanted else f"{path.name}: {name}" for name in heads}
-    tables = [name for name, head in heads.items() if any(sum(map(is_figure, row)) > 1 for row in head)] or list(heads)
+    tables = [name for name, head in heads.items() if _has_row_of_figures(head)] or list(heads)
     width = min(max(map(len, heads[name]), default=0) for name in tables)
     # A worksheet as wide as a table may be a table of text values, so keep it.
     notes = tuple(
@@ -115,7 +115,7 @@ def workbook_sheets(path: Path, wanted: Sequence[str], skipped_rows: int) -> lis
 
 def _read_head(book: Any, name: str, skipped_rows: int) -> tuple[tuple[str, ...], ...]:
     rows = enumerate(map(_row_texts, islice(_read_rows(book, name), skipped_rows, None)))
-    return tuple(tuple(cell or "" for cell in row) for _, row in take_rows(rows, HEAD_ROWS))
+    return take_head(rows)
 
 
 def _read_rows(book: Any, name: str) -> Iterator[list[Any]]:
@@ -138,3 +138,7 @@ def _cell_text(value: Any) -> str:
     if isinstance(value, date | time | timedelta):
         return str(value)
     return "" if value is None else str(value)
+
+
+def _has_row_of_figures(rows: Sequence[Sequence[str]]) -> bool:
+    return any(len(list(filter(is_figure, row))) > 1 for row in rows)

@@ -105,11 +105,10 @@ def open_mirror_pass(
         )
         if not (scope.is_dry or scope.is_replaced):
             mirror.require_same_databases()
-        filters = {
-            name: by_database
-            for name, by_database in (scope.filters or {}).items()
-            if all(mirror.is_same_collection(f"{database}.{name}") for database in platform.databases)
-        }
+        filters = {}
+        for name, by_database in (scope.filters or {}).items():
+            if all(mirror.is_same_collection(f"{database}.{name}") for database in platform.databases):
+                filters[name] = by_database
         requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters)))
         due = [namespace for namespace in mirror.namespaces() if split_namespace(namespace)[1] in scope.sliced]
         compare_slices(mirror, requests, due, scope.limits)

@@ -194,7 +194,8 @@ def survey(platform: DocumentSource, progress: Progress) -> tuple[list[Collectio
             for _, converted in reader.read(route, count, progress):
                 if route.collection == NEWS:
                     digest = article_digest(converted.values)
-                    count.twice += digest in digests
+                    if digest in digests:
+                        count.twice += 1
                     digests.add(digest)
             counts.append(count)
     return collections, counts

@@ -130,10 +130,12 @@ def open_comparison(
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
     types = {name: pg_type for name, pg_type, _ in columns}
+
+    def texts_of(row: dict[str, Any]) -> list[str | None]:
+        return [_to_text(row.get(name)) for name in types]
+
     with open_spool([*types, ORDER], stores.scratch_dir) as spool:
-        spool.add(
-            (row[dataset.time_column], [*(_to_text(row.get(name)) for name in types), order]) for order, row in rows
-        )
+        spool.add((row[dataset.time_column], [*texts_of(row), order]) for order, row in rows)
         with open_engine(stores, MEMORY, THREADS) as engine:
             yield RowComparison(engine, stores, dataset, types, spool)
 

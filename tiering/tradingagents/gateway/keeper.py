@@ -310,7 +310,9 @@ class StubKeeper:
 
     def _publish_summaries(self, summaries: Mapping[str, StubSummary]) -> None:
         with self._publishing:
-            self._summaries, self._catalog, self._version = summaries, None, secrets.token_hex(8)
+            self._summaries = summaries
+            self._catalog = None
+            self._version = secrets.token_hex(8)
             self.state.put_record(version=self._version)
 
     @contextmanager

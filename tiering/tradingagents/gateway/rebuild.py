@@ -70,8 +70,10 @@ class StubRebuild:
     now: datetime
 
     def __post_init__(self) -> None:
-        self._stubs, self._state = ServerStubs(self.server), GatewayState(self.server)
-        self._record, self._result = StubRecord(self.originals.stores.warm), RebuildResult(self.namespace)
+        self._stubs = ServerStubs(self.server)
+        self._state = GatewayState(self.server)
+        self._record = StubRecord(self.originals.stores.warm)
+        self._result = RebuildResult(self.namespace)
 
     def run(self, progress: Callable[[int, str], None]) -> RebuildResult:
         """Replace the stubs.
@@ -88,7 +90,7 @@ class StubRebuild:
         resolver = StubResolver(self.originals.stores, namespace, self.now)
         resolved = resolver.resolve(record.manifests(namespace, [marker["manifest"] for marker in markers]))
         sized = (
-            {"_id": marker["_id"], "resolved": stub, "size": sum(row.ref.size for row in stub.found)}
+            {"_id": marker["_id"], "resolved": stub, "size": _size_of_originals(stub)}
             for marker, stub in zip(markers, resolved, strict=True)
         )
         for part in batch_stubs(sized):
@@ -182,3 +184,7 @@ class StubRebuild:
             cause += f" {plural(count, 'trimmed document')}"
             raise errors.VerificationError(_OPERATION, self.namespace, cause, _LOSS_HINT)
         self._result.given_up += count
+
+
+def _size_of_originals(stub: ResolvedStub) -> int:
+    return sum(original.ref.size for original in stub.found)

@@ -42,8 +42,12 @@ def propose_stubs(
         kept = originals.keep(namespace, layout, documents, now)
         saved = table.read_saved_times(originals.stores, originals.dataset, namespace, [row.ref for row in kept], now)
         ready = {row.document: row for row in kept if row.ref in saved and saved[row.ref] <= until}
-        proposals = [stub_of(window, fields, [ready[raw] for raw in group if raw in ready], saved) for group in part]
-        yield [stub for stub in proposals if stub], len(kept) - len(ready)
+        proposals = []
+        for group in part:
+            ready_originals = [ready[document] for document in group if document in ready]
+            if stub := stub_of(window, fields, ready_originals, saved):
+                proposals.append(stub)
+        yield proposals, len(kept) - len(ready)
 
 
 def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:

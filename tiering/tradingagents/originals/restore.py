@@ -145,7 +145,8 @@ def _load_collection(
     checksum = 0
     refs = (ref for ref in index.unseen_refs(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
     for part in batch_by_size(refs, size_of):
-        documents = [item.document for item in store.find(name, [ref for ref in part if ref.version != WITHHELD], now)]
+        saved_refs = [ref for ref in part if ref.version != WITHHELD]
+        documents = [original.document for original in store.find(name, saved_refs, now)]
         if documents:
             dump.insert_documents(server, name, RawBatch.from_documents(documents))
         checksum += sum(int(digest_of(document), 16) for document in documents)

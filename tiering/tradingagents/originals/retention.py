@@ -24,7 +24,7 @@ from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.server import SourceServer
 from tiering.tradingagents.plan.originals import DELETED, WITHHELD
-from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, mask_id
+from tiering.tradingagents.stubs.plan.manifest import MICROSECOND, Manifest, mask_id
 from tiering.tradingagents.stubs.resolve import StubResolver
 from tiering.tradingagents.stubs.stores.record import StubRecord
 
@@ -106,7 +106,11 @@ def _without_named(
         record.manifests(namespace, sorted(record.known_names(namespace))),
     )
     ids = {text for row in rows for text in (row.id, mask_id(row.id))}
-    related = (manifest for manifest in manifests if any(member.id in ids for member in manifest.members))
+
+    def names_any_row(manifest: Manifest) -> bool:
+        return any(member.id in ids for member in manifest.members)
+
+    related = filter(names_any_row, manifests)
     unnamed = {(row.id, row.digest) for row in rows}
     for resolved in StubResolver(store.stores, namespace, now).resolve(related):
         unnamed.difference_update((ref.id, ref.version) for ref in resolved.refs())

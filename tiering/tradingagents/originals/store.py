@@ -102,10 +102,12 @@ class Originals:
         verified = list[Original]()
         for part in batch_by_size(documents, len):
             ordinary, _ = self.classify(layout, part, registry)
-            read_back = {row.document: row for row in self.find(namespace, [row.ref for row in ordinary], now)}
+            refs = [row.ref for row in ordinary]
+            read_back = {row.document: row for row in self.find(namespace, refs, now)}
             if new_rows := [row for row in dict.fromkeys(ordinary) if row.document not in read_back]:
                 table.write(self.stores, self.dataset, namespace, new_rows, keeps_older=True)
-                read_back |= {row.document: row for row in self.find(namespace, [row.ref for row in new_rows], now)}
+                new_refs = [row.ref for row in new_rows]
+                read_back |= {row.document: row for row in self.find(namespace, new_refs, now)}
             verified += [read_back[row.document] for row in ordinary if row.document in read_back]
         return verified
 

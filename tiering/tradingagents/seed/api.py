@@ -74,8 +74,10 @@ def seed(
     datasets = [dataset for dataset in datasets if data_class in (None, dataset.policy.name)]
     if not datasets:
         cause = "it generates trading data, and the policy has no dataset of the shipped policy"
+        if data_class:
+            cause += " in this class"
         hint = "Load your own rows with `tiering load FILE --dataset NAME`, or INSERT them into hot.NAME."
-        raise errors.BadArgument("seed", data_class or "datasets", cause + " in this class" * bool(data_class), hint)
+        raise errors.BadArgument("seed", data_class or "datasets", cause, hint)
     if states := [dataset.name for dataset in datasets if dataset.name in users.STATE_INSERTS]:
         users.load_state(stores, now, scale.users, scale.seed, states)
     seedable = [dataset for dataset in datasets if dataset.name in SEEDABLE]

@@ -119,8 +119,10 @@ def _row_inputs(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[tu
 
 def _to_table(rows: list[dict[str, Any]]) -> pa.Table:
     types = {"ts": pa.timestamp("us", "UTC")}
-    names = list(rows[0])
-    return pa.table({name: pa.array([row[name] for row in rows], types.get(name)) for name in names})
+    columns = {}
+    for name in rows[0]:
+        columns[name] = pa.array([row[name] for row in rows], types.get(name))
+    return pa.table(columns)
 
 
 def _random_ip(rng: Random) -> str:

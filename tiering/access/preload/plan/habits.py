@@ -183,9 +183,8 @@ class ReadHabits:
         """Return each reader's probability of arriving in this slot, and which readers are active."""
         first, returns = self.arrivals
         not_arrived = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
-        arrival = np.where(
-            self._has_come, (self._idle >= RETURN_SLOTS) * returns[:, slot], first[:, slot] / not_arrived
-        )
+        returning = np.where(self._idle >= RETURN_SLOTS, returns[:, slot], 0.0)
+        arrival = np.where(self._has_come, returning, first[:, slot] / not_arrived)
         return arrival.astype(np.float32), self._is_here.astype(np.float32)
 
     def _expected_readers(self, slot: int, life: Ints) -> Floats:

@@ -277,7 +277,11 @@ class ServerConnection(asyncio.Protocol):
 
     def _identify_server(self, info: Any, script_reply: Any) -> None:
         """Apply the replies to _CHECKS. The run ID differs after a restart or failover."""
-        refusal = info if isinstance(info, Exception) else script_reply if is_forbidden(script_reply) else ""
+        refusal: Exception | str = ""
+        if isinstance(info, Exception):
+            refusal = info
+        elif is_forbidden(script_reply):
+            refusal = script_reply
         self.restriction = self.unavailable(refusal).cause
         if self.restriction:
             self._loop.call_later(RECHECK_SECONDS, self._recheck, self._transport)

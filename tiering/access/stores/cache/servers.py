@@ -169,7 +169,8 @@ class CacheServers:
         finally:
             for query in queries:
                 query.cancel()
-            self._mapping, self._mapped_at = None, time.monotonic()
+            self._mapping = None
+            self._mapped_at = time.monotonic()
 
     async def _query_slots(self, server: ServerConnection) -> list[Any]:
         """Return a node's slot ranges; none if it is standalone. HELLO, which no ACL forbids, tells which it is."""

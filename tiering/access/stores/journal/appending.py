@@ -141,7 +141,8 @@ class WriteJournal:
             raise
 
     def _close_segment(self) -> None:
-        descriptor, self._file = self._file, None  # first, or a forked child could close a number that is reused
+        descriptor = self._file
+        self._file = None  # before closing, or a forked child could close a number that is reused
         if descriptor is not None:
             os.close(descriptor)
 
@@ -304,7 +305,7 @@ def open_abandoned_journals(root: Path) -> list[WriteJournal]:
     """Take over the unlocked journals that have records. Raises like `open_journals`."""
     with _lock_root(root):
         journals = [journal for path in _journal_directories(root) if (journal := _lock_journal(path))]
-        abandoned = [one for one in journals if any(path.stat().st_size for path in one.directory.glob("*.log"))]
+        abandoned = [journal for journal in journals if _has_records(journal)]
         for journal in set(journals) - set(abandoned):
             journal.close()
     return abandoned
@@ -376,3 +377,7 @@ def _lock_journal(directory: Path) -> WriteJournal | None:
         os.close(descriptor)
         return None
     return WriteJournal(directory, descriptor)
+
+
+def _has_records(journal: WriteJournal) -> bool:
+    return any(path.stat().st_size for path in journal.directory.glob("*.log"))

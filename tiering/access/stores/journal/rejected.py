@@ -30,7 +30,8 @@ def append_entries(directory: Path, entries: Sequence[Entry]) -> None:
     """Append entries durably. Raises StoreUnavailable."""
     with _lock_directory(directory), open(directory / FILE_NAME, "ab+", opener=_open_private) as file:
         is_torn = file.tell() and os.pread(file.fileno(), 1, file.tell() - 1) != b"\n"
-        file.write(b"\n" * is_torn + b"".join(map(_encode_entry, entries)))
+        separator = b"\n" if is_torn else b""  # a line that a crash cut short must not swallow the next entry
+        file.write(separator + b"".join(map(_encode_entry, entries)))
         file.flush()
         os.fsync(file.fileno())
 

@@ -18,7 +18,8 @@ DAY = 86_400 * SECOND
 CLOCKS = {"hh": 2, "hhmm": 4, "hhmmss": 6, "hhmmssmmm": 9}
 """The formats of a time of day as a number → its digits with leading zeros."""
 
-_EPOCH, _MICROSECOND = datetime(1970, 1, 1), timedelta(microseconds=1)  # noqa: DTZ001 - a local time
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - a local time
+_MICROSECOND = timedelta(microseconds=1)
 _FIRST, _LAST = ((day - _EPOCH) // _MICROSECOND for day in (datetime.min, datetime.max))
 
 
@@ -85,7 +86,11 @@ def _ascending_readings(local: Sequence[int], shifts: Sequence[int], bar: int | 
     is_first = any(hour[0] - time <= bar for time in before)
     is_second = any(time - hour[-1] <= bar for time in after)
     is_unbroken = all(later - time < shift for time, later in pairwise(hour))
-    readings = [[False] * len(hour)] * is_first + [[True] * len(hour)] * is_second
+    readings = []
+    if is_first:
+        readings.append([False] * len(hour))
+    if is_second:
+        readings.append([True] * len(hour))
     return readings if is_unbroken else []
 
 

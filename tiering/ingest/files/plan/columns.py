@@ -202,7 +202,7 @@ def match_columns(
     duplicated += [header[n] for n in free if lower_names[n] in used]
     known_names = {normalise_header(alias) for column in types for alias in (column, *ALIASES.get(column, ()))}
     unrecognised = [n for n in free if normalise_header(names[n]) not in known_names | (EXTRAS if is_bars else set())]
-    unrecognised = [n for n in unrecognised if names[n] or any(any(row[n : n + 1]) for row in rows)]  # a trailing comma
+    unrecognised = [n for n in unrecognised if names[n] or _has_values(rows, n)]  # a trailing comma adds neither
     explicit = {column: (value, "--set") for column, value in options.constants.items()}
     for column, (value, origin) in (_implied_constants(source, options, types, symbol) | explicit).items():
         if column in types and (column in explicit or column not in inputs):
@@ -375,3 +375,7 @@ def _refuse_column_problems(
             cause = f"{problem} {'column' if len(labels) == 1 else 'columns'}: {', '.join(labels[:20])}{suffix}"
             hint = f"{remedies[problem]}. The columns of {dataset} are {', '.join(name for name, _, _ in table)}."
             raise SchemaMismatch("load", subject, cause, hint)
+
+
+def _has_values(rows: Sequence[Sequence[str]], position: int) -> bool:
+    return any(row[position] for row in rows if position < len(row))

@@ -146,7 +146,7 @@ def refuse_calendar_digits(texts: Collection[str]) -> None:
         return  # only Unix times would all fall on whole minutes
     for form in _CALENDAR_DIGITS.get(len(first), ()):
         try:
-            parsed = {text: datetime.strptime(text[:8] + text[8:].zfill(6 * (len(text) == 13)), form) for text in texts}
+            parsed = {text: datetime.strptime(_pad_hour(text), form) for text in texts}
         except ValueError:
             continue
         cause = f"{first} could be {parsed[first]} or the Unix time {parse_timestamp(first).local}"
@@ -230,7 +230,9 @@ def _parse_clock(match: re.Match[str]) -> tuple[timedelta, str]:
         is_later = half == "p" or match[1] == "下午"
         if hour > 12 or (half and not hour):
             raise ParseError("time of day out of range")
-        hour = hour % 12 + 12 * is_later
+        hour %= 12
+        if is_later:
+            hour += 12
     digits = match[5] or ""
     offset = _time_of_day(hour, int(match[3] or match[6] or 0), int(match[4] or match[7] or 0))
     return offset + timedelta(microseconds=int(f"{digits:0<6}"[:6])), digits[6:].rstrip("0")
@@ -275,7 +277,8 @@ class DateOrderEvidence:
         cleaned = [_date_first(normalise_text(text)) for text in texts if text]
         new_dates = {match[0] for text in cleaned if (match := _AMBIGUOUS_DATE.match(text))} - self.ambiguous
         self.ambiguous |= new_dates
-        self.orders = tuple(order for order in self.orders if all(_parses_in_order(text, order) for text in new_dates))
+        for text in new_dates:
+            self.orders = tuple(order for order in self.orders if _parses_in_order(text, order))
         named_dates = {match[0] for text in cleaned if (match := _DAY_MONTH.match(text))}
         self.short |= {text for text in new_dates | named_dates if not re.search(r"\D\d{4}$", text)}
         self.clock_numbers |= {match["digits"] for text in cleaned if (match := _CLOCK_NUMBER.match(text))}
@@ -308,13 +311,17 @@ class DateOrderEvidence:
         if len(self.orders) == 1:
             return self.orders[0]
         if len(lengths := {days_between(timeframe) for timeframe in timeframes}) == 1 and (length := lengths.pop()):
-            days = {order: sorted({parse_timestamp(t, order).local for t in self.ambiguous}) for order in self.orders}
-            scores = {order: _share_of_fitting_gaps(days[order], length) for order in self.orders}
+            scores = {}
+            for order in self.orders:
+                days = sorted({parse_timestamp(text, order).local for text in self.ambiguous})
+                scores[order] = _share_of_fitting_gaps(days, length)
             best = max(scores, key=lambda order: scores[order])
             if scores[best] > 0.5 and all(share < 0.25 for order, share in scores.items() if order != best):
                 self.reason = ", inferred from the intervals between bars"
                 return best
-        parsed = {text: {order: parse_timestamp(text, order).local for order in self.orders} for text in self.ambiguous}
+        parsed = {}
+        for text in self.ambiguous:
+            parsed[text] = {order: parse_timestamp(text, order).local for order in self.orders}
         doubtful = sorted(text for text, days in parsed.items() if len(set(days.values())) > 1)
         if not doubtful:
             return self.orders[0]  # 06/06/2024
@@ -365,3 +372,8 @@ def _share_of_fitting_gaps(days: list[datetime], length: tuple[int, int]) -> flo
     low, high = length
     gaps = [(later - day).days for day, later in pairwise(days)]
     return sum(low <= gap <= high for gap in gaps) / len(gaps) if len(gaps) > 1 else 0.3
+
+
+def _pad_hour(digits: str) -> str:
+    """Restore the leading zero of the hour in YYYYMMDDHMMSS."""
+    return f"{digits[:8]}0{digits[8:]}" if len(digits) == 13 else digits

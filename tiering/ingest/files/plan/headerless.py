@@ -29,7 +29,7 @@ def name_columns(rows: Sequence[Cells]) -> tuple[str, ...]:
     Raises:
         ParseError: the values are not bars, or have two readings.
     """
-    columns = [[cell.strip() for cell in column] for column in zip(*rows, strict=True)]
+    columns = [list(map(str.strip, column)) for column in zip(*rows, strict=True)]
     names: list[str] = []
     for cells in columns:
         if "date" not in names and _matching_share(cells, _is_date) > 0.5:
@@ -102,7 +102,7 @@ def _parse_floats(columns: Sequence[Cells]) -> list[Any]:
         except ParseError:
             return np.inf
 
-    return [np.array([read(cell) for cell in cells]) for cells in columns]
+    return [np.array(list(map(read, cells))) for cells in columns]
 
 
 def _high_and_low(prices: Sequence[Any]) -> tuple[int, int] | None:

@@ -93,7 +93,7 @@ def find_table(
     if width > COLUMNS_MAX:
         hint = f"The limit is {COLUMNS_MAX:,}. Check that the file has one record per row."
         raise SchemaMismatch("load", subject, f"the file has {width:,} columns", hint)
-    counts = [sum(bool(cell.strip()) for cell in row) for row in rows]
+    counts = [_count_filled_cells(row) for row in rows]
     majority = max(counts, default=0) // 2 + 1
     index = next(
         (number for number, count in enumerate(counts) if count >= min(majority, 2) and count * 2 >= majority), None
@@ -120,7 +120,9 @@ def find_table(
     if names and len(names) != len(layout.header):
         cause = f"--header has {len(names)} names, but the file has {len(layout.header)} columns"
         raise SchemaMismatch("load", subject, cause, "Name every column, with - for one to skip.")
-    return replace(layout, header=tuple("" if name == "-" else name for name in names)) if names else layout
+    if not names:
+        return layout
+    return replace(layout, header=tuple("" if name == "-" else name for name in names))
 
 
 def find_known_header(rows: Sequence[Row], time_names: Collection[str], names: Collection[str]) -> int:
@@ -226,3 +228,7 @@ def _usual_width(rows: Sequence[Row]) -> int:
     """Return the most common field count of rows with values; 0 if there are none."""
     widths = Counter(len(row) for row in rows if sum(map(bool, row)) > 1)
     return max(widths, key=lambda width: widths[width], default=0)
+
+
+def _count_filled_cells(row: Sequence[str]) -> int:
+    return sum(1 for cell in row if cell.strip())

@@ -80,10 +80,12 @@ def parse_unit(text: str) -> HeaderUnit | None:
 
 
 def _agreed_unit(statements: Sequence[Sequence[str]]) -> HeaderUnit | None:
-    units = {
-        HeaderUnit(prod(_FACTORS.get(word, 1) for word in words), any(word in _LOTS for word in words))
-        for words in statements
-    } - {HeaderUnit()}
+    units = set()
+    for words in statements:
+        factor = prod(_FACTORS.get(word, 1) for word in words)
+        is_lots = any(word in _LOTS for word in words)
+        units.add(HeaderUnit(factor, is_lots))
+    units.discard(HeaderUnit())
     if len({unit.factor * (LOT if unit.is_lots else 1) for unit in units}) <= 1:
         return min(units, key=lambda unit: unit.is_lots, default=HeaderUnit())
     factors = {unit.factor for unit in units} - {1}

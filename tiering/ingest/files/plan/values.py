@@ -184,7 +184,8 @@ def read_numbers(
 ) -> Any:
     """Parse a column of numbers and multiply them by `factor`, in decimal arithmetic."""
     scale = scale_of(pg_type)
-    values = try_cast(texts, pa.int64() if pg_type in INTEGERS else pa.float64()) if notation.decimal != "," else None
+    arrow_type = pa.int64() if pg_type in INTEGERS else pa.float64()
+    values = try_cast(texts, arrow_type) if notation.decimal != "," else None
     if notation.decimal == "" and values is not None and pc.any(pc.match_substring(texts, ".")).as_py():
         values = None  # the file has not shown its decimal separator
     if values is not None and factor == 1 and _are_canonical(texts, values, pg_type, scale):

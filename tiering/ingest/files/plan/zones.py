@@ -53,7 +53,9 @@ def parse_zone(text: str) -> tzinfo | None:
         offset = timedelta(hours=int(match[2]), minutes=int(match[3] or 0))
         if offset > timedelta(hours=15):
             return None
-        return timezone(-offset if match[1] == "-" else offset) if offset else UTC
+        if not offset:
+            return UTC
+        return timezone(-offset if match[1] == "-" else offset)
     if name.upper() in AMBIGUOUS:
         return None
     try:

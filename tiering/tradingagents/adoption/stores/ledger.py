@@ -89,19 +89,17 @@ def read_progress(stores: Stores, address: str) -> FollowProgress:
     record = read_value(stores, address, "followed")
     if not record:
         return FollowProgress()
-    marks = {
-        collection: {database: Watermark.from_plain(mark) for database, mark in by_database.items()}
-        for collection, by_database in record["marks"].items()
-    }
+    marks = {}
+    for collection, by_database in record["marks"].items():
+        marks[collection] = {database: Watermark.from_plain(mark) for database, mark in by_database.items()}
     return FollowProgress(record["rounds"], marks)
 
 
 def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
     """Record the progress of following a source."""
-    marks = {
-        collection: {database: mark.as_plain() for database, mark in by_database.items()}
-        for collection, by_database in state.marks.items()
-    }
+    marks = {}
+    for collection, by_database in state.marks.items():
+        marks[collection] = {database: mark.as_plain() for database, mark in by_database.items()}
     put_value(stores, address, "followed", {"rounds": state.rounds, "marks": marks})
 
 

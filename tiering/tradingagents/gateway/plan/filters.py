@@ -93,13 +93,16 @@ def _reach_of_operator(field: str, operator: str, operand: Any, summary: StubSum
     sides = [_BOUNDS[operator]] if operator in _BOUNDS else ["$gte", "$lte"]
     if field in ("_id", summary.time):
         extents = summary.ids if field == "_id" else summary.times
-        matches = [
-            (kind, value)
-            for kind, value in zip(kinds, values, strict=True)
-            if (ends := extents.get(kind)) and all(ends[1] >= value if s == "$gte" else ends[0] <= value for s in sides)
-        ]
+        matches = []
+        for kind, value in zip(kinds, values, strict=True):
+            ends = extents.get(kind)
+            if ends and all(ends[1] >= value if side == "$gte" else ends[0] <= value for side in sides):
+                matches.append((kind, value))
         if field == summary.time:
-            return unite_reaches([{(side, kind): value for side in sides}] for kind, value in matches)
+            boxes: list[Box] = []
+            for kind, value in matches:
+                boxes.append({(side, kind): value for side in sides})
+            return unite_reaches([boxes])
         values = [value for _, value in matches]
     if not values:
         return []

@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import chain
 from typing import Any
 
 from tiering.model import Span
@@ -48,8 +49,8 @@ class StubSummary:
         return StubSummary(
             self.time if self.time == other.time else "",
             [field for field in self.fields if field in other.fields],
-            _extents(value for summary in (self, other) for ends in summary.times.values() for value in ends),
-            _extents(value for summary in (self, other) for ends in summary.ids.values() for value in ends),
+            _extents(chain(*self.times.values(), *other.times.values())),
+            _extents(chain(*self.ids.values(), *other.ids.values())),
         )
 
 
@@ -94,8 +95,7 @@ def token_fields(lookups: Iterable[str], indexes: Iterable[Document], time: str)
     """Choose the fields to hash: the wanted ones, and those of unique indexes, which inserts are checked against."""
     unique = [field for index in indexes if index.get("unique") for field in index["key"]]
     fields = [field for field in dict.fromkeys([*lookups, *unique]) if field not in (time, "_id")]
-    # A number can be a position in an array, and a name with $ a part of a DBRef.
-    return [field for field in fields if not any(part.isdigit() or "$" in part for part in field.split("."))]
+    return [field for field in fields if _is_plain_path(field)]
 
 
 def hashable_values(document: Document, time: str, fields: Iterable[str]) -> list[tuple[str, Any]] | None:
@@ -152,3 +152,8 @@ def _extents(values: Iterable[Any]) -> Extents:
     for value in values:
         kinds.setdefault(_KINDS[type(value).__name__], []).append(value)
     return {kind: [min(group), max(group)] for kind, group in kinds.items()}
+
+
+def _is_plain_path(field: str) -> bool:
+    # A number can be a position in an array, and a name with $ a part of a DBRef.
+    return not any(part.isdigit() or "$" in part for part in field.split("."))

@@ -128,12 +128,12 @@ class UpstreamServer:
 
     def options(self, namespaces: Iterable[str]) -> dict[str, Document]:
         """Return the options of all collections and views in the databases of these namespaces."""
+        options = {}
         with map_errors("list the collections of", NAME):
-            return {
-                f"{database}.{info['name']}": info["options"]
-                for database in {namespace.partition(".")[0] for namespace in namespaces}
-                for info in self.client[database].list_collections()
-            }
+            for database in {namespace.partition(".")[0] for namespace in namespaces}:
+                for info in self.client[database].list_collections():
+                    options[f"{database}.{info['name']}"] = info["options"]
+        return options
 
     def indexes(self, namespace: str) -> list[Document]:
         """List a collection's indexes. There are none if it was dropped, or a view has taken its name."""

@@ -96,7 +96,8 @@ class GatewayState:
 
     def find(self, query: Document, *fields: str, limit: int = 0, direction: int = 0) -> Iterator[Stub]:
         """Yield stubs with these fields. With a direction of 1 the oldest come first, and with -1 the newest."""
-        order = [("first" if direction > 0 else "last", direction)] if direction else None
+        sort_field = "first" if direction > 0 else "last"
+        order = [(sort_field, direction)] if direction else None
         with self._open("read") as stubs:
             yield from stubs.find(query, ["_id", *fields], limit=limit, sort=order, batch_size=limit or 100)
 

@@ -35,7 +35,8 @@ class SourceServer(MongoServer):
 
     def __init__(self, url: SecretStr, name: str, databases: Sequence[str]) -> None:
         super().__init__(url, name, connect_seconds=10)
-        self.names, self.stubs = list(databases), ServerStubs(self)
+        self.names = list(databases)
+        self.stubs = ServerStubs(self)
 
     def databases(self) -> list[str]:
         """List the chosen databases."""
