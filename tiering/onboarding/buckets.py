@@ -92,5 +92,8 @@ def probe_store(name: str, bucket: S3Objects) -> bool:
 
 def describe_expiry(name: str, bucket: S3Objects) -> str:
     """Describe the lifecycle rules that would delete our objects; empty if there is none. Files are their writer's."""
-    rules = [] if name == FILES else bucket.expiry_rules(("lake/", "iceberg/") if name == LAKE else ("",))
+    if name == FILES:
+        return ""
+    prefixes = ("lake/", "iceberg/") if name == LAKE else ("",)
+    rules = bucket.expiry_rules(prefixes)
     return f"the bucket's lifecycle rule {', '.join(rules)} deletes objects of the {name}" if rules else ""

@@ -49,25 +49,22 @@ def render_results(results: Iterable[Json]) -> list[PageSection]:
     """Render the results of expectations as a table for each column."""
     gx.ensure_gx_imported()
     headers = ("Status", "Expectation", "Observed Value")
-    return [
-        PageSection(
-            title,
-            markup.render_table(headers, map(_render_result_row, group), "results"),
-            sum(not r["success"] for r in group),
-        )
-        for title, group in _group_by_column(results, lambda result: result["expectation_config"])
-    ]
+    sections = []
+    for title, group in _group_by_column(results, lambda result: result["expectation_config"]):
+        table = markup.render_table(headers, map(_render_result_row, group), "results")
+        failures = [result for result in group if not result["success"]]
+        sections.append(PageSection(title, table, len(failures)))
+    return sections
 
 
 def render_expectations(expectations: Iterable[Json]) -> list[PageSection]:
     """Render the expectations of a suite as a list for each column."""
     gx.ensure_gx_imported()
-    return [
-        PageSection(
-            title, f"<ul>{''.join(f'<li>{_render_expectation(expectation)}</li>' for expectation in group)}</ul>"
-        )
-        for title, group in _group_by_column(expectations, lambda expectation: expectation)
-    ]
+    sections = []
+    for title, group in _group_by_column(expectations, lambda expectation: expectation):
+        items = "".join(f"<li>{_render_expectation(expectation)}</li>" for expectation in group)
+        sections.append(PageSection(title, f"<ul>{items}</ul>"))
+    return sections
 
 
 def _group_by_column(items: Iterable[Json], config_of: Callable[[Json], Json]) -> list[tuple[str, list[Json]]]:
@@ -163,9 +160,10 @@ def _with_flat_values(outcome: Json) -> dict[str, Any]:
     if values := outcome.get("partial_unexpected_list"):
         flat_outcome["partial_unexpected_list"] = [_flatten_value(value) for value in values]
     if counts := outcome.get("partial_unexpected_counts"):
-        flat_outcome["partial_unexpected_counts"] = [
-            {key: _flatten_value(value) for key, value in entry.items()} for entry in counts
-        ]
+        flat_counts = []
+        for entry in counts:
+            flat_counts.append({key: _flatten_value(value) for key, value in entry.items()})
+        flat_outcome["partial_unexpected_counts"] = flat_counts
     return flat_outcome
 
 
@@ -175,5 +173,7 @@ def _render_sample_rows(outcome: Json) -> str:
     rows = rows or outcome.get("partial_unexpected_index_list") or ()
     rows = [row for row in rows if isinstance(row, Mapping)]
     names = list(dict.fromkeys(name for row in rows for name in row))
-    cells = ([markup.render_block(_flatten_value(row.get(name))) for name in names] for row in rows)
+    cells = []
+    for row in rows:
+        cells.append([markup.render_block(_flatten_value(row.get(name))) for name in names])
     return f"<h6>Sample Rows</h6>{markup.render_table(names, cells)}" if rows else ""

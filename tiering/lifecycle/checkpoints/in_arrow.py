@@ -286,10 +286,10 @@ def _sample_rows(
     rows: pa.RecordBatch, mask: pa.BooleanArray, count: int, columns: Sequence[Column]
 ) -> list[dict[str, str | None]]:
     positions = pc.indices_nonzero(mask).slice(0, count).to_pylist()
-    return [
-        {column.name: _format_scalar(rows.column(column.name)[position]) for column in columns}
-        for position in positions
-    ]
+    samples = []
+    for position in positions:
+        samples.append({column.name: _format_scalar(rows.column(column.name)[position]) for column in columns})
+    return samples
 
 
 def _format_scalar(scalar: pa.Scalar) -> str | None:

@@ -191,7 +191,9 @@ def _with_sample_keys(result: Json, keys: pandas.DataFrame) -> Json:
     positions = result["result"].get("partial_unexpected_index_list")
     if not positions or keys.columns.empty:
         return result
-    samples = [{name: str(value) for name, value in row.items()} for row in keys.iloc[positions].to_dict("records")]
+    samples = []
+    for row in keys.iloc[positions].to_dict("records"):
+        samples.append({name: str(value) for name, value in row.items()})
     key_fields = {"partial_unexpected_index_list": samples, "unexpected_index_column_names": list(keys.columns)}
     return result | {"result": result["result"] | key_fields}
 

@@ -121,9 +121,9 @@ def _scan_unit(split: SplitRelation, checks: UnitChecks) -> UnitMeasurements:
         check: test for check in checks.compiled if check.is_per_row and (test := _unexpected_condition(check))
     }
     strict_checks = [check for check in conditions if check.mostly == 1 and check.expectation.is_critical]
-    joint_rules = {
-        rule: [check for check in members if check in conditions] for rule, members in checks.joint_rules().items()
-    }
+    joint_rules = {}
+    for rule, members in checks.joint_rules().items():
+        joint_rules[rule] = [check for check in members if check in conditions]
 
     def count_any(members: Iterable[CompiledCheck]) -> sql.Composable:
         return _count_where(_join_with_or([conditions[check] for check in members]))

@@ -34,9 +34,8 @@ def render_block(block: Any) -> str:
         case "string_template":
             return _render_template(block["string_template"])
         case "table":
-            return headers + render_table(
-                block.get("header_row") or (), ([render_block(cell) for cell in row] for row in block["table"])
-            )
+            rows = [map(render_block, row) for row in block["table"]]
+            return headers + render_table(block.get("header_row") or (), rows)
         case "collapse":
             summary = render_block(block["collapse_toggle_link"])
             return f"<details><summary>{summary}</summary>{render_block(block['collapse'])}</details>"
@@ -51,9 +50,14 @@ def render_block(block: Any) -> str:
 def render_table(headers: Iterable[Any], rows: Iterable[Iterable[str]], classes: str = "") -> str:
     """Return a table. The cells of `rows` are HTML already."""
     head = "".join(f"<th>{render_block(cell)}</th>" for cell in headers)
-    body = "".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
+    body = "".join(map(_render_row, rows))
     parts = f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
     return f'<div class="scroll"><table class="{classes}">{parts}</table></div>'
+
+
+def _render_row(cells: Iterable[str]) -> str:
+    content = "".join(f"<td>{cell}</td>" for cell in cells)
+    return f"<tr>{content}</tr>"
 
 
 def _render_value(value: object) -> str:

@@ -422,12 +422,13 @@ def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
     checks = (
         compile_expectation(expectation, numbers) for expectation in suite.expectations if expectation.is_critical
     )
-    return frozenset(
-        check.columns[0].name
-        for check in checks
-        if check and check.operation is CheckOperation.BETWEEN and check.mostly == 1
-        if any(">" in sign and value >= 0 for sign, value in check.bounds)
-    )
+    names = set()
+    for check in checks:
+        if not check or check.operation is not CheckOperation.BETWEEN or check.mostly != 1:
+            continue
+        if any(">" in sign and value >= 0 for sign, value in check.bounds):
+            names.add(check.columns[0].name)
+    return frozenset(names)
 
 
 # --- results ----------------------------------------------------------------------------------------------------

@@ -197,20 +197,25 @@ def _sample_lists(check: CompiledCheck, samples: Sequence[Mapping[str, str | Non
     """Arrange sample rows as Great Expectations does: the values, the values with their keys, and the rows."""
     columns = checks.sample_columns(check)
     columns = [column for column in columns if column.name in samples[0]]  # a large unit's duplicates have fewer
-    rows = [{column.name: _parse_sample_value(sample[column.name], column) for column in columns} for sample in samples]
+    rows = []
+    for sample in samples:
+        rows.append({column.name: _parse_sample_value(sample[column.name], column) for column in columns})
     tested_columns = [column.name for column in check.columns]
     key = [name for name in checks.dataset.key if name in rows[0]]
-    values: list[object]
-    if len(tested_columns) == 1:
-        values = [row[tested_columns[0]] for row in rows]
-    elif check.operation is CheckOperation.UNIQUE:
-        values = [{name: row[name] for name in tested_columns} for row in rows]
-    else:
-        values = [[row[name] for name in tested_columns] for row in rows]
+    values: list[object] = []
+    keyed_values = []
+    for row in rows:
+        if len(tested_columns) == 1:
+            values.append(row[tested_columns[0]])
+        elif check.operation is CheckOperation.UNIQUE:
+            values.append({name: row[name] for name in tested_columns})
+        else:
+            values.append([row[name] for name in tested_columns])
+        keyed_values.append({name: row[name] for name in (*key, *tested_columns)})
     return {
         "partial_unexpected_list": values,
         "unexpected_index_column_names": key,
-        "partial_unexpected_index_list": [{name: row[name] for name in (*key, *tested_columns)} for row in rows],
+        "partial_unexpected_index_list": keyed_values,
         "unexpected_rows": rows,
     }
 

@@ -114,9 +114,10 @@ def synchronize(stores: Stores, kind: str = "") -> list[str]:
     known_names = compliance.record_names(stores.warm, kind)
     new_bodies = _fetch_own_records(stores, locations, known_names, problems)
     compliance.put_records(stores.warm, new_bodies)
-    missing_names = [
-        name for name in known_names | new_bodies.keys() if any(location.lacks_record(name) for location in locations)
-    ]
+    missing_names = []
+    for name in known_names | new_bodies.keys():
+        if any(location.lacks_record(name) for location in locations):
+            missing_names.append(name)
     if missing_names:
         bodies = compliance.record_bodies(stores.warm, kind, missing_names)
         _run_on_locations(locations, lambda location: location.put(bodies))

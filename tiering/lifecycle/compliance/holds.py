@@ -138,11 +138,11 @@ def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]
     """List the placements that the ledger lacks, and the records that lift a hold which it still has."""
     in_force = holds_in_force(changes)
     active_holds = {(row.dataset, row.begin): row.placed_at for row in rows if not row.is_lifted}
-    pending_changes = [
-        placements[0]
-        for subject, placements in in_force.items()
-        if active_holds.get(subject) not in [change.placed_at for change in placements]
-    ]
+    pending_changes = []
+    for subject, placements in in_force.items():
+        placement_times = [change.placed_at for change in placements]
+        if active_holds.get(subject) not in placement_times:
+            pending_changes.append(placements[0])
     lifts = {(change.dataset, change.begin): change for change in changes if not change.placed_at}
     lifts |= {
         (change.dataset, change.begin): change

@@ -54,7 +54,8 @@ class ReplacementGuard:
         context = self._context
         count = 0
         for pair in pairs:
-            count += self._finder.is_open(pair)
+            if self._finder.is_open(pair):
+                count += 1
             self._checked_digests.add(digest_of(pair.hot))
         if count:
             raise record_conflicts(context.stores, context.dataset, "move", context.unit.name, count)

@@ -195,7 +195,11 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
 
 
 def _late_ids(context: MoveContext, plan: UndoPlan) -> set[bytes]:
-    return {key for item in plan.late for batch in _read_trash(context, item) for key in document_keys(batch)}
+    late_ids: set[bytes] = set()
+    for item in plan.late:
+        for batch in _read_trash(context, item):
+            late_ids.update(document_keys(batch))
+    return late_ids
 
 
 def _read_merged_documents(context: MoveContext, late_ids: Set[bytes]) -> Iterator[RawBatch]:

@@ -342,5 +342,7 @@ class _MarkCheck:
                 holder = self.holders[name]
                 unknown_marks.append(holder.read_full_mark(mark) if isinstance(holder, LakeHolder) else mark)
         if unknown_marks:
-            ids = {name: max(mark.ids.get(name, 0) for mark in unknown_marks) + IDS_SKIPPED for name in SEQUENCES}
+            ids = {}
+            for sequence in SEQUENCES:
+                ids[sequence] = max(mark.ids.get(sequence, 0) for mark in unknown_marks) + IDS_SKIPPED
             mark_ledger.skip_numbers(self.stores.warm, max(unknown_marks).number, ids)

@@ -43,9 +43,10 @@ def find_objects(
         rows = list_objects(connection, dataset=dataset.name if dataset else None, prefix=prefix)
     if begin is None and end is None:
         return rows
-    ends = {
-        (u.unit.dataset, u.unit.begin): u.unit.end for n in {r.dataset for r in rows} for u in stores.ledger.units(n)
-    }
+    ends = {}
+    for name in {row.dataset for row in rows}:
+        for record in stores.ledger.units(name):
+            ends[name, record.unit.begin] = record.unit.end
     return [
         row
         for row in rows

@@ -99,7 +99,8 @@ def _stage_rows(
     if any(instant is None for (instant,) in rows):
         hint = "The time column is part of the key."
         raise errors.PermanentError("write", dataset.name, f"a row without {dataset.time_column}", hint)
-    return tuple(Unit(dataset.name, *bounds) for bounds in sorted({grid.unit_at(at) for (at,) in rows}))
+    ranges = {grid.unit_at(instant) for (instant,) in rows}
+    return tuple(Unit(dataset.name, begin, end) for begin, end in sorted(ranges))
 
 
 def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:

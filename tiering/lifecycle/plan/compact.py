@@ -89,12 +89,13 @@ def plan_groups(
     groups.append(open_group)
     existing_groups = {frozenset(locations) for locations in compacted_parts}
     groups += [[part] for part in parts if part.size_bytes >= small_bytes]
-    return tuple(
-        CompactionGroup(tuple(group))
-        for group, locations in ((g, frozenset(part.location for part in g)) for g in groups)
-        if any(location in stale_locations for location in locations)
-        or (len(group) >= INPUTS_MIN and locations not in existing_groups)
-    )
+    due_groups = []
+    for group in groups:
+        locations = frozenset(part.location for part in group)
+        is_stale = any(location in stale_locations for location in locations)
+        if is_stale or (len(group) >= INPUTS_MIN and locations not in existing_groups):
+            due_groups.append(CompactionGroup(tuple(group)))
+    return tuple(due_groups)
 
 
 def _partition_key(unit: Unit, partition: str) -> tuple[int, ...]:

@@ -162,7 +162,8 @@ class ErasureRegistry:
         self._by_hash: Mapping[str, list[ErasureRequest]] = defaultdict(list)
         for request in self.requests:
             self._by_hash[request.subject_hash].append(request)
-        self._salts = [bytes.fromhex(salt) for salt in dict.fromkeys(request.salt for request in self.requests)]
+        distinct_salts = dict.fromkeys(request.salt for request in self.requests)
+        self._salts = [bytes.fromhex(salt) for salt in distinct_salts]
         self.find = lru_cache(1 << 16)(self._find)
 
     def _find(self, name: str) -> ErasedSubject | None:

@@ -418,8 +418,10 @@ def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
         if not pin_expiries or at < min(pin_expiries):
             return at, next_step[1]
         start = min(pin_expiries)
-        remaining_pins = {begin: tuple(p for p in pins if p.until > start) for begin, pins in case.pins.by_begin.items()
-                if begin in (None, case.home.unit.begin)}  # fmt: skip
+        remaining_pins = {}
+        for begin, pins_of_begin in case.pins.by_begin.items():
+            if begin in (None, case.home.unit.begin):
+                remaining_pins[begin] = tuple(pin for pin in pins_of_begin if pin.until > start)
         pins = replace(case.pins, by_begin=remaining_pins)
         case = replace(case, pins=pins, policy=_effective_policy(case.dataset, case.home, pins))
 

@@ -199,7 +199,10 @@ def _tier_after(move: MoveRecord) -> Tier:
 
 def _trash_by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[TrashRole, list[TrashRecord]]:
     items = [item for item in trash if item.move_id == move.move_id]
-    return {role: [item for item in items if trash_role(item, move) is role] for role in TrashRole}
+    by_role = {}
+    for role in TrashRole:
+        by_role[role] = [item for item in items if trash_role(item, move) is role]
+    return by_role
 
 
 def _has_all_late_rows(form: Form, move: MoveRecord, by_role: dict[TrashRole, list[TrashRecord]]) -> bool:

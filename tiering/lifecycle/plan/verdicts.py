@@ -58,7 +58,8 @@ class Verdict:
 def verdict_of(plan: Plan, residences: Sequence[Residence], checked_begins: Collection[datetime]) -> Verdict:
     """Classify a plan's units. `checked_begins` has the start of each unit whose open move is past its checkpoint."""
     reasons = {move.unit.begin: f"{move.transition} is due" for move in plan.moves}
-    reasons |= {stay.unit.begin: "; ".join(reason.text for reason in stay.reasons) for stay in plan.stays}
+    for stay in plan.stays:
+        reasons[stay.unit.begin] = "; ".join(reason.text for reason in stay.reasons)
     passed = []
     quarantined = {}
     pending = {}

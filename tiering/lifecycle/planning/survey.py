@@ -1,6 +1,6 @@
 """Find where each unit of a dataset is, and plan the moves that are due. Read-only.
 
-Separate from moves.py, so that planning does not import the code that runs moves.
+Separate from api.py, so that planning does not import the code that runs moves.
 """
 
 from __future__ import annotations
@@ -240,7 +240,8 @@ def _join_ledger(
 def _find_overlapping_units(dataset: Dataset, units: Sequence[Unit]) -> dict[datetime, str]:
     """Map the start of each unit that overlaps another to the other's name."""
     pairs = list(find_overlaps((unit.begin, unit.end) for unit in units))
-    return {bounds[0]: Unit(dataset.name, *other).name for bounds, other in pairs + [pair[::-1] for pair in pairs]}
+    pairs += [(later, earlier) for earlier, later in pairs]
+    return {begin: Unit(dataset.name, *other).name for (begin, _), other in pairs}
 
 
 def _residence_from_record(record: UnitRecord) -> Residence:

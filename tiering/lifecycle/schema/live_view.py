@@ -326,7 +326,8 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
     """Select from the marker table. A scan evaluates its TABLESAMPLE argument before any row or filter."""
     name = dataset.name
     if is_one_database:
-        message = f"this query of live.{name}{'_within' * within} reaches cold rows, which are in the lake"
+        relation = f"live.{name}_within" if within else f"live.{name}"
+        message = f"this query of {relation} reaches cold rows, which are in the lake"
         hint = (
             f"Limit {dataset.time_column} to a range without cold rows, run `tiering rehydrate {name}` for the range,"
         )

@@ -308,8 +308,9 @@ def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[
                 fetch_value(connection, "SELECT %s::regclass::text", (partitions.regclass(name),))
                 for name in (part.name, parent)
             )
+            qualifier = "about " if is_large else ""
             yield Obstacle(
-                f"{part.name} has {'about ' * is_large}{plural(rows, 'row')} that can never move, "
+                f"{part.name} has {qualifier}{plural(rows, 'row')} that can never move, "
                 "because the partition is from MINVALUE or to MAXVALUE",
                 f"Run `BEGIN; ALTER TABLE {whole} DETACH PARTITION {table}; INSERT INTO {whole} ({columns}) "
                 f"OVERRIDING SYSTEM VALUE SELECT {columns} FROM {table}; COMMIT`, and `tiering install` to divide "

@@ -85,8 +85,13 @@ class DatasetSpace:
 def read_table_profile(connection: Connection, dataset: Dataset, *, is_one_database: bool) -> CopyProfile:
     """Return how rows leave a hot table."""
     is_by_rows = moves_by_rows(connection, dataset)
+    hot_copies = 0
+    if is_by_rows:  # into the sealed table
+        hot_copies += 1
+    if not is_one_database:  # into the warm database
+        hot_copies += 1
     return CopyProfile(
-        hot_copies=is_by_rows + (not is_one_database),
+        hot_copies=hot_copies,
         deletes_rows=is_by_rows,
         writes_wal=True,
         compresses_wal=table_space.compresses_wal(connection),

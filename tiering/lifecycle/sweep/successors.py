@@ -76,7 +76,8 @@ def _build_table_check(
         problem = next(filter(None, pool.map(object_problem, stores.lake.current_metadata(dataset.name))), "")
         published = {file.location for file in stores.lake.files(dataset.name)}
     except NotFound as exc:
-        problem, published = f"the Iceberg table cannot be read ({exc.subject}: {exc.cause})", set()
+        problem = f"the Iceberg table cannot be read ({exc.subject}: {exc.cause})"
+        published = set()
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         compacted = [file for file in list_compacted(connection, dataset.name) if file.location in published]
     checks = {file: cache(partial(object_problem, file.location, file.size_bytes, file.sha256)) for file in compacted}

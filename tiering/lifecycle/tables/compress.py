@@ -80,11 +80,11 @@ class TableCompression(TransitionEffects):
             )
         source = fingerprint_from_json(context.record.details.compressed_fingerprint)
         assert source is not None, "written by copy"
-        columns = tuple(c for c in columns if c.name in {p.name for p in source.columns})  # not those added since
+        hashed_names = {column.name for column in source.columns}  # without those added since the copy
+        columns = tuple(column for column in columns if column.name in hashed_names)
         if isinstance(copy, Segments) and array_columns(context.dataset, columns) is not None:
-            with closing(
-                read_rows(context, copy, columns)
-            ) as batches:  # half the work of unnesting and hashing on the server
+            # This is half the work of unnesting and hashing on the server.
+            with closing(read_rows(context, copy, columns)) as batches:
                 actual = pghash.fingerprint_batches(batches, columns, context.dataset.key, source.version)
         else:
             actual = fingerprint_relation(stores.warm, copy, context.dataset, columns, subject, source.version)

@@ -135,16 +135,16 @@ class TableUntier(UntierEffects):
                     waiting.apply_delete_actions(member, tiered_tables)
         problem = sealer.unseal(stores, dataset, unit, table).problem
         withheld_counts = count_withheld_rows(stores, dataset, unit) if problem else {}
-        return {
-            name: Handover(
-                problem if name == dataset.name else "",
-                withheld_counts.get(name, 0),
-                waiting.removed_counts[name],
-                waiting.changed_counts[name],
-                waiting.trash_tables.get(name, ""),
+        handovers = {}
+        for member in dataset.family:
+            handovers[member.name] = Handover(
+                problem=problem if member.name == dataset.name else "",
+                withheld_count=withheld_counts.get(member.name, 0),
+                removed_count=waiting.removed_counts[member.name],
+                changed_count=waiting.changed_counts[member.name],
+                trash_table=waiting.trash_tables.get(member.name, ""),
             )
-            for name in (member.name for member in dataset.family)
-        }
+        return handovers
 
 
 def _split_leftover(stores: Stores, dataset: Dataset, unit: Unit) -> SplitRelation | None:

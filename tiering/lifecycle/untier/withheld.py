@@ -45,7 +45,10 @@ def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | Non
             waiting = WaitingRows(hot, unit, table)
             count += waiting.count(dataset, sql.SQL(where))
             rows += waiting.read(dataset, names, sql.SQL(where), None if limit is None else limit - len(rows))
-    return count, pa.table({name: pa.array([row[at] for row in rows], pa.string()) for at, name in enumerate(names)})
+    arrays = {}
+    for index, name in enumerate(names):
+        arrays[name] = pa.array([row[index] for row in rows], pa.string())
+    return count, pa.table(arrays)
 
 
 def change_withheld(

@@ -98,7 +98,12 @@ def dataset_name(source: str, taken_names: Collection[str]) -> str:
     """Derive an unused dataset name: `shop.PageViews` becomes `page_views`."""
     stem = "_".join(split_words(source.rpartition(".")[2]))
     stem = (stem if stem[:1].isalpha() else f"data_{stem}")[: NAME_LENGTH_MAX - 4].rstrip("_")
-    return next(name for n in range(1, len(taken_names) + 2) if (name := stem + f"_{n}" * (n > 1)) not in taken_names)
+    name = stem
+    number = 1
+    while name in taken_names:
+        number += 1
+        name = f"{stem}_{number}"
+    return name
 
 
 def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCandidate]:
@@ -149,8 +154,9 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
     cost = SpaceCost()
     for member in candidate.family:
         sizes = replace(member.sizes, file_bytes=member.sizes.file_bytes * unit_count)
-        # Child rows also pass through their late table.
-        copies = member.profile.hot_copies + member.profile.export_copies + (member is not candidate)
+        copies = member.profile.hot_copies + member.profile.export_copies
+        if member is not candidate:  # child rows also pass through their late table
+            copies += 1
         profile = replace(member.profile, hot_copies=copies)
         cost += estimate_rows(profile, sizes, member.row_count * due_share, member.data_bytes * due_share)
     freed_bytes = round(size * due_share)
