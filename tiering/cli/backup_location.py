@@ -27,12 +27,12 @@ def init(as_json: Json = False) -> None:
     from tiering.onboarding.buckets import probe_store
     from tiering.settings import load_recovery_settings
     from tiering.stores.objects.backups import open_backup_location
-    from tiering.stores.objects.s3 import S3Objects
     from tiering.stores.owner.plan import VAULT
+    from tiering.stores.ports import Bucket
 
     objects = open_backup_location(load_recovery_settings())
     initialize_location(objects)
-    if isinstance(objects, S3Objects):
+    if isinstance(objects, Bucket):
         with suppress(errors.AccessDenied):  # the credentials may be unable to delete
             probe_store(VAULT, objects)
     document = {"location": objects.location("")}

@@ -36,9 +36,9 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.ledger.units import append_audit, lock_holds, read_units
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.progress import Progress
 
@@ -66,7 +66,7 @@ def object_keys(stores: Stores, dataset: Dataset) -> list[str]:
 
 
 @contextmanager
-def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[bytes]]:
+def open_object(stores: Stores, objects: Bucket, key: str) -> Iterator[IO[bytes]]:
     """Open an object or, if a delete marker hides it, its newest version. Raise NotFound if it has none."""
     with ExitStack() as stack:
         try:
@@ -134,7 +134,7 @@ def find_person_rows(
     return places
 
 
-def _is_damaged(objects: S3Objects, key: str) -> bool:
+def _is_damaged(objects: Bucket, key: str) -> bool:
     with suppress(errors.NotFound):  # a delete marker hides it
         sha256 = objects.stat(key).sha256
         return bool(sha256) and objects.digest(key) != sha256
@@ -170,7 +170,7 @@ def _units_without_object(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
     return [record for record in cold if record.location not in listing]
 
 
-def object_lock_end(objects: S3Objects, key: str) -> datetime | None:
+def object_lock_end(objects: Bucket, key: str) -> datetime | None:
     """Return when the last object lock on any version of an object expires, or None if there is none."""
     versions = [v for v in objects.versions_of(key) if not v.is_delete_marker]
     return max(filter(None, (objects.locked_until(v.key, v.version_id) for v in versions)), default=None)

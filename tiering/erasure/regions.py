@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import pyarrow as pa
 
@@ -21,8 +21,8 @@ from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
 from tiering.erasure.search import erased_names_in, subject_datasets
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model import Dataset, Tier
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 
 
 @dataclass
@@ -46,12 +46,12 @@ class PurgeResult:
         return [place for place, hashes in self.left if hashes is None or subject_hash in hashes]
 
 
-def other_regions(stores: Stores) -> dict[str, S3Objects | errors.TieringError]:
+def other_regions(stores: Stores) -> dict[str, Bucket | errors.TieringError]:
     """Return the lake bucket of each other region that has one, or the reason why it cannot be reached."""
-    regions: dict[str, S3Objects | errors.TieringError] = {}
+    regions: dict[str, Bucket | errors.TieringError] = {}
     for region, bucket in stores.open_regions().items():
         try:
-            replace(bucket, timeout_seconds=10).require_bucket()
+            bucket.with_timeout(10).require_bucket()
             regions[region] = bucket
         except errors.NotFound:
             continue  # a witness
@@ -86,7 +86,7 @@ class _MirroredDataset:
 
     stores: Stores
     region: str
-    bucket: S3Objects
+    bucket: Bucket
     dataset: Dataset
     purged: PurgeResult
 

@@ -25,8 +25,8 @@ from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.model import Dataset
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.ledger import erasures as erasure_ledger
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 
 
 @dataclass
@@ -106,7 +106,7 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
 
 
 def erased_names_in(
-    stores: Stores, objects: S3Objects, dataset: Dataset, key: str, registry: ErasureRegistry
+    stores: Stores, objects: Bucket, dataset: Dataset, key: str, registry: ErasureRegistry
 ) -> set[str] | None:
     """Return the erased people who may have rows in a lake object; None if the object is gone."""
     try:

@@ -35,9 +35,8 @@ from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.ports import ObjectVersion
+from tiering.stores.ports import Bucket, ObjectVersion
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.pieces import PIECE_BYTES
 from tiering.stores.progress import Progress
@@ -205,7 +204,7 @@ class TraceSearch:
                 self._add_hit(self._finder.people, f"region {region}", f"cannot be scanned: {exc.cause}")
         return count
 
-    def _scan_objects(self, label: str, bucket: S3Objects, versions: Sequence[ObjectVersion]) -> int:
+    def _scan_objects(self, label: str, bucket: Bucket, versions: Sequence[ObjectVersion]) -> int:
         for version in versions:
             self._add_hit(self._finder.find_people(version.key.encode()), f"{label}bucket", "the name of an object")
         bodies = [version for version in versions if not version.is_delete_marker]
@@ -223,12 +222,12 @@ class TraceSearch:
             self._limits.append(f"{label}mentions in {objects} in deep archive, outside the datasets with a subject")
         return len(bodies) - archived_count
 
-    def _describe_object(self, bucket: S3Objects, version: ObjectVersion) -> str:
+    def _describe_object(self, bucket: Bucket, version: ObjectVersion) -> str:
         if self._finder.find_people(version.key.encode()):
             return "bucket"
         return bucket.location(version.key) + ("" if version.is_latest else f" version {version.version_id}")
 
-    def _scan_object(self, bucket: S3Objects, version: ObjectVersion) -> list[tuple[DataSubject, str]] | None:
+    def _scan_object(self, bucket: Bucket, version: ObjectVersion) -> list[tuple[DataSubject, str]] | None:
         """Describe each trace in an object; None if it is in deep archive and belongs to no dataset with a subject."""
         piece_hash = self._hash_piece(bucket.bucket, version.key, version.version_id, version.etag)
         if piece_hash in self._clean_pieces:
@@ -256,7 +255,7 @@ class TraceSearch:
         return traces
 
 
-def _is_repaired(bucket: S3Objects, damaged: ObjectVersion) -> bool:
+def _is_repaired(bucket: Bucket, damaged: ObjectVersion) -> bool:
     """Return whether a lake file has been written again. Its name is its hash, so the current version has its rows."""
     if damaged.is_latest or not damaged.key.endswith(".parquet"):
         return False

@@ -11,6 +11,7 @@ from tiering import errors
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Tier, Transition
+from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import read_unit
@@ -26,7 +27,7 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     record = read_unit(connection, move.unit)
     if move.transition is not Transition.DELETE:
         effects.cancel(context, connection)
-    if move.target.startswith("s3://") and move.target != (record and record.location):
+    if is_object_url(move.target) and move.target != (record and record.location):
         with suppress(errors.NotFound):
             context.record_trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
     takeover.mark_undone(connection, [move.move_id], (record or move).unit.generation)

@@ -39,6 +39,7 @@ from tiering.lifecycle.tables.undo import TableUndo
 from tiering.lifecycle.tables.warm_to_cold import TableWarmToCold
 from tiering.lifecycle.undo_effects import UndoEffects
 from tiering.model import Dataset, State, Transition, Unit
+from tiering.model.buckets import is_object_url
 from tiering.model.kinds import select_by_kind
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -278,7 +279,7 @@ def _with_lake(record: MoveRecord, databases: frozenset[str]) -> frozenset[str]:
     """Add the lake to a move's databases if it has its source or target. Archiving changes nothing else."""
     if record.transition is Transition.ARCHIVE:
         return frozenset({LAKE})
-    return databases | {LAKE} if "s3://" in record.source + record.target else databases
+    return databases | {LAKE} if is_object_url(record.source) or is_object_url(record.target) else databases
 
 
 def _retire_unless_locked(retire: Callable[[MoveContext], None], context: MoveContext) -> None:

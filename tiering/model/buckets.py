@@ -28,6 +28,10 @@ PROVIDER_OPTIONS = {
 }
 """The defaults for the hosts of a domain. The probe confirms them."""
 
+URL_SCHEME_PATTERN = "^[a-z][a-z0-9+-]*://"
+"""Matches any object's URL, in Python and PostgreSQL. It allows no dot, so `schema.table` never matches."""
+_URL_SCHEME = re.compile(URL_SCHEME_PATTERN)
+
 # Engines read `=` in a path as a Hive partition, and `*`, `?` and `[` as patterns.
 _SEGMENT = re.compile(r"[A-Za-z0-9._-]+")
 
@@ -101,6 +105,16 @@ def split_location(location: str) -> tuple[str, str]:
     """Return the bucket's name and the start of all keys, which is empty or ends with a slash."""
     name, _, prefix = location.partition("/")
     return name, prefix and f"{prefix}/"
+
+
+def is_object_url(location: str) -> bool:
+    """Return whether a location in the ledger is in an object store of any kind, and not a table or a collection."""
+    return _URL_SCHEME.match(location) is not None
+
+
+def strip_scheme(url: str) -> str:
+    """Return `bucket/key` from an object's URL."""
+    return _URL_SCHEME.sub("", url)
 
 
 def is_nested(left: str, right: str) -> bool:

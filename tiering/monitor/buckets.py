@@ -8,9 +8,9 @@ from tiering import errors
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.onboarding.buckets import EXPIRY_HINT, describe_expiry, probe_store, used_buckets
 from tiering.settings import Settings
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE
+from tiering.stores.ports import Bucket
 
 
 def check_capabilities(settings: Settings, stores: Stores, unreachable: Collection[str]) -> Iterator[DoctorRemark]:
@@ -29,7 +29,7 @@ def check_capabilities(settings: Settings, stores: Stores, unreachable: Collecti
             yield DoctorRemark(server, "probe", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
 
 
-def _probe(server: str, name: str, bucket: S3Objects) -> Iterator[DoctorRemark]:
+def _probe(server: str, name: str, bucket: Bucket) -> Iterator[DoctorRemark]:
     bucket.require_bucket()  # some stores would create it for a write
     if expiry := describe_expiry(name, bucket):
         verdict = DoctorVerdict.PROBLEM if name == LAKE else DoctorVerdict.LIMIT

@@ -66,8 +66,8 @@ from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
 from tiering.stores.mongo.obstacles import find_obstacles
 from tiering.stores.objects.backups import open_backup_location
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.rows.children import hot_columns
@@ -185,7 +185,7 @@ def _check_buckets(settings: Settings, stores: Stores, stack_dir: Path) -> Itera
 
 
 def _inspect_bucket(
-    use: str, bucket: S3Objects, locked: Sequence[str] = (), *, needs_versions: bool = True
+    use: str, bucket: Bucket, locked: Sequence[str] = (), *, needs_versions: bool = True
 ) -> Iterable[DoctorRemark]:
     facts = BucketFacts(*bucket.describe_bucket())
     is_lockable = use == "lake" and facts.exists and bucket.is_lockable()
@@ -196,7 +196,7 @@ def _inspect_bucket(
 
 def _check_backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator[DoctorRemark]:
     objects = open_backup_location(settings)
-    if isinstance(objects, S3Objects):
+    if isinstance(objects, Bucket):
         yield from _inspect_bucket("backup", objects)
     else:
         objects.require_bucket()

@@ -15,10 +15,10 @@ from tiering.query.stores.duck import hash_object
 from tiering.settings import Settings
 from tiering.stores.objects.backups import open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.owner.holders import find_nested_installation
 from tiering.stores.owner.plan import FILES, LAKE, PREFIX, SETTINGS, VAULT
+from tiering.stores.ports import Bucket
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ EXPIRY_HINT = "Limit that rule to other prefixes, or choose another location."
 _SIDE_BY_SIDE_HINT = "Use prefixes side by side, such as `company/tiering/lake` and `company/tiering/backups`."
 
 
-def used_buckets(settings: Settings, stores: Stores) -> dict[str, S3Objects]:
+def used_buckets(settings: Settings, stores: Stores) -> dict[str, Bucket]:
     """Return the buckets that the policy writes to, by store name.
 
     Raises:
@@ -35,7 +35,7 @@ def used_buckets(settings: Settings, stores: Stores) -> dict[str, S3Objects]:
     buckets = {LAKE: stores.objects, FILES: stores.files}
     if backed_up_stores(settings):
         with suppress(errors.SettingsError):  # reported where the location is used
-            if isinstance(location := open_backup_location(settings), S3Objects):
+            if isinstance(location := open_backup_location(settings), Bucket):
                 buckets[VAULT] = location
     for (name, bucket), (other_name, other) in combinations(buckets.items(), 2):
         if bucket.endpoint.url == other.endpoint.url and is_nested(bucket.bucket, other.bucket):
@@ -44,7 +44,7 @@ def used_buckets(settings: Settings, stores: Stores) -> dict[str, S3Objects]:
     return {name: bucket for name, bucket in buckets.items() if name != FILES or has_file_datasets(stores.policies)}
 
 
-def require_capable_buckets(buckets: Mapping[str, S3Objects], installation_id: str) -> dict[str, S3Objects]:
+def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str) -> dict[str, Bucket]:
     """Check and probe buckets; return those that must first be created or claimed.
 
     An outage or a denied request is only logged, because the hot and warm tiers work without a bucket.
@@ -76,7 +76,7 @@ def require_capable_buckets(buckets: Mapping[str, S3Objects], installation_id: s
     return postponed
 
 
-def probe_store(name: str, bucket: S3Objects) -> bool:
+def probe_store(name: str, bucket: Bucket) -> bool:
     """Probe an existing bucket for its use; raises as `probe_bucket`. Return False if it must be claimed first."""
     engine_read = hash_object if name == LAKE else None
     if name == VAULT:
@@ -90,7 +90,7 @@ def probe_store(name: str, bucket: S3Objects) -> bool:
     return True
 
 
-def describe_expiry(name: str, bucket: S3Objects) -> str:
+def describe_expiry(name: str, bucket: Bucket) -> str:
     """Describe the lifecycle rules that would delete our objects; empty if there is none. Files are their writer's."""
     if name == FILES:
         return ""

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tiering.errors import NotFound, SettingsError, TieringError
-from tiering.regions.config import RegionConfiguration, open_bucket
+from tiering.regions.config import RegionConfiguration
 from tiering.settings import RegionSettings
 from tiering.stores.objects.backups import is_same_location, open_backup_location
 from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.objects.inventory import StatPair, pair_listings
+from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.objects.ownership import UNKNOWN_OWNER, require_own_bucket
-from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.ports import ObjectStat, ObjectStore
+from tiering.stores.ports import Bucket, ObjectStat, ObjectStore
 
 MIRROR_PREFIX = ".tiering-mirror/"
 """The prefix of the mirror's deletion records in the target bucket. It is never copied."""
@@ -33,8 +33,8 @@ class BucketPair:
 
     name: str
     region: str
-    source: S3Objects | BackupDirectory
-    target: S3Objects
+    source: Bucket | BackupDirectory
+    target: Bucket
     excluded: tuple[str, ...] = ()
 
     def list_paired_objects(self) -> Iterator[StatPair]:
@@ -86,15 +86,21 @@ def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -
     """Pair the buckets of two regions. A backup directory is never a target: it is mounted only in its own region."""
     if remote.s3_url:
         yield BucketPair(
-            "lake", region, open_bucket(origin, origin.lake_bucket), open_bucket(remote, remote.lake_bucket)
+            "lake",
+            region,
+            open_region_bucket(origin, origin.lake_bucket),
+            open_region_bucket(remote, remote.lake_bucket),
         )
         yield BucketPair(
-            "files", region, open_bucket(origin, origin.files_bucket), open_bucket(remote, remote.files_bucket)
+            "files",
+            region,
+            open_region_bucket(origin, origin.files_bucket),
+            open_region_bucket(remote, remote.files_bucket),
         )
     if remote.s3_url or remote.backup_s3_url:
         source = open_backup_location(origin)
         target = open_backup_location(remote)
-        if isinstance(target, S3Objects) and not is_same_location(source, target):
+        if isinstance(target, Bucket) and not is_same_location(source, target):
             yield BucketPair("backups", region, source, target, ("lease/",))
 
 

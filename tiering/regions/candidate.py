@@ -11,7 +11,7 @@ from functools import partial
 from tiering import errors
 from tiering.model.recovery import Beat
 from tiering.model.regions import RegionPolicy, Role
-from tiering.regions.config import load_all_region_settings, open_bucket
+from tiering.regions.config import load_all_region_settings
 from tiering.regions.servers import (
     manual_stores,
     mongo_servers,
@@ -24,6 +24,7 @@ from tiering.regions.stores.mongo import RegionMembers
 from tiering.regions.stores.redis import RegionRedis
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.operators.aws import POLL_SECONDS
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import is_standby, promote, read_role
@@ -77,7 +78,7 @@ def open_candidate(
             is_promoted[name] = partial(lambda replica_set: replica_set.most_advanced().is_primary, members)
             ledgers.append(MongoBeats(name, exit_stack.enter_context(closing(MongoDatabase(url, name)))))
         if region.s3_url is not None:
-            ledgers.append(ObjectBeats("application_data/main", open_bucket(region, region.files_bucket)))
+            ledgers.append(ObjectBeats("application_data/main", open_region_bucket(region, region.files_bucket)))
         manual_checks = {name: is_promoted[name] for name in manual_stores(region)}
         cache = partial(_promote_cache, region, is_planned)
         yield Candidate(steps, ledgers, partial(_move_redis_elections, region), manual_checks, cache)

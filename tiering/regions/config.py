@@ -17,7 +17,7 @@ from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import RegionSettings, Settings, load_region_settings, read_policies
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.client import TIMEOUT_SECONDS
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.objects.opening import open_region_bucket
 
 SERVICE_TIMEOUT_SECONDS = 3
 """The timeout of a service's lease requests. They are not retried, because the guard has to fence in time."""
@@ -107,10 +107,4 @@ def open_lease(
         for name, region in regions.items()
         if region.hot_pg_url and region.s3_url
     }
-    return RegionLease(PlainRecords(open_bucket(witness, witness.witness_bucket, timeout_seconds)), buckets, ttl)
-
-
-def open_bucket(region: RegionSettings, bucket: str, timeout_seconds: int = TIMEOUT_SECONDS) -> S3Objects:
-    """Open a bucket of a region."""
-    keys = region.s3_access_key, region.s3_secret_key, region.s3_region
-    return S3Objects(region.s3_url or "", bucket, *keys, timeout_seconds=timeout_seconds, owner=region.s3_owner)
+    return RegionLease(PlainRecords(open_region_bucket(witness, witness.witness_bucket, timeout_seconds)), buckets, ttl)

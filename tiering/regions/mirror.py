@@ -55,9 +55,8 @@ from tiering.stores.objects.inventory import (
     has_same_hash,
     object_exists,
 )
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
-from tiering.stores.ports import ObjectStat
+from tiering.stores.ports import Bucket, ObjectStat
 from tiering.stores.servers.heartbeat import PREFIX as HEARTBEAT_PREFIX
 from tiering.stores.servers.heartbeat import ObjectBeats
 
@@ -294,7 +293,7 @@ class BucketMirror:
     def _copy_outdated(self, pairs: Iterable[StatPair], stop: threading.Event | None) -> Iterator[StatPair]:
         """Yield the pairs, copying in the background what is missing or outdated in the target."""
         slots = threading.Semaphore(2 * LANES)
-        can_replace = isinstance(self.pair.source, S3Objects)  # a directory's files are written once
+        can_replace = not isinstance(self.pair.source, BackupDirectory)  # a directory's files are written once
         with ThreadPoolExecutor(LANES, "mirror") as pool:
             for origin, copy in pairs:
                 if stop and stop.is_set():
@@ -450,9 +449,7 @@ def open_mirror(
     """Open a mirror with the policy's undo window, and by default a long interval if either bucket is on AWS."""
     now = datetime.now(UTC)
     settings = regions.settings
-    is_billed = any(
-        isinstance(bucket, S3Objects) and is_aws(bucket.endpoint_url) for bucket in (pair.source, pair.target)
-    )
+    is_billed = any(isinstance(bucket, Bucket) and is_aws(bucket.endpoint_url) for bucket in (pair.source, pair.target))
     interval = settings.mirror_interval_seconds or (
         listing_interval.BILLED_INTERVAL if is_billed else listing_interval.FREE_INTERVAL
     )

@@ -56,7 +56,7 @@ class PrimaryCheck:
 def _with_owner_guard(regions: RegionConfiguration, pair: BucketPair) -> BucketPair:
     """Let only the owner of a bucket write to its mirror, and not if the mirror is another installation's bucket."""
     name = {"lake": LAKE, "files": FILES, "backups": VAULT}[pair.name]
-    return replace(pair, target=replace(pair.target, guard=standalone_guard(regions.settings, name, pair.target)))
+    return replace(pair, target=pair.target.with_guard(standalone_guard(regions.settings, name, pair.target)))
 
 
 class MirrorService(Service):

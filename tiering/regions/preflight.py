@@ -17,12 +17,12 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.model.regions import SwitchPlan
 from tiering.regions.buckets import MIRROR_PREFIX
-from tiering.regions.config import open_bucket
 from tiering.regions.lease import RegionLease
 from tiering.regions.servers import manual_stores, mongo_servers, open_promoter, postgres_fence, postgres_servers
 from tiering.regions.stores.mongo import RegionMembers, denial_reason
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import RegionSettings
+from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.objects.ownership import require_own_bucket
 from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.postgres.standby import flush_wal, is_standby
@@ -87,11 +87,11 @@ def _incumbent_checks(region: RegionSettings, name: str, target: RegionSettings)
 
 def _check_lake(region: RegionSettings) -> None:
     is_named = "lake_bucket" in region.model_fields_set
-    require_own_bucket(open_bucket(region, region.lake_bucket), "lake_bucket", is_named=is_named)
+    require_own_bucket(open_region_bucket(region, region.lake_bucket), "lake_bucket", is_named=is_named)
 
 
 def _check_files_writable(region: RegionSettings) -> None:
-    records = PlainRecords(open_bucket(region, region.files_bucket))
+    records = PlainRecords(open_region_bucket(region, region.files_bucket))
     records.put(f"{MIRROR_PREFIX}probe", b"")
     records.discard([f"{MIRROR_PREFIX}probe"])
 

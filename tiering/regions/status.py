@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.model.watched import Sample, Series
 from tiering.policy.regions import parse_regions
-from tiering.regions.config import load_all_region_settings, open_bucket
+from tiering.regions.config import load_all_region_settings
 from tiering.regions.plan.status import StoreObservation, evaluate_regions
 from tiering.regions.servers import mongo_servers, open_elasticache, open_promoter, postgres_servers
 from tiering.regions.stores.mongo import RegionMembers, election_obstacle
@@ -24,6 +24,7 @@ from tiering.settings import RegionSettings, Settings, read_policies
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.objects.opening import open_region_bucket
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.port import Promoter
 from tiering.stores.postgres.connection import Postgres
@@ -95,7 +96,7 @@ def _region_probes(region: RegionSettings, exit_stack: ExitStack) -> Probes:
         redis = exit_stack.enter_context(closing(RegionRedis(region.redis_url)))
         probes["redis/main"] = partial(_inspect_redis, "redis/main", redis, open_elasticache(region))
     if region.s3_url is not None:
-        files = ObjectBeats("application_data/main", open_bucket(region, region.files_bucket))
+        files = ObjectBeats("application_data/main", open_region_bucket(region, region.files_bucket))
         probes[files.name] = lambda: StoreObservation(files.name, None, files.read(BEATS), files.every)
     return probes
 

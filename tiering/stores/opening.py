@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,12 +18,12 @@ from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.ledger.units import Ledger
 from tiering.stores.mongo.opening import open_documents
 from tiering.stores.objects.backups import open_backup_location
+from tiering.stores.objects.opening import open_region_bucket, open_unguarded_bucket
 from tiering.stores.objects.ownership import require_own_bucket
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.guard import Ownership
 from tiering.stores.owner.holders import open_claim_holders
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, VAULT, WARM_MONGO
-from tiering.stores.ports import BeforeWrite, ObjectStore
+from tiering.stores.ports import BeforeWrite, Bucket, ObjectStore
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.lake_server import LakeEndpoint
 from tiering.stores.redis.heat import HeatCounters
@@ -46,8 +46,8 @@ class Stores:
     warm_tables: WarmTables
     ledger: Ledger
     open_lake: Callable[[], IcebergLake]
-    objects: S3Objects
-    files: S3Objects
+    objects: Bucket
+    files: Bucket
     lake_bucket: str
     open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
     """Returns the hot and the warm MongoDB. A query of tables does not import their driver."""
@@ -57,9 +57,9 @@ class Stores:
     lake_endpoint: LakeEndpoint
     ownership: Ownership
     """Every bucket and MongoDB here checks it before a write."""
-    open_mirrors: Callable[[], dict[str, S3Objects]] = dict
+    open_mirrors: Callable[[], dict[str, Bucket]] = dict
     """Returns region name → lake bucket for every other region that could take over."""
-    open_regions: Callable[[], dict[str, S3Objects]] = dict
+    open_regions: Callable[[], dict[str, Bucket]] = dict
     """Like `open_mirrors`, and also the regions that have only a bucket."""
     open_backups: Callable[[int], tuple[ObjectStore, Keyring] | None] = lambda timeout_seconds: None
     """Returns the backup location and its keys, or None if no backup key is configured."""
@@ -117,9 +117,8 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             return hot_documents, warm_documents
 
         ownership = Ownership(warm, hot, open_claim_holders(settings, open_guarded_documents))
-        keys = settings.s3_access_key, settings.s3_secret_key, settings.s3_region
-        objects = S3Objects(settings.s3_url, settings.lake_bucket, *keys, guard=ownership.guard(LAKE))
-        files = replace(objects, bucket=settings.files_bucket, guard=ownership.guard(FILES))
+        objects = open_unguarded_bucket(settings, settings.lake_bucket).with_guard(ownership.guard(LAKE))
+        files = open_unguarded_bucket(settings, settings.files_bucket).with_guard(ownership.guard(FILES))
 
         @cache
         def open_lake() -> IcebergLake:
@@ -160,12 +159,12 @@ def _open_backups(settings: Settings, guard: BeforeWrite, timeout_seconds: int) 
         return None
     keys = Keyring(settings.backup_key)
     keys.newest_key()
-    return replace(open_backup_location(settings, timeout_seconds), guard=guard), keys
+    return open_backup_location(settings, timeout_seconds).with_guard(guard), keys
 
 
 def _open_mirrors(
     settings: Settings, policies: Policies, guard: BeforeWrite | None, *, needs_database: bool = True
-) -> dict[str, S3Objects]:
+) -> dict[str, Bucket]:
     """Return the lake's mirrors; with `needs_database`, only those in regions that can take over."""
     regions = policies.regions
     mirrors = {}
@@ -173,16 +172,15 @@ def _open_mirrors(
         is_own = regions is not None and name == (settings.region or regions.primary)
         region = None if is_own else load_region_settings(settings, name, is_own=False)
         if region and (region.hot_pg_url or not needs_database) and (lake := open_region_lake(region)):
-            mirrors[name] = replace(lake, guard=guard)
+            mirrors[name] = lake.with_guard(guard)
     return mirrors
 
 
-def open_region_lake(region: RegionSettings) -> S3Objects | None:
+def open_region_lake(region: RegionSettings) -> Bucket | None:
     """Open a region's lake bucket. A witness that names none has one only if the default name is its own."""
     if not region.s3_url:
         return None
-    keys = region.s3_access_key, region.s3_secret_key, region.s3_region
-    lake = S3Objects(region.s3_url, region.lake_bucket, *keys, owner=region.s3_owner)
+    lake = open_region_bucket(region, region.lake_bucket)
     if not region.hot_pg_url and "lake_bucket" not in region.model_fields_set:
         try:
             require_own_bucket(lake.with_timeout(5), "lake_bucket", is_named=False)

@@ -1,15 +1,20 @@
-"""The object store interface and its contract.
+"""The interfaces of object stores: `ObjectStore` is enough for the vault, and the lake needs a `Bucket`.
 
-Every implementation passes the contract suite in `tests/stores/objects/`.
+`tests/stores/objects/contract_objects.py` has the contract suite of `ObjectStore`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import IO, BinaryIO, Protocol
+from typing import IO, TYPE_CHECKING, BinaryIO, Protocol, Self, runtime_checkable
+
+if TYPE_CHECKING:
+    from pydantic import SecretStr
+
+    from tiering.model.buckets import S3Endpoint
 
 BeforeWrite = Callable[[bool], None]
 """Is called before each change to a store, with whether it deletes. It raises to refuse the change."""
@@ -63,6 +68,16 @@ class RestoreStatus:
 
     state: RestoreState
     until: datetime | None
+
+
+@dataclass(frozen=True, repr=False)
+class S3Credentials:
+    """The credentials of a request."""
+
+    access_key: str
+    secret_key: str
+    token: str | None
+    is_renewable: bool = False
 
 
 class ObjectStore(Protocol):
@@ -135,7 +150,8 @@ class ObjectStore(Protocol):
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects with all their versions. Idempotent: missing keys are ignored.
 
-        Not atomic: after an error, some keys may already be deleted. Only `lifecycle/sweep/` calls this.
+        Not atomic: after an error, some keys may already be deleted. There is no undo, so a move puts its old objects
+        into the trash instead, and leaves them to the sweep.
 
         Raises:
             ObjectLocked: a version is locked; the error gives the date. Everything that was not locked is deleted.
@@ -171,3 +187,176 @@ class ObjectStore(Protocol):
         that start with `prefix` are removed, since others may belong to another application. A store that does not know
         the key of an unfinished upload has no other users, and ignores the prefix.
         """
+
+
+@runtime_checkable
+class Bucket(ObjectStore, Protocol):
+    """Everything that the features use of the lake's bucket, the files bucket and their mirrors.
+
+    A bucket is an immutable, hashable value. The implementation in `objects/` documents arguments and errors.
+    """
+
+    # Address
+
+    @property
+    def bucket(self) -> str:
+        """The name, or `name/prefix`. All keys are relative to that prefix."""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the installation has only a prefix, and so must not configure the bucket."""
+
+    @property
+    def owner(self) -> str:
+        """The account that must own the bucket; empty if any may."""
+
+    @property
+    def guard(self) -> BeforeWrite | None:
+        """What runs before every request that changes the bucket."""
+
+    def location(self, key: str) -> str:
+        """Return an object's URL, `scheme://bucket/key`, which the ledger and Iceberg record."""
+
+    def key(self, location: str) -> str:
+        """Return the key in an object's URL; NotFound if the URL is in another bucket."""
+
+    def with_name(self, bucket: str) -> Self:
+        """Return another `bucket` or `bucket/prefix` of the same store, with the same credentials and guard."""
+
+    def with_guard(self, guard: BeforeWrite | None) -> Self:
+        """Return the same bucket with another write guard."""
+
+    def with_timeout(self, seconds: int) -> Self:
+        """Return the same bucket with another read timeout."""
+
+    # Connection settings, in the terms of S3. DuckDB and PyIceberg are configured from them.
+
+    @property
+    def endpoint_url(self) -> str:
+        """The store's URL with its options."""
+
+    @property
+    def endpoint(self) -> S3Endpoint:
+        """The parsed `endpoint_url`."""
+
+    @property
+    def region(self) -> str:
+        """The provider's region."""
+
+    @property
+    def access_key(self) -> SecretStr:
+        """The configured key; empty to use the provider's credential chain."""
+
+    @property
+    def secret_key(self) -> SecretStr:
+        """The secret of `access_key`."""
+
+    def credentials(self) -> S3Credentials:
+        """Return the current credentials, for engines that connect to the store themselves."""
+
+    # Configuration and capabilities
+
+    def require_bucket(self) -> None:
+        """Raise NotFound if the bucket does not exist."""
+
+    def ensure_bucket(self, *, versioned: bool = False, lockable: bool = False) -> None:
+        """Create the bucket if it does not exist, without the options that the store lacks."""
+
+    def describe_bucket(self) -> tuple[bool, bool, str]:
+        """Return whether the bucket exists, whether it is versioned, and its default Object Lock retention."""
+
+    def is_in_account(self) -> bool | None:
+        """Return whether the account of the credentials has this bucket; None if they may not list its buckets."""
+
+    def has_create_only(self) -> bool:
+        """Return whether the store itself refuses a write to an existing key, so that one of two writers wins."""
+
+    def is_lockable(self) -> bool:
+        """Return whether Object Lock is enabled on the bucket."""
+
+    def enable_object_lock(self) -> None:
+        """Enable versioning and Object Lock on a bucket that has no Object Lock. Neither can be disabled afterwards."""
+
+    def default_retention(self) -> str:
+        """Return how long Object Lock retains every new object; empty if it does not, or if that cannot be read."""
+
+    def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:
+        """Name the lifecycle rules that delete current, untagged objects under these prefixes, if they can be read."""
+
+    # Objects, versions and locks
+
+    def put_new(
+        self,
+        key: str,
+        file: IO[bytes],
+        size: int,
+        sha256: str,
+        *,
+        locked_until: datetime | None = None,
+        storage_class: str | None = None,
+    ) -> None:
+        """Like `ObjectStore.put_new`. Without `has_create_only`, two concurrent writers may both succeed."""
+
+    def read_range(self, key: str, begin: int, end: int) -> bytes:
+        """Read `[begin, end)`, which must lie within the object."""
+
+    def digest(self, key: str) -> str:
+        """Download an object and return the SHA-256 of its current bytes, in hex."""
+
+    def versions_of(self, key: str) -> Iterator[ObjectVersion]:
+        """Yield the versions of one object, newest first."""
+
+    def lock(self, key: str, until: datetime) -> None:
+        """Put the latest version of an existing object under a compliance lock."""
+
+    def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
+        """Delete object versions by key and version id. Missing versions are ignored."""
+
+    def delete_expired(self, key: str, etag: str, before: datetime) -> None:
+        """Delete all versions of an expired object or, if it has been overwritten, only those below the new one."""
+
+    # Storage classes
+
+    def change_class(self, key: str, storage_class: str, if_etag: str, *, keep_source: bool = False) -> ObjectStat:
+        """Change an object's storage class, preserving its bytes, metadata, tags and lock."""
+
+    def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:
+        """Delete the source version that `change_class` left behind, if there is one. Idempotent."""
+
+    def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:
+        """Request temporary access to an archived object. A repeated request can only extend it."""
+
+    def restore_status(self, key: str) -> RestoreStatus:
+        """Return the restore status of an archived object; NotFound if there is no such object."""
+
+    # Backups and mirrors
+
+    def read_attributes(self, key: str, version_id: str = "") -> dict[str, str]:
+        """Return what a backup keeps of a version besides its bytes: headers, metadata, storage class and lock."""
+
+    def put_restored(
+        self,
+        key: str,
+        file: IO[bytes],
+        size: int,
+        sha256: str,
+        attributes: Mapping[str, str] | None,
+        *,
+        may_lock: bool,
+        over: bool = False,
+    ) -> None:
+        """Like `put_new`, with attributes from `read_attributes`. A storage class that the store lacks is omitted."""
+
+    def put_intact(
+        self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None
+    ) -> None:
+        """Write the bytes that a key is known to stand for, over a damaged object if there is one."""
+
+    def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
+        """Copy an object with its attributes to another bucket, through `file`; return its size."""
+
+    def copy_from(self, source: ObjectStore, key: str) -> int:
+        """Like `copy_to`, from a store whose objects have no headers or locks; return the size."""
+
+    def is_mirrored(self, key: str) -> bool:
+        """Return whether an object was written by `copy_to`; NotFound if it does not exist."""

@@ -30,6 +30,7 @@ from tiering.settings import Settings, load_settings
 from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
 
 IN_PLACE = "in-place"
 REGION = "us-east-1"
@@ -149,12 +150,12 @@ class LakeBackups(StoreBackups):
         return (Defect("missing_object", self.subject, text),)
 
 
-def buckets_of(settings: Settings) -> dict[str, S3Objects]:
+def buckets_of(settings: Settings) -> dict[str, Bucket]:
     """Open the configured lake and files buckets, by role."""
     return {"lake": open_bucket(settings, settings.lake_bucket), "files": open_bucket(settings, settings.files_bucket)}
 
 
-def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, S3Objects]:
+def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, Bucket]:
     """Open, by role, the buckets that have the names recorded in a backup."""
     names: Any = backup.facts["buckets"]
     if not names:
@@ -163,7 +164,7 @@ def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, S3Ob
     return {role: S3Objects(url, name, access_key, secret_key, region) for role, name in names.items()}
 
 
-def _has_objects(bucket: S3Objects) -> bool:
+def _has_objects(bucket: Bucket) -> bool:
     try:
         return any(True for _ in bucket.list())
     except NotFound:

@@ -20,6 +20,7 @@ from tiering.backup.stores.lake import table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, KeyMissing, NotFound, VerificationError
 from tiering.model.backup import Backup, BackupState, StoredObject
+from tiering.model.buckets import strip_scheme
 
 OLD_SHARE = 0.01
 _TABLE_PREFIXES = ("lake/", "iceberg/")
@@ -129,14 +130,15 @@ def _check_tables(
 ) -> int:
     """Read the tables' metadata from the vault, look up each file that it names, and return how many there are."""
     bucket = cast(Mapping[str, str], backup.facts["buckets"]).get(LAKE, LAKE)
-    by_location = {f"s3://{bucket}/{version.key}": version for version in _current_lake_versions(inventory)}
+    by_path = {f"{bucket}/{version.key}": version for version in _current_lake_versions(inventory)}
 
     def find(location: str) -> InventoryVersion:
-        if location not in by_location or by_location[location].problem:
-            reason = by_location[location].problem if location in by_location else "it was not in the lake bucket"
+        version = by_path.get(strip_scheme(location))
+        if version is None or version.problem:
+            reason = version.problem if version else "it was not in the lake bucket"
             hint = "Run `tiering fsck --deep`, repair the lake as it says, and take another backup."
             raise NotFound("prove", location, f"the inventory has no copy of it: {reason}", hint)
-        return by_location[location]
+        return version
 
     def read_metadata(location: str) -> bytes:
         return b"".join(_read_copy(reader, backup, find(location), details))

@@ -26,7 +26,7 @@ class InventoryVersion:
         modified_at: when the version became visible, by the store's clock, in ISO format.
         is_deletion: the version is a delete marker.
         problem: why the version could not be copied; empty if it was.
-        attributes: its headers, storage class and object lock (`S3Objects.read_attributes`); None if not recorded.
+        attributes: its headers, storage class and object lock (`Bucket.read_attributes`); None if not recorded.
     """
 
     bucket: str

@@ -25,8 +25,9 @@ from tiering.stores.ledger.object_checks import LiveObject, is_live_object, put_
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.limits import fetch_into
 from tiering.stores.objects.client import TIMEOUT_SECONDS
-from tiering.stores.objects.s3 import MIRRORED_ATTRIBUTES, S3Objects
+from tiering.stores.objects.s3 import MIRRORED_ATTRIBUTES
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ _UNUSABLE = (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive, errors.K
 _UNREACHABLE = (errors.TransientError, errors.AccessDenied, errors.SettingsError)
 
 Download = Callable[[IO[bytes]], Mapping[str, str] | None]
-"""Writes a copy's bytes to a file, and returns its attributes (`S3Objects.read_attributes`)."""
+"""Writes a copy's bytes to a file, and returns its attributes (`Bucket.read_attributes`)."""
 Candidates = Iterator[tuple[LiveObject, Download]]
 
 
@@ -99,7 +100,7 @@ class ObjectRepair:
                 if not version.is_latest and version.size == live.size_bytes:
                     yield live, partial(download, version.key, version.version_id)
 
-    def _mirror_copies(self, mirror: S3Objects, to_repair: Sequence[LiveObject]) -> Candidates:
+    def _mirror_copies(self, mirror: Bucket, to_repair: Sequence[LiveObject]) -> Candidates:
         def download(live: LiveObject, file: IO[bytes]) -> Mapping[str, str]:
             key = self.stores.key(live.location)
             fetch_into(mirror, key, file, live.size_bytes)

@@ -35,7 +35,8 @@ from tiering.errors import (
 from tiering.model.backup import StoredObject, StoreName
 from tiering.model.text import plural
 from tiering.stores.ledger.lake_catalog import read_table_pointers
-from tiering.stores.objects.s3 import S3Objects, has_lock
+from tiering.stores.objects.s3 import has_lock
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
@@ -70,7 +71,7 @@ class RestoredLake:
 def restore_in_place(
     catalogue: Catalogue,
     database: Postgres,
-    target: S3Objects,
+    target: Bucket,
     *,
     source: str = "main",
     is_approved: bool = False,
@@ -166,7 +167,7 @@ class _CopySearch:
     """Finds intact copies, nearest first. The source's inventories are read once, on first use."""
 
     catalogue: Catalogue
-    target: S3Objects
+    target: Bucket
     source: str
     transfer: Transfer
     scratch_dir: Path | None

@@ -31,8 +31,7 @@ from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
 from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
 from tiering.model.text import plural
-from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.ports import ObjectStore
+from tiering.stores.ports import Bucket, ObjectStore
 
 log = logging.getLogger(__name__)
 
@@ -166,7 +165,7 @@ def _with_attributes(
     def add_attributes(version: InventoryVersion) -> InventoryVersion:
         bucket = buckets[version.bucket]
         try:
-            if isinstance(bucket, S3Objects) and not denials:
+            if isinstance(bucket, Bucket) and not denials:
                 attributes = transfer.run(partial(bucket.read_attributes, version.key, version.version_id))
                 return replace(version, attributes=attributes)
         except AccessDenied as exc:

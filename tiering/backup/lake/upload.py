@@ -20,8 +20,9 @@ from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AlreadyExists
 from tiering.model.backup import Backup
 from tiering.model.text import plural
-from tiering.stores.objects.s3 import S3Objects, has_lock
+from tiering.stores.objects.s3 import has_lock
 from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
+from tiering.stores.ports import Bucket
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class UploadResult:
 def upload_inventory(
     vault: Vault,
     backup: Backup,
-    buckets: Mapping[str, S3Objects],
+    buckets: Mapping[str, Bucket],
     is_wanted: Callable[[InventoryVersion], bool] = lambda _: True,
     progress: Progress = no_progress,
     *,
@@ -99,7 +100,7 @@ def upload_inventory(
     return UploadResult(len(copied), sum(version.size for version in missing), unlocked, len(current) - len(copied))
 
 
-def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str, S3Objects]) -> list[str]:
+def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str, Bucket]) -> list[str]:
     """Return the roles of the buckets that have none of an inventory's data, as opposed to lacking some of it.
 
     Only table files count in the lake bucket, because a running platform writes its own records there again.
@@ -122,7 +123,7 @@ def _spool_version(reader: ChunkReader, version: InventoryVersion) -> IO[bytes]:
 
 
 def _put_version(
-    bucket: S3Objects, version: InventoryVersion, file: IO[bytes], may_lock: bool, transfer: Transfer
+    bucket: Bucket, version: InventoryVersion, file: IO[bytes], may_lock: bool, transfer: Transfer
 ) -> None:
     with file, suppress(AlreadyExists):  # written since the listing, or by an attempt whose response was lost
         file.seek(0)

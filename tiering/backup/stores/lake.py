@@ -15,6 +15,7 @@ from pyiceberg.manifest import ManifestFile
 from pyiceberg.serializers import FromInputFile
 
 from tiering.errors import CorruptCopy, TieringError
+from tiering.model.buckets import is_object_url
 from tiering.stores.ledger.lake_catalog import list_referenced_files
 from tiering.stores.postgres.connection import Postgres
 
@@ -43,7 +44,7 @@ def ledger_references(database: Postgres) -> list[ObjectReference]:
     """List the lake objects that the ledger references."""
     with database.transaction("read", "ledger", read_only=True) as connection:
         rows = list_referenced_files(connection)
-    lake = [row for row in rows if str(row[0]).startswith("s3://")]
+    lake = [row for row in rows if is_object_url(str(row[0]))]
     return [ObjectReference(str(name), int(size), sha256 or "", needed) for name, size, sha256, needed in lake]
 
 

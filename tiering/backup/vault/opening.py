@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from tiering import errors
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.backup.vault.transfer import Transfer
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.objects.backups import open_backup_location, require_backup_capability
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.objects.opening import open_unguarded_bucket
 from tiering.stores.owner.guard import WriteGuard, recovery_kit_guard, standalone_guard
 from tiering.stores.owner.plan import FILES, LAKE, VAULT
+from tiering.stores.ports import Bucket
 
 
 def open_vault(settings: Settings | RecoverySettings, *, for_transfer: bool = False) -> Vault:
@@ -33,7 +32,7 @@ def open_vault(settings: Settings | RecoverySettings, *, for_transfer: bool = Fa
         capability_guard(is_deletion)
         guard(is_deletion)
 
-    return Vault(replace(location, guard=before_write), keys, _transfer_of(settings) if for_transfer else None)
+    return Vault(location.with_guard(before_write), keys, _transfer_of(settings) if for_transfer else None)
 
 
 def _transfer_of(settings: Settings | RecoverySettings) -> Transfer:
@@ -42,9 +41,9 @@ def _transfer_of(settings: Settings | RecoverySettings) -> Transfer:
     return Transfer(settings.backup_outage_seconds, *rates)
 
 
-def open_bucket(settings: Settings | RecoverySettings, name: str) -> S3Objects:
+def open_bucket(settings: Settings | RecoverySettings, name: str) -> Bucket:
     """Open a bucket at the lake's endpoint. With full settings, only the owner can write to it."""
-    bucket = S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
+    bucket = open_unguarded_bucket(settings, name)
     if isinstance(settings, Settings):
-        return replace(bucket, guard=standalone_guard(settings, LAKE if name == settings.lake_bucket else FILES))
+        return bucket.with_guard(standalone_guard(settings, LAKE if name == settings.lake_bucket else FILES))
     return bucket

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, TypeVar, get_args
 
 from pydantic import TypeAdapter
@@ -172,7 +172,7 @@ def _open_locations(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
     problems = []
     try:
         for region, bucket in stores.open_regions().items():
-            locations.append(_RecordLocation(f"region {region}", replace(bucket, timeout_seconds=TIMEOUT_SECONDS)))
+            locations.append(_RecordLocation(f"region {region}", bucket.with_timeout(TIMEOUT_SECONDS)))
     except errors.SettingsError as exc:
         problems.append(f"The compliance records in other regions are not up to date: {exc}")
     try:

@@ -22,8 +22,8 @@ from tiering.stores.ledger import marks as mark_ledger
 from tiering.stores.ledger.audit import list_abandoned_anchors
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.limits import fetch_bytes, parse_json
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres
 
 SETTLE_ACTION = "settle"
@@ -33,7 +33,7 @@ _BYTES_MAX = 1 << 16
 
 
 def write_anchor(
-    objects: S3Objects, anchor: ChainAnchor, mark: Mark, now: datetime, locked_until: datetime | None
+    objects: Bucket, anchor: ChainAnchor, mark: Mark, now: datetime, locked_until: datetime | None
 ) -> None:
     """Store an anchor; AlreadyExists if the bucket has it."""
     document = {"position": anchor.position, "sha256": anchor.digest, "noted_at": now.isoformat()}
@@ -42,7 +42,7 @@ def write_anchor(
     objects.put_new(anchor.key, io.BytesIO(data), len(data), digest, locked_until=locked_until)
 
 
-def list_anchors(objects: S3Objects) -> dict[ChainAnchor, datetime]:
+def list_anchors(objects: Bucket) -> dict[ChainAnchor, datetime]:
     """List the anchors, and when each was stored. Includes those behind a delete marker, which object lock allows."""
     versions = (version for version in objects.versions(ANCHOR_PREFIX) if not version.is_delete_marker)
     return {anchor: version.modified_at for version in versions if (anchor := parse_anchor_key(version.key))}
@@ -74,7 +74,7 @@ def find_abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
     return abandoned_anchors
 
 
-def _read_mark(objects: S3Objects, anchor: ChainAnchor) -> Mark | None:
+def _read_mark(objects: Bucket, anchor: ChainAnchor) -> Mark | None:
     try:
         document = parse_json(fetch_bytes(objects, anchor.key, _BYTES_MAX), "read", anchor.key)
         return Mark(int(document["mark"]), str(document["token"]))

@@ -26,8 +26,8 @@ from tiering.model.kinds import select_by_kind
 from tiering.model.marks import SEQUENCES, Divergence, DivergenceKind, Mark
 from tiering.stores.ledger import marks as mark_ledger
 from tiering.stores.ledger.units import append_audit
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 
 log = logging.getLogger(__name__)
 
@@ -151,7 +151,7 @@ def declare_divergence(stores: Stores, reason: str) -> None:
         LakeHolder(stores.objects).declare(token, reason)
 
 
-def declare_in_bucket(objects: S3Objects, reason: str) -> None:
+def declare_in_bucket(objects: Bucket, reason: str) -> None:
     """Declare that the stores diverge, in the lake's bucket alone: during a recovery there may be no database."""
     LakeHolder(objects).declare(secrets.token_hex(16), reason)
 

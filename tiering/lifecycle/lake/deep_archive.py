@@ -17,9 +17,8 @@ from tiering.model import Dataset, StorageClass
 from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects, record_restore_state
 from tiering.stores.ledger.units import append_audit
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.ports import RestoreState, RestoreStatus
+from tiering.stores.ports import Bucket, RestoreState, RestoreStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +160,6 @@ def _poll_restore(stores: Stores, record: ObjectRecord, now: datetime, actor: st
     return RestoreChange(new_record, record.restore_state)
 
 
-def bucket_of(stores: Stores, record: ObjectRecord) -> S3Objects:
+def bucket_of(stores: Stores, record: ObjectRecord) -> Bucket:
     """Return the bucket that holds an object."""
     return stores.files if record.bucket == stores.files.bucket else stores.objects

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from tiering.model import Form, Tier, Transition
+from tiering.model.buckets import is_object_url
 from tiering.model.trash_name import SHORT_TAG
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord, UnitRecord
 
@@ -89,7 +90,7 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
         return TrashRole.REPLACED
     if move.transition is Transition.MERGE:
         return TrashRole.LATE
-    return TrashRole.OTHER if move.source.startswith("s3://") else TrashRole.COPY
+    return TrashRole.OTHER if is_object_url(move.source) else TrashRole.COPY
 
 
 def plan_undo(
@@ -194,7 +195,7 @@ def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveR
 def _tier_after(move: MoveRecord) -> Tier:
     if move.transition is Transition.EXPIRE:
         return Tier.EXPIRED
-    return Tier.COLD if move.target.startswith("s3://") else Tier.WARM
+    return Tier.COLD if is_object_url(move.target) else Tier.WARM
 
 
 def _trash_by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[TrashRole, list[TrashRecord]]:

@@ -15,8 +15,8 @@ from tiering import errors
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, MARKS_COLLECTION, WARM_MONGO
 from tiering.model.marks import Mark
 from tiering.stores.limits import fetch_bytes, parse_json
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, take_advisory_lock
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class MarkHolder(Protocol):
 class LakeHolder:
     """One small object per mark, because the lake's objects are never overwritten."""
 
-    objects: S3Objects
+    objects: Bucket
 
     def read(self, first_number: int) -> HeldMarks:
         """Read the marks from their keys, without horizons and ids."""

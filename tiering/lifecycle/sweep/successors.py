@@ -21,8 +21,8 @@ from tiering.stores.ledger.compacted import list_compacted
 from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.objects.inventory import LANES, object_exists
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 
 
 def check_successors(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
@@ -51,7 +51,7 @@ def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitR
 
     The catalog replicates faster than the lake's objects, so a failover can leave it pointing to files that never came.
     """
-    buckets: Mapping[str, S3Objects] = {"": stores.objects, **stores.open_mirrors()}
+    buckets: Mapping[str, Bucket] = {"": stores.objects, **stores.open_mirrors()}
 
     def object_problem(location: str, size_bytes: int | None = None, sha256: str = "") -> str:
         checks = (_object_problem(region, bucket, location, stores.key(location), size_bytes, sha256)
@@ -91,9 +91,7 @@ def _build_table_check(
     return find_problem
 
 
-def _object_problem(
-    region: str, bucket: S3Objects, location: str, key: str, size_bytes: int | None, sha256: str
-) -> str:
+def _object_problem(region: str, bucket: Bucket, location: str, key: str, size_bytes: int | None, sha256: str) -> str:
     """Say why a bucket does not have an object with this size and hash; "" if it does. `region` is "" for this one."""
     missing_text = f"{location} is not in {region} yet" if region else f"{location} is missing"
     try:

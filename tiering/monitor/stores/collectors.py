@@ -26,7 +26,7 @@ from tiering.monitor.plan.replicas import Lags, ReplicaTracker
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
@@ -207,7 +207,7 @@ def _connected_replicas(masters: dict[str, dict[str, Any]]) -> Lags:
 class BucketCollector:
     """Measures the latency of a HeadBucket request, or of finding the marker of a backup directory."""
 
-    def __init__(self, bucket: S3Objects | BackupDirectory, name: str) -> None:
+    def __init__(self, bucket: Bucket | BackupDirectory, name: str) -> None:
         self._bucket = bucket
         self._name = name
         self._has_client = False

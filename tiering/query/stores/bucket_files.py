@@ -15,7 +15,7 @@ from typing import Any
 from fsspec import AbstractFileSystem
 
 from tiering import errors
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
 
 
 @contextmanager
@@ -33,7 +33,7 @@ class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
     protocol = "s3"
     cachable = False
 
-    def __init__(self, objects: S3Objects) -> None:
+    def __init__(self, objects: Bucket) -> None:
         super().__init__()
         self._objects = objects
         self._stat = cache(objects.stat)
@@ -61,7 +61,7 @@ class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
 class _OpenObject:
     """Has a position per thread, because DuckDB's threads may share a handle, and each seeks before it reads."""
 
-    def __init__(self, objects: S3Objects, path: str, size: int) -> None:
+    def __init__(self, objects: Bucket, path: str, size: int) -> None:
         self._objects = objects
         self._path = path
         self._size = size

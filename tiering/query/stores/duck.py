@@ -21,8 +21,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.settings import read_ca_bundle
-from tiering.stores.objects.client import S3Credentials
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket, S3Credentials
 
 Connection = duckdb.DuckDBPyConnection
 
@@ -55,7 +54,7 @@ _ERROR_CLASSES: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...]
 
 
 def duckdb_connection(
-    objects: S3Objects | None,
+    objects: Bucket | None,
     *,
     memory_limit: str = "300MB",
     threads: int = 2,
@@ -82,7 +81,7 @@ def duckdb_connection(
     return connection
 
 
-def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: S3Objects, files: Iterable[str]) -> None:
+def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: Bucket, files: Iterable[str]) -> None:
     """Like `connect_to_lake`, to read these files. DuckDB would look for a file of any other bucket at AWS.
 
     Raises:
@@ -95,7 +94,7 @@ def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: S3Objects, 
 
 
 def connect_to_lake(
-    connection: duckdb.DuckDBPyConnection, objects: S3Objects, extensions: Sequence[str] = FILE_EXTENSIONS
+    connection: duckdb.DuckDBPyConnection, objects: Bucket, extensions: Sequence[str] = FILE_EXTENSIONS
 ) -> None:
     """Load extensions and give DuckDB the bucket's credentials, once. `FILE_EXTENSIONS` are enough for `read_parquet`.
 
@@ -183,7 +182,7 @@ def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> d
     return {name: hashlib.sha256(content).hexdigest() for name, content in contents}
 
 
-def hash_object(objects: S3Objects, key: str) -> str:
+def hash_object(objects: Bucket, key: str) -> str:
     """Return the SHA-256 of a small object, read as a query would read it."""
     with duckdb_connection(objects, threads=1, extensions=FILE_EXTENSIONS) as connection:
         return hash_files(connection, [objects.location(key)]).get(objects.location(key), "")
@@ -199,7 +198,7 @@ def lock_down(connection: duckdb.DuckDBPyConnection) -> None:
         connection.execute("SET lock_configuration = true")
 
 
-def _create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects, keys: S3Credentials) -> None:
+def _create_secret(connection: duckdb.DuckDBPyConnection, objects: Bucket, keys: S3Credentials) -> None:
     """Give DuckDB the object store's address and credentials, in memory only.
 
     Values go through variables: CREATE SECRET takes no parameters, and a key in the SQL could leak into an error.

@@ -14,11 +14,11 @@ from tiering.model.backup import StoreName
 from tiering.policy.spans import due_time
 from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep
 from tiering.settings import Settings
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
+from tiering.stores.ports import Bucket
 
 
-def create_buckets(settings: Settings) -> dict[str, S3Objects]:
+def create_buckets(settings: Settings) -> dict[str, Bucket]:
     """Create the lake and files buckets unless they exist, and return them by role."""
     buckets = buckets_of(settings)
     for role, bucket in buckets.items():
@@ -80,7 +80,7 @@ def lock_by_policy(stores: Stores, catalogue: Catalogue, plan: RebuildPlan, now:
     return sum(_lock_object(stores.objects, key, until) for key, until in lock_ends.items())
 
 
-def _lock_object(objects: S3Objects, key: str, until: datetime) -> bool:
+def _lock_object(objects: Bucket, key: str, until: datetime) -> bool:
     try:
         if objects.locked_until(key) is not None:
             return False

@@ -15,8 +15,7 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait
 
 from tiering.errors import AlreadyExists, CommitConflict, NotFound, ObjectLocked, Unsupported
 from tiering.stores.limits import fetch_bytes
-from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.ports import ObjectStat, ObjectStore
+from tiering.stores.ports import Bucket, ObjectStat, ObjectStore
 
 RECORD_BYTES_MAX = 1 << 20
 
@@ -39,7 +38,7 @@ class PlainRecords:
             AlreadyExists: a record with this name and different content exists.
             Unsupported: the store cannot decide between two writers.
         """
-        if isinstance(self.objects, S3Objects) and not self.objects.has_create_only():
+        if isinstance(self.objects, Bucket) and not self.objects.has_create_only():
             cause = "a failover needs create-only writes, which this bucket lacks"
             raise Unsupported("put", self.objects.location(name), cause, "Use a store that has them.")
         sha256 = hashlib.sha256(data).hexdigest()

@@ -34,8 +34,9 @@ from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from tiering.errors import AlreadyExists, NotFound, NotReconciled
+from tiering.model.buckets import strip_scheme
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.ports import BeforeWrite
+from tiering.stores.ports import BeforeWrite, Bucket
 from tiering.stores.postgres.sessions import track_session
 from tiering.stores.postgres.startup import open_session
 from tiering.stores.postgres.urls import parse_url
@@ -53,7 +54,7 @@ _CACHED_ENTRIES_MAX = 200_000
 _SNAPSHOT_FIELDS = ("snapshots", "snapshot_log")
 
 
-def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
+def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
     parameters = {"application_name": "tiering", "connect_timeout": 5} | parse_url(database_url, "lake catalog")
     track = partial(track_session, url=database_url)
@@ -62,7 +63,7 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
         CATALOG,
         create_engine("postgresql+psycopg2://", creator=connect, pool_pre_ping=True),
         **{
-            "warehouse": f"s3://{objects.bucket}/iceberg",
+            "warehouse": objects.location("iceberg"),
             "py-io-impl": f"{ObjectFiles.__module__}.{ObjectFiles.__name__}",
             "s3.endpoint": objects.endpoint_url,
             "s3.access-key-id": objects.access_key.get_secret_value(),
@@ -266,15 +267,16 @@ class OverwriteSnapshot(_OverwriteFiles):
 
 
 class ObjectFiles(FileIO):
-    """pyiceberg's FileIO on S3Objects, sharing its error mapping, connection pool and write-once semantics."""
+    """pyiceberg's FileIO on a `Bucket`, sharing its error mapping, connection pool and write-once semantics."""
 
     guard: BeforeWrite | None = None
 
-    def _open_bucket(self, location: str) -> S3Objects:
+    def _open_bucket(self, location: str) -> Bucket:
         properties = self.properties
-        bucket = properties["warehouse"].removeprefix("s3://").removesuffix("/iceberg")
-        if not location.startswith(f"s3://{bucket}/"):  # where the lake was before it moved
-            bucket = location.removeprefix("s3://").split("/", 1)[0]
+        bucket = strip_scheme(properties["warehouse"]).removesuffix("/iceberg")
+        path = strip_scheme(location)
+        if not path.startswith(f"{bucket}/"):  # where the lake was before it moved
+            bucket = path.partition("/")[0]
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
 
@@ -298,14 +300,14 @@ class _ObjectCache:
     """An LRU cache of small objects. Objects are write-once, so entries never go stale."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes: LRUCache[tuple[S3Objects, str], bytes] = LRUCache(bytes_max, len)
+        self._bytes: LRUCache[tuple[Bucket, str], bytes] = LRUCache(bytes_max, len)
         self._lock = threading.Lock()
 
-    def get(self, objects: S3Objects, key: str) -> bytes | None:
+    def get(self, objects: Bucket, key: str) -> bytes | None:
         with self._lock:
             return self._bytes.get((objects, key))
 
-    def put(self, objects: S3Objects, key: str, data: bytes) -> None:
+    def put(self, objects: Bucket, key: str, data: bytes) -> None:
         with self._lock:
             if len(data) <= self._bytes.maxsize // 4:
                 self._bytes[objects, key] = data
@@ -315,7 +317,7 @@ _object_cache = _ObjectCache(16 << 20)
 
 
 class _File(InputFile, OutputFile):
-    def __init__(self, location: str, objects: S3Objects) -> None:
+    def __init__(self, location: str, objects: Bucket) -> None:
         super().__init__(location)
         self._objects = objects
         self._key = objects.key(location)
@@ -361,7 +363,7 @@ class _File(InputFile, OutputFile):
 class _Upload(io.BytesIO):
     """Buffer a small object and upload it when it is closed without an error."""
 
-    def __init__(self, objects: S3Objects, key: str) -> None:
+    def __init__(self, objects: Bucket, key: str) -> None:
         super().__init__()
         self._objects = objects
         self._key = key

@@ -64,7 +64,7 @@ from tiering.stores.lake.schema import (
     table_properties,
 )
 from tiering.stores.ledger.lake_catalog import swap_table_pointer
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, map_errors, translate_error
 
 _INSTALL_LOCK = 0x7469_6572_6C61_6B65  # "tierlake": serialises the creation of the catalog's tables
@@ -91,7 +91,7 @@ class IcebergLake:
     permanent `AccessDenied`. Methods that take a dataset raise `NotFound` if it has no lake table.
     """
 
-    def __init__(self, database_url: SecretStr, objects: S3Objects) -> None:
+    def __init__(self, database_url: SecretStr, objects: Bucket) -> None:
         self._database = Postgres(database_url, "lake catalog")
         self._objects = objects
         self._opened: tuple[int, StagingCatalog] | None = None

@@ -11,11 +11,12 @@ from datetime import datetime, timedelta
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Unit
+from tiering.model.buckets import URL_SCHEME_PATTERN
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
-_LIVE_OBJECTS = """(SELECT dataset, begin_at, end_at, generation, location, size_bytes, sha256, changed_at
-            FROM tiering.unit WHERE tier = 'cold' AND location ~ '^s3://.+/lake/.+[.]parquet$'
+_LIVE_OBJECTS = f"""(SELECT dataset, begin_at, end_at, generation, location, size_bytes, sha256, changed_at
+            FROM tiering.unit WHERE tier = 'cold' AND location ~ '{URL_SCHEME_PATTERN}.+/lake/.+[.]parquet$'
             UNION ALL
             SELECT dataset, begin_at, end_at, NULL, location, size_bytes, sha256, NULL FROM tiering.joined) AS live"""
 

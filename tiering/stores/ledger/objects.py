@@ -135,8 +135,8 @@ def forget_objects(connection: Connection, bucket: str, keys: Iterable[str]) -> 
 
 def relocate_lake(connection: Connection, old: str, new: str) -> None:
     """Rewrite every location of a lake object from one bucket to another."""
-    names = {"old": f"s3://{old}/lake/", "new": f"s3://{new}/lake/", "old_bucket": old, "new_bucket": new}
-    statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE starts_with({1}, %(old)s)")
+    names = {"old": f"://{old}/lake/", "new": f"://{new}/lake/", "old_bucket": old, "new_bucket": new}
+    statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE strpos({1}, %(old)s) > 0")
     for table, column in _LOCATIONS:
         execute(connection, statement.format(identifier(table), sql.Identifier(column)), names)
     execute(connection, "UPDATE tiering.joined SET parts = replace(parts::text, %(old)s, %(new)s)::text[]", names)

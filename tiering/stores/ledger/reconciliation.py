@@ -8,6 +8,7 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Transition
+from tiering.model.buckets import URL_SCHEME_PATTERN
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.postgres.connection import fetch, fetch_value
 
@@ -17,8 +18,8 @@ _OPEN = [str(state) for state in OPEN_STATES]
 def committed_targets(connection: Connection, dataset: str) -> dict[int, str]:
     """Return, by move id, the lake object that each finished move has published."""
     statement = """SELECT move_id, target FROM tiering.move
-                   WHERE dataset = %s AND state <> ALL(%s) AND starts_with(target, 's3://')"""
-    return dict(fetch(connection, statement, (dataset, _OPEN)))
+                   WHERE dataset = %s AND state <> ALL(%s) AND target ~ %s"""
+    return dict(fetch(connection, statement, (dataset, _OPEN, URL_SCHEME_PATTERN)))
 
 
 def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], bool]:
@@ -74,7 +75,7 @@ def unreported_audit_rows(connection: Connection, dataset: str, action: str) -> 
 
 def lake_buckets(connection: Connection) -> set[str]:
     """Return the buckets, with their prefixes, in which the ledger expects lake objects."""
-    statement = """SELECT DISTINCT substring(location FROM '^s3://(.+)/lake/[^/]+/(?:year=|joined/[^/]+$)') FROM
+    statement = """SELECT DISTINCT substring(location FROM '://(.+)/lake/[^/]+/(?:year=|joined/[^/]+$)') FROM
                      (SELECT location FROM tiering.unit UNION ALL SELECT location FROM tiering.trash) AS known
-                   WHERE location LIKE 's3://%/lake/%.parquet'"""
+                   WHERE location LIKE '%://%/lake/%.parquet'"""
     return {bucket for (bucket,) in fetch(connection, statement) if bucket}

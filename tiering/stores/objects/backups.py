@@ -8,8 +8,9 @@ from tiering.settings import RecoverySettings, RegionSettings, Settings
 from tiering.stores.objects.client import TIMEOUT_SECONDS, is_aws
 from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
 
-BackupObjects = S3Objects | BackupDirectory
+BackupObjects = Bucket | BackupDirectory
 
 
 def open_backup_location(
@@ -42,7 +43,7 @@ def open_backup_location(
 
 def require_backup_capability(location: BackupObjects) -> None:
     """Raise Unsupported unless one of two writers wins there. Backups hold their leases while the ledger is down."""
-    if isinstance(location, S3Objects) and not location.has_create_only():
+    if isinstance(location, Bucket) and not location.has_create_only():
         cause = "backups need create-only writes, which this store lacks"
         hint = f"Keep the backups elsewhere, with TIERING_BACKUP_DIR or TIERING_BACKUP_S3_URL ({REFERENCE})."
         if location.endpoint.has_own_header:
@@ -56,7 +57,7 @@ def is_same_location(left: BackupObjects, right: BackupObjects) -> bool:
     if isinstance(left, BackupDirectory) and isinstance(right, BackupDirectory):
         roots = left.root.resolve(), right.root.resolve()
         return roots[0].is_relative_to(roots[1]) or roots[1].is_relative_to(roots[0])
-    if isinstance(left, S3Objects) and isinstance(right, S3Objects):
+    if isinstance(left, Bucket) and isinstance(right, Bucket):
         overlaps = left.bucket == right.bucket or is_nested(left.bucket, right.bucket)
         return overlaps and left.endpoint.url == right.endpoint.url
     return False

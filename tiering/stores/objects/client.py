@@ -25,7 +25,7 @@ from tiering.errors import (
 )
 from tiering.model.buckets import S3Endpoint, parse_endpoint, split_location
 from tiering.stores.objects.errors import map_errors
-from tiering.stores.ports import BeforeWrite, ObjectStat
+from tiering.stores.ports import BeforeWrite, ObjectStat, S3Credentials
 
 TIMEOUT_SECONDS = 30
 
@@ -43,16 +43,6 @@ def is_aws(endpoint_url: str) -> bool:
 def is_listed(key: str, prefix: str) -> bool:
     """Return whether the listing of a prefix shows one of its keys."""
     return not key.startswith(TEMPORARY) or prefix.startswith(TEMPORARY)
-
-
-@dataclass(frozen=True, repr=False)
-class S3Credentials:
-    """The credentials of a request."""
-
-    access_key: str
-    secret_key: str
-    token: str | None
-    is_renewable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,13 +121,21 @@ class S3Bucket:
         """Return the same bucket with another read timeout."""
         return replace(self, timeout_seconds=seconds)
 
+    def with_guard(self, guard: BeforeWrite | None) -> Self:
+        """Return the same bucket with another write guard."""
+        return replace(self, guard=guard)
+
+    def with_name(self, bucket: str) -> Self:
+        """Return another `bucket` or `bucket/prefix` of the same store, with the same credentials and guard."""
+        return replace(self, bucket=bucket)
+
     def location(self, key: str) -> str:
         """Return an object's URL, `s3://bucket/key`."""
         return f"s3://{self.bucket}/{key}"
 
     def key(self, location: str) -> str:
         """Return the key in an object's URL; NotFound if the URL is in another bucket."""
-        prefix = f"s3://{self.bucket}/"
+        prefix = self.location("")
         if not location.startswith(prefix):
             raise NotFound("locate", location, f"not in bucket {self.bucket}", "Check TIERING_LAKE_BUCKET.")
         return location.removeprefix(prefix)

@@ -14,10 +14,10 @@ import shutil
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, BinaryIO
+from typing import IO, BinaryIO, Self
 
 from typing_extensions import override
 
@@ -56,9 +56,13 @@ class BackupDirectory(ObjectStore):
             _fsync_directory(self.root)
 
     def require_bucket(self) -> None:
-        """Raise StoreUnavailable if the directory is missing or unmounted. The name is that of `S3Objects`."""
+        """Raise StoreUnavailable if the directory is missing or unmounted. The name is that of `Bucket`."""
         with self._map_errors("inspect", ""):
             return
+
+    def with_guard(self, guard: BeforeWrite | None) -> Self:
+        """Return the same directory with another write guard."""
+        return replace(self, guard=guard)
 
     def set_modified_at(self, key: str, at: datetime) -> None:
         """Give a copied object the time of its original."""

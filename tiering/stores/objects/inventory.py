@@ -14,8 +14,7 @@ from itertools import islice
 
 from tiering.errors import InDeepArchive, NotFound
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.ports import ObjectStat, ObjectStore
+from tiering.stores.ports import Bucket, ObjectStat, ObjectStore
 
 LANES = 8
 """Concurrent copies and requests. Over an 80 ms link, a single lane could not keep up with ten objects a second."""
@@ -71,8 +70,8 @@ def pair_listings(source: Iterable[ObjectStat], target: Iterable[ObjectStat]) ->
 
 
 def compare_objects(
-    source: S3Objects | BackupDirectory,
-    target: S3Objects,
+    source: Bucket | BackupDirectory,
+    target: Bucket,
     pairs: Iterable[StatPair],
     settled_before: datetime,
     *,

@@ -6,12 +6,13 @@ Cloud providers share bucket names between accounts, so a default name such as `
 from __future__ import annotations
 
 from tiering import errors
-from tiering.stores.objects.client import S3Bucket, is_aws
+from tiering.stores.objects.client import is_aws
+from tiering.stores.ports import Bucket
 
 UNKNOWN_OWNER = "it has a default name and an unknown owner"
 
 
-def require_own_bucket(bucket: S3Bucket, setting: str, *, is_named: bool) -> str:
+def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
     """Check that a bucket exists and may receive our data; return a warning if its owner could not be checked.
 
     Args:
@@ -43,7 +44,7 @@ def require_own_bucket(bucket: S3Bucket, setting: str, *, is_named: bool) -> str
 
 
 def refusal_reason(is_own: bool | None, *, is_named: bool, on_aws: bool) -> str:
-    """Return why a bucket must not be used, given the result of `S3Bucket.is_in_account`; empty if it may."""
+    """Return why a bucket must not be used, given the result of `Bucket.is_in_account`; empty if it may."""
     if is_own is False:
         return "the account of the region's credentials has no such bucket"
     return UNKNOWN_OWNER if is_own is None and on_aws and not is_named else ""

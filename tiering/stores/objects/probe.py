@@ -7,16 +7,15 @@ import io
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from tiering import errors
 from tiering.model.buckets import REFERENCE
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.client import TEMPORARY
-from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
 
-EngineRead = Callable[[S3Objects, str], str]
+EngineRead = Callable[[Bucket, str], str]
 """Reads a key as a query would, and returns its SHA-256."""
 
 _PREFIX = f"{TEMPORARY}probe-"
@@ -31,14 +30,14 @@ _CREATE_ONLY_HINT = (
 )
 
 
-def probe_bucket(bucket: S3Objects, engine_read: EngineRead | None = None) -> None:
+def probe_bucket(bucket: Bucket, engine_read: EngineRead | None = None) -> None:
     """Write an object twice, list it and its versions, read it and delete it. No other listing shows it.
 
     Raises:
         Unsupported: a capability is missing; the cause names it.
         TieringError: the store is unreachable, or denies a request.
     """
-    bucket = replace(bucket, guard=None)
+    bucket = bucket.with_guard(None)
     key = _PREFIX + secrets.token_hex(8)
     cutoff = datetime.now(UTC) - _ABANDONED_AFTER
     with _capability(bucket, "listings"):  # first, so that credentials that cannot delete pile nothing up
@@ -62,12 +61,12 @@ def probe_bucket(bucket: S3Objects, engine_read: EngineRead | None = None) -> No
             raise _missing(bucket, "deletes", "a deleted object is still listed")
 
 
-def probe_existing_object(bucket: S3Objects, key: str, engine_read: EngineRead | None = None) -> None:
+def probe_existing_object(bucket: Bucket, key: str, engine_read: EngineRead | None = None) -> None:
     """Like `probe_bucket`, but nothing is added or deleted: the object is offered its own bytes again."""
-    _probe_object(replace(bucket, guard=None), key, fetch_bytes(bucket, key, _BYTES_MAX), engine_read)
+    _probe_object(bucket.with_guard(None), key, fetch_bytes(bucket, key, _BYTES_MAX), engine_read)
 
 
-def _probe_object(bucket: S3Objects, key: str, data: bytes, engine_read: EngineRead | None) -> None:
+def _probe_object(bucket: Bucket, key: str, data: bytes, engine_read: EngineRead | None) -> None:
     with _capability(bucket, "create-only writes", _CREATE_ONLY_HINT):
         if _create(bucket, key, data):
             cause = f"it ignored {bucket.endpoint.create_only} and overwrote an object"
@@ -88,7 +87,7 @@ def _probe_object(bucket: S3Objects, key: str, data: bytes, engine_read: EngineR
             raise _missing(bucket, "reads through DuckDB", "it returned other bytes")
 
 
-def _create(bucket: S3Objects, key: str, data: bytes) -> bool:
+def _create(bucket: Bucket, key: str, data: bytes) -> bool:
     with suppress(errors.AlreadyExists):
         bucket.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
         return True
@@ -96,7 +95,7 @@ def _create(bucket: S3Objects, key: str, data: bytes) -> bool:
 
 
 @contextmanager
-def _capability(bucket: S3Objects, name: str, hint: str = _HINT) -> Iterator[None]:
+def _capability(bucket: Bucket, name: str, hint: str = _HINT) -> Iterator[None]:
     """Report a request that the store does not understand as a missing capability."""
     try:
         yield
@@ -106,5 +105,5 @@ def _capability(bucket: S3Objects, name: str, hint: str = _HINT) -> Iterator[Non
         raise _missing(bucket, name, exc.cause, hint) from exc
 
 
-def _missing(bucket: S3Objects, capability: str, reason: str, hint: str = _HINT) -> errors.Unsupported:
+def _missing(bucket: Bucket, capability: str, reason: str, hint: str = _HINT) -> errors.Unsupported:
     return errors.Unsupported("probe", bucket.location(""), f"{capability} do not work: {reason}", hint)

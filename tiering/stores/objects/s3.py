@@ -34,7 +34,7 @@ from tiering.stores.objects.client import is_listed, stat_from_head
 from tiering.stores.objects.dialects import content_md5
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.listing import STATS
-from tiering.stores.ports import ObjectStat, ObjectStore, RestoreState
+from tiering.stores.ports import Bucket, ObjectStat, ObjectStore, RestoreState
 
 WHOLE_BYTES_MAX = 64 << 20
 """Larger objects use a multipart upload.
@@ -70,6 +70,13 @@ def has_lock(attributes: Mapping[str, str] | None) -> bool:
     return bool(_lock_parameters(attributes or {}))
 
 
+def _attributes_from_head(head: Any) -> dict[str, str]:
+    values = {name: head[name] for name in (*HEADERS, "StorageClass", *_LOCK_HEADERS) if head.get(name)}
+    internal_keys = ("sha256", COPIED_FROM, _MIRRORED)
+    values |= {_METADATA + name: value for name, value in head["Metadata"].items() if name not in internal_keys}
+    return {name: value.isoformat() if isinstance(value, datetime) else value for name, value in values.items()}
+
+
 def _lock_parameters(attributes: Mapping[str, str]) -> dict[str, Any]:
     mode, date, hold = _LOCK_HEADERS
     lock: dict[str, Any] = {hold: "ON"} if attributes.get(hold) == "ON" else {}
@@ -80,7 +87,7 @@ def _lock_parameters(attributes: Mapping[str, str]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class S3Objects(ClassedBucket):
-    """One bucket as an `ObjectStore`. Cheap to create: the client is shared within the process."""
+    """The `Bucket` of S3. Cheap to create: the client is shared within the process."""
 
     whole_bytes_max: int = WHOLE_BYTES_MAX
 
@@ -105,7 +112,7 @@ class S3Objects(ClassedBucket):
             lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": locked_until}
         self._put_in_class(storage_class, key, file, size, sha256, {"Metadata": {"sha256": sha256}} | lock, _IF_ABSENT)
 
-    def copy_to(self, target: S3Objects, key: str, file: IO[bytes], *, over: bool = False) -> int:
+    def copy_to(self, target: Bucket, key: str, file: IO[bytes], *, over: bool = False) -> int:
         """Copy an object to another bucket with its headers, metadata, lock and, if the target has it, storage class.
 
         Args:
@@ -127,13 +134,9 @@ class S3Objects(ClassedBucket):
             hint = "Enable versioning, or write under new names."
             raise PermanentError("copy over", target.location(key), "the bucket is not versioned", hint)
         head, sha256 = self._fetch(key, file)
-        attributes = {name: head[name] for name in (*HEADERS, *_LOCK_HEADERS) if head.get(name)}
-        if attributes.get(_LOCK_HEADERS[1]) and attributes[_LOCK_HEADERS[1]] <= datetime.now(UTC) + _LOCK_MARGIN:
-            del attributes[_LOCK_HEADERS[0]], attributes[_LOCK_HEADERS[1]]
         size = file.tell()
-        attributes["Metadata"] = {k: v for k, v in head["Metadata"].items() if k != COPIED_FROM}
-        attributes["Metadata"] |= {"sha256": sha256, _MIRRORED: "yes"}
-        target._put_in_class(head.get("StorageClass"), key, file, size, sha256, attributes, {} if over else _IF_ABSENT)
+        attributes = _attributes_from_head(head) | MIRRORED_ATTRIBUTES
+        target.put_restored(key, file, size, sha256, attributes, may_lock=True, over=over)
         return size
 
     def copy_from(self, source: ObjectStore, key: str) -> int:
@@ -152,11 +155,7 @@ class S3Objects(ClassedBucket):
             NotFound: no such version.
             AccessDenied: no permission to read locks.
         """
-        head = self._head_with_lock(key, version_id)
-        values = {name: head[name] for name in (*HEADERS, "StorageClass", *_LOCK_HEADERS) if head.get(name)}
-        internal_keys = ("sha256", COPIED_FROM, _MIRRORED)
-        values |= {_METADATA + name: value for name, value in head["Metadata"].items() if name not in internal_keys}
-        return {name: value.isoformat() if isinstance(value, datetime) else value for name, value in values.items()}
+        return _attributes_from_head(self._head_with_lock(key, version_id))
 
     def put_restored(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None, *,

@@ -23,10 +23,10 @@ from tiering import errors
 from tiering.settings import RecoverySettings, Settings, load_settings
 from tiering.stores.mongo.opening import open_documents
 from tiering.stores.objects.backups import is_same_location, open_backup_location
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner import ledger, plan
 from tiering.stores.owner.holders import BucketClaims, ClaimHolder, open_claim_holders
 from tiering.stores.owner.plan import LAKE, LedgerFacts, OwnerClaim, OwnerRefusal, StoreFacts
+from tiering.stores.ports import Bucket
 from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
@@ -285,7 +285,7 @@ def _create_ownership(settings: Settings, exit_stack: ExitStack) -> Ownership:
     return Ownership(warm, hot, open_claim_holders(settings, lambda: open_documents(settings, exit_stack)))
 
 
-def standalone_guard(settings: Settings, name: str, mirror: S3Objects | None = None) -> WriteGuard:
+def standalone_guard(settings: Settings, name: str, mirror: Bucket | None = None) -> WriteGuard:
     """Return the guard of a bucket that is opened without the other stores. It keeps no connection open.
 
     A `mirror` of the bucket must not belong to another installation.

@@ -11,7 +11,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 
@@ -22,9 +22,10 @@ from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.backups import BackupObjects, open_backup_location
 from tiering.stores.objects.client import TEMPORARY, TIMEOUT_SECONDS
+from tiering.stores.objects.opening import open_unguarded_bucket
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WARM_MONGO, OwnerClaim, StoreFacts
+from tiering.stores.ports import Bucket
 
 if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
@@ -73,14 +74,14 @@ class BucketClaims:
     @property
     def location(self) -> str:
         """The endpoint and the bucket, or the directory."""
-        if isinstance(self.objects, S3Objects):
+        if isinstance(self.objects, Bucket):
             return f"{self.objects.endpoint.url}/{self.objects.bucket}"
         return str(self.objects.root)
 
     def read(self, *, is_needed: bool) -> StoreFacts:
         """Send one request, unless the claim is new. A bucket that does not exist has no owner."""
         objects = self.objects
-        if isinstance(objects, S3Objects) and not is_needed:
+        if isinstance(objects, Bucket) and not is_needed:
             objects = objects.with_timeout(WAIT_SECONDS)
         try:
             entries = [(int(match[1]), stat) for stat in objects.list(PREFIX) if (match := _KEY.fullmatch(stat.key))]
@@ -112,7 +113,7 @@ class BucketClaims:
 
     def probe(self, facts: StoreFacts) -> None:
         """Raise Unsupported if a bucket lacks a capability. Other failures show in its next use."""
-        if not isinstance(self.objects, S3Objects) or not facts.exists:
+        if not isinstance(self.objects, Bucket) or not facts.exists:
             return
         bucket = self.objects.with_timeout(WAIT_SECONDS)
         with suppress(errors.TransientError, errors.AccessDenied, errors.StoreFull, errors.ObjectLocked):
@@ -128,7 +129,7 @@ def _lock_claims(objects: BackupObjects) -> Iterator[None]:
 
     Each writer adds an object and then lists them, so at least one of two sees the other, and raises CommitConflict.
     """
-    if not isinstance(objects, S3Objects) or objects.has_create_only():
+    if not isinstance(objects, Bucket) or objects.has_create_only():
         yield
         return
     key = _LOCK_PREFIX + secrets.token_hex(8)
@@ -148,7 +149,7 @@ def _lock_claims(objects: BackupObjects) -> Iterator[None]:
     raise errors.CommitConflict("claim", objects.location(""), "another process is claiming it")
 
 
-def find_nested_installation(bucket: S3Objects, installation_id: str) -> str:
+def find_nested_installation(bucket: Bucket, installation_id: str) -> str:
     """Return another installation's location around or inside an unclaimed one; empty if none is found.
 
     Outside the prefix nothing is listed: claims are requested by name, and the store may deny that.
@@ -157,7 +158,7 @@ def find_nested_installation(bucket: S3Objects, installation_id: str) -> str:
         return ""
     segments = bucket.bucket.split("/")
     outer_locations = ["/".join(segments[:length]) for length in range(1, len(segments))]
-    claims = {location: _read_claim_by_name(replace(bucket, bucket=location)) for location in outer_locations}
+    claims = {location: _read_claim_by_name(bucket.with_name(location)) for location in outer_locations}
     for stat in itertools.islice(bucket.list(), _NESTED_KEYS_MAX):
         folder, _, name = stat.key.rpartition(f"/{PREFIX}")
         if folder and _KEY.fullmatch(PREFIX + name):
@@ -168,7 +169,7 @@ def find_nested_installation(bucket: S3Objects, installation_id: str) -> str:
     return ""
 
 
-def _read_claim_by_name(bucket: S3Objects) -> OwnerClaim | None:
+def _read_claim_by_name(bucket: Bucket) -> OwnerClaim | None:
     claim = None
     with suppress(errors.NotFound, errors.AccessDenied):
         for number in itertools.count(1):
@@ -222,10 +223,9 @@ def open_claim_holders(
     settings: Settings, open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
 ) -> dict[str, ClaimHolder]:
     """Return the configured stores by name, the lake first, without a network call."""
-    keys = settings.s3_access_key, settings.s3_secret_key, settings.s3_region
     buckets = {LAKE: settings.lake_bucket, FILES: settings.files_bucket}
     holders: dict[str, ClaimHolder] = {
-        name: BucketClaims(name, S3Objects(settings.s3_url, bucket, *keys)) for name, bucket in buckets.items()
+        name: BucketClaims(name, open_unguarded_bucket(settings, bucket)) for name, bucket in buckets.items()
     }
     if settings.backup_key:
         with suppress(errors.SettingsError):  # then nothing can write there

@@ -19,7 +19,7 @@ from tiering.stores.limits import check_msgpack_nesting, fetch_bytes, parse_json
 from tiering.stores.redis.heat import HeatCounters
 
 if TYPE_CHECKING:
-    from tiering.stores.objects.s3 import S3Objects
+    from tiering.stores.ports import Bucket
 
 
 STREAM = "tiering:reads"
@@ -93,7 +93,7 @@ def trim_stream(redis: HeatCounters, last_entry: str) -> None:
         client.xtrim(STREAM, minid=f"{milliseconds}-{int(number) + 1}", approximate=False)
 
 
-def model_objects(objects: S3Objects) -> set[str]:
+def model_objects(objects: Bucket) -> set[str]:
     """List the newest preload manifest and the objects that it refers to. The sweep keeps them, however old.
 
     Raises:

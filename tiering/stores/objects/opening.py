@@ -1,0 +1,19 @@
+"""Open a bucket from the settings, without a network call and without a write guard."""
+
+from __future__ import annotations
+
+from tiering.settings import RecoverySettings, RegionSettings, Settings
+from tiering.stores.objects.client import TIMEOUT_SECONDS
+from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import Bucket
+
+
+def open_unguarded_bucket(settings: Settings | RecoverySettings, name: str) -> Bucket:
+    """Open a bucket at the lake's endpoint."""
+    return S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
+
+
+def open_region_bucket(region: RegionSettings, name: str, timeout_seconds: int = TIMEOUT_SECONDS) -> Bucket:
+    """Open a bucket of a region."""
+    keys = region.s3_access_key, region.s3_secret_key, region.s3_region
+    return S3Objects(region.s3_url or "", name, *keys, timeout_seconds=timeout_seconds, owner=region.s3_owner)
