@@ -19,8 +19,9 @@ from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.move_context import MoveContext, retry_policy
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.value_changes import read_state, require_not_replaced
 from tiering.lifecycle.undo.undo_requests import UndoableMove, block_erasures
@@ -30,8 +31,6 @@ from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-
-_retry_conflicts = retry_policy(errors.CommitConflict, errors.LeaseHeld, attempts=20, pause=0.1)
 
 
 def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
@@ -88,7 +87,7 @@ def undo_deletes(
     def undo_delete(entry: UndoableMove) -> UndoableMove:
         context = MoveContext(stores, dataset, stores.ledger.read_move(entry.move_id), now, actor, read_layout)
         try:
-            count: int = _retry_conflicts(_restore_deleted_rows, context, reason)
+            count: int = retry_while_moving(_restore_deleted_rows, context, reason)
         except errors.TieringError as exc:
             return replace(entry, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "))
         return replace(entry, row_count=count, late_count=0 if entry.tier is Tier.HOT else count)

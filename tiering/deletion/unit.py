@@ -22,8 +22,9 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.move_context import MoveContext, require_no_hold, retry_policy
+from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.retries import retry_patiently
 from tiering.model import Dataset, State, Tier, TimeFormat, Transition
 from tiering.model.kinds import select_by_kind
 from tiering.stores.ledger import takeover
@@ -34,9 +35,6 @@ from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
-_retry_on_conflict = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=60, pause=0.1)
-"""Waits about a minute for a run that is moving the unit, or for a lock."""
-
 
 def deletion_effects_of(dataset: Dataset) -> DeletionEffects:
     """Return what deletes from a table or a collection."""
@@ -45,7 +43,7 @@ def deletion_effects_of(dataset: Dataset) -> DeletionEffects:
 
 def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
     """Delete a unit's selected rows, and return how many. Rows that have changed or moved meanwhile stay."""
-    started_delete: tuple[MoveContext, UnitRecord | None] | None = _retry_on_conflict(_begin_delete, request, target)
+    started_delete: tuple[MoveContext, UnitRecord | None] | None = retry_patiently(_begin_delete, request, target)
     if started_delete is None:
         return 0
     (context, unit_record) = started_delete
@@ -61,13 +59,11 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
         finally:
             cancel_if_abandoned(context)
         if unit_record is None:
-            _retry_on_conflict(
-                kind_of(context.dataset).forget_emptied_unit, request.stores, request.dataset, target.unit
-            )
+            retry_patiently(kind_of(context.dataset).forget_emptied_unit, request.stores, request.dataset, target.unit)
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
             marks.guard_move(request.stores, "delete", marks.stores_of(request.stores, request.dataset), advances=True)
-        count += _retry_on_conflict(_delete_hot_rows, context, replace(target, home=unit_record))
+        count += retry_patiently(_delete_hot_rows, context, replace(target, home=unit_record))
     return count
 
 
@@ -146,7 +142,7 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
             )
             return read_unit(connection, target.unit)
 
-    unit_record: UnitRecord | None = _retry_on_conflict(commit)
+    unit_record: UnitRecord | None = retry_patiently(commit)
     return count, unit_record
 
 

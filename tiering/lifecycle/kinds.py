@@ -24,11 +24,12 @@ from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.files import FileTransition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake.archive import LakeObjectArchival
-from tiering.lifecycle.move_context import MoveContext, retry_policy
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.read_copies import ReadCopies, TableReadCopies
 from tiering.lifecycle.retention.expire import DocumentExpiry, TableExpiry
+from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.compress import TableCompression
@@ -45,9 +46,6 @@ from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-
-retry_conflicts = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
-"""Conflicts on a lock or the Iceberg pointer clear in milliseconds; Prefect's retries would take minutes."""
 
 
 class DatasetKind:

@@ -14,7 +14,6 @@ from typing import TypeVar, Unpack
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
-from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
 
 from tiering import errors
 from tiering.lifecycle.schema import columns
@@ -158,19 +157,6 @@ class MoveContext:
         name = partitions.trash_table(self.unit, self.record.move_id, kind)
         location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
         self.record_trash(connection, "warm", location, unit.size_bytes)
-
-
-def retry_policy(*error_types: type[Exception], attempts: int, pause: float) -> Retrying:
-    """Build a retry policy with exponential backoff, from `pause` seconds up to 20 times that.
-
-    Jitter keeps two runs that collided once from colliding again.
-    """
-    return Retrying(
-        retry=retry_if_exception_type(error_types),
-        wait=wait_random_exponential(multiplier=pause, max=20 * pause),
-        stop=stop_after_attempt(attempts),
-        reraise=True,
-    )
 
 
 def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:

@@ -24,10 +24,11 @@ from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.effects import CheckedTransitionEffects, SinglePassTransitionEffects, TransitionEffects
 from tiering.lifecycle.integrity import marks, validation_results
-from tiering.lifecycle.kinds import kind_of, retry_conflicts
+from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import require_dataset
+from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.rows.return_rows import return_quarantined_rows, seal_takes_rows
 from tiering.lifecycle.schema import columns
 from tiering.model import State, Transition

@@ -15,7 +15,7 @@ from tiering.backup.postgres.wal.stream import SLOT
 from tiering.lifecycle.documents.ownership import BOOKKEEPING_COLLECTIONS, read_ownership
 from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.move_context import retry_policy
+from tiering.lifecycle.retries import retry_conflicts
 from tiering.model import Form, Tier
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
@@ -32,8 +32,6 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.ownership import find_foreign_names
 
 T = TypeVar("T")
-
-_retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.1)
 
 
 def is_installed(stores: Stores) -> bool:
@@ -171,4 +169,4 @@ def _in_transaction(database: Postgres, function: Callable[..., T], *arguments: 
         with database.transaction("uninstall from", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             return function(connection, *arguments)
 
-    return _retry_on_conflict(attempt)
+    return retry_conflicts(attempt)

@@ -21,19 +21,16 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.retries import retry_patiently
 from tiering.lifecycle.tables.stored_rows import find_stored_rows, same_key
 from tiering.model import Dataset, State, Unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier, map_errors
 from tiering.stores.postgres.late_guard import bypass_guard
-
-ATTEMPTS = 60
-"""Retries while another run has leased a unit; about a minute in total."""
 
 ROUNDS = 12
 """Planning rounds. A unit needs at most three moves, but other writers may add late rows meanwhile."""
@@ -150,7 +147,6 @@ def _run_moves(
     stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
 ) -> None:
     """Run moves until each unit is in the lake with all its rows; see `plan_backfill`."""
-    retry = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=ATTEMPTS, pause=0.1)
     lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
     for _ in range(ROUNDS):
         residences, _newest = lifecycle.survey_dataset(stores, dataset)
@@ -158,7 +154,7 @@ def _run_moves(
         if not plan.moves:
             return
         for move_id in lifecycle.begin_moves(stores, plan):
-            receipt = retry(lifecycle.run_move, stores, move_id, now, owner)
+            receipt = retry_patiently(lifecycle.run_move, stores, move_id, now, owner)
             if receipt.state is State.QUARANTINED:
                 hint = f"The rows are stored and visible. Fix the cause, then `tiering release {receipt.unit.name}`."
                 raise errors.VerificationError("write", str(receipt.unit), receipt.problem, hint)

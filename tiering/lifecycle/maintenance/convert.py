@@ -30,9 +30,10 @@ from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.install import follow_columns, install_dataset
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.maintenance.convert_unit import convert_unit, preview_unit, retry_while_moving
+from tiering.lifecycle.maintenance.convert_unit import convert_unit, preview_unit
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.value_changes import find_repeated_expressions
+from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
 from tiering.lifecycle.schema.table_layout import read_table_layout

@@ -20,8 +20,9 @@ from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.rewrite import FileRewrite, open_rewrite, write_verified_file
-from tiering.lifecycle.move_context import MoveContext, require_no_hold, retry_policy
+from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables import hot_to_warm, merge
@@ -40,8 +41,6 @@ from tiering.stores.postgres.pieces import split_relation
 
 _PREVIEW_BATCHES = 8
 """At most 32 MB, like a piece of a warm unit."""
-
-retry_while_moving = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=30, pause=0.1)
 
 
 def convert_unit(

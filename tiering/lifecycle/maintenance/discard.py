@@ -14,10 +14,10 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.maintenance.convert_unit import retry_while_moving
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import count_late_rows, list_remaining_units, read_grid
+from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import GUIDE, is_dropped
 from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
 from tiering.stores.ledger import takeover

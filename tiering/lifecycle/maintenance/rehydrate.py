@@ -16,9 +16,9 @@ from tiering import errors
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
 from tiering.lifecycle.planning.survey import survey_dataset
+from tiering.lifecycle.retries import retry_while_moving, with_attempts
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.policy.spans import add_span
@@ -96,7 +96,7 @@ def rehydrate_unit(
     """
     if request.verb is RehydrationAction.NOTHING:
         return RehydrationResult(request.unit, "as it is", request.text)
-    retry = retry_policy(errors.CommitConflict, errors.LeaseHeld, attempts=LOCK_ATTEMPTS, pause=0.1)
+    retry = with_attempts(retry_while_moving, LOCK_ATTEMPTS)
     result: RehydrationResult = retry(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
     log.info("rehydrated unit=%s state=%s rows=%d", result.unit, result.state, result.row_count)
     return result

@@ -12,7 +12,8 @@ from itertools import chain
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.lifecycle.move_context import MoveContext, retry_policy
+from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.retries import retry_briefly, retry_conflicts, with_attempts
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
 from tiering.model import Dataset, State, Transition
 from tiering.model.text import plural
@@ -33,8 +34,7 @@ REFUSALS_MAX = 100
 CAUSES_MAX = 5
 
 _NOT_RETURNED_PREFIX = ". Not returned: "
-_retry_briefly = retry_policy(errors.CommitConflict, attempts=4, pause=0.02)
-_retry_on_conflict = retry_policy(errors.CommitConflict, attempts=20, pause=0.05)
+_retry_on_conflict = with_attempts(retry_conflicts, 20)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ def _return_linked_rows(batches: BatchConnection, skips_existing: bool, tally: _
         rows = transfer.delete_returning(batches.members[0].ours, list(chain.from_iterable(groups)))
         move = partial(transfer.move_rows_back, members=batches.members, rows=rows, yields=skips_existing)
         try:
-            tally.row_count += _retry_briefly(batches.run, move)
+            tally.row_count += retry_briefly(batches.run, move)
         except errors.RowsRefused:
             if half := len(groups) // 2:
                 return_groups(groups[:half])
@@ -155,7 +155,7 @@ def _return_batch(batches: BatchConnection, positions: list[str], skips_existing
     """Return some rows. If one is refused, bisect them, so that the others return."""
     rows = transfer.delete_returning(batches.members[0].ours, positions)
     try:
-        tally.row_count += _retry_briefly(
+        tally.row_count += retry_briefly(
             batches.run, partial(transfer.move_rows_back, members=batches.members, rows=rows, yields=skips_existing)
         )
     except errors.RowsRefused as exc:

@@ -15,8 +15,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.pacer import pacer_of
+from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.rows.return_rows import ReturnedRows, describe_refusals, return_sealed_rows
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.stores.stage_tables import drop_stage_table
@@ -45,8 +45,6 @@ from tiering.stores.postgres.rows.transfer import REFUSAL_HINT
 
 VALIDATED_PIECES_MAX = 128
 """Up to about 1 GiB, one statement validates a foreign key. Checking each row is far slower, but can be paced."""
-
-_retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 
 
 def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
@@ -79,7 +77,7 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
         attempt = partial(_attach_copy, stores, dataset, unit, table, name, definition)
     for sifts in (False, True):  # checking each row as it is inserted is slower, and rarely needed
         try:
-            return _retry_on_conflict(attempt, sifts)
+            return retry_conflicts(attempt, sifts)
         except errors.TieringError as exc:
             if not owner_partitions.is_constraint_violation(exc):
                 raise

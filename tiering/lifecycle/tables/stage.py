@@ -22,8 +22,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.pacer import WritePacer
+from tiering.lifecycle.retries import retry_conflicts, retry_while_moving, with_attempts
 from tiering.lifecycle.stores import stage_tables
 from tiering.lifecycle.stores.table_space import ROW_HEADER_BYTES
 from tiering.model import Column, Dataset, Fingerprint, Unit
@@ -44,8 +44,6 @@ LOCK_ATTEMPTS_MAX = 30
 Result = TypeVar("Result")
 Insert = Callable[[Connection, sql.Composable], int]
 """Inserts the rows of a relation, which is a table or a subquery with an alias, and returns their number."""
-
-_retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +105,7 @@ class Stage:
 
     def discard(self) -> None:
         """Drop the table, if it exists."""
-        for attempt in _retry_on_conflict.copy():
+        for attempt in retry_conflicts.copy():
             with attempt, self.database.transaction("drop", self.table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
                 stage_tables.drop_stage_table(connection, self.table)
 
@@ -205,7 +203,7 @@ class Stage:
     def retry_locks(self, run: Callable[[], Result]) -> Result:
         """Run a transaction that needs exclusive locks. The more pieces a failure would waste, the more attempts."""
         attempts = min(LOCK_ATTEMPTS_MAX, 1 + self._piece_count // PIECES_PER_ATTEMPT)
-        retry = retry_policy(errors.CommitConflict, errors.LeaseHeld, attempts=attempts, pause=0.1)
+        retry = with_attempts(retry_while_moving, attempts)
         return retry.copy(before_sleep=lambda _: self.require_current())(run)
 
 

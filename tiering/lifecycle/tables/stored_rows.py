@@ -12,10 +12,10 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.move_context import require_equal_fingerprints, retry_policy
+from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
+from tiering.lifecycle.retries import retry_not_found
 from tiering.lifecycle.schema.columns import column_aligner, read_layout
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.lifecycle.tables.stored_unit import RowFilter, open_stored_unit
@@ -137,7 +137,7 @@ def _copy_unit(
 ) -> None:
     """Fill the table of one unit's rows. If the unit has moved since it was listed, read it at its new location."""
     _empty_unit_table(connection, columns)
-    for attempt in retry_policy(errors.NotFound, attempts=4, pause=0.05):
+    for attempt in retry_not_found.copy():
         with attempt:
             current_record: UnitRecord | None = record
             if attempt.retry_state.attempt_number > 1:

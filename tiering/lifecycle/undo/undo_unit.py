@@ -19,9 +19,10 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.readable import is_deep_archived
-from tiering.lifecycle.move_context import MoveContext, retry_policy
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.storage_class import nearest_class, tier_of
 from tiering.lifecycle.plan.undo import UndoPlan, plan_rescue, plan_undo
+from tiering.lifecycle.retries import retry_conflicts
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.undo_effects import UndoEffects
 from tiering.model import Dataset, StorageClass, Tier, Unit
@@ -38,8 +39,6 @@ from tiering.stores.ledger.units import append_audit, read_unit
 from tiering.stores.objects.inventory import object_exists
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-
-_retry_conflicts = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +121,7 @@ def return_unit(
             )
             return undo.run(effects, moves, items, open_id, reason)
 
-    result: UndoResult | None = _retry_conflicts(attempt_undo)
+    result: UndoResult | None = retry_conflicts(attempt_undo)
     return result
 
 

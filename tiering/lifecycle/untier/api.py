@@ -36,8 +36,9 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.maintenance.convert import prepare_return
-from tiering.lifecycle.move_context import MoveContext, retry_policy
+from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import require_no_drop
 from tiering.lifecycle.untier import documents as untier_documents
 from tiering.lifecycle.untier import tables as untier_tables
@@ -58,8 +59,6 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 SEALED = "sealed"
-
-_retry_on_conflict = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=30, pause=0.1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,8 +225,8 @@ def untier_units(
             if not dataset.parent and unit.begin in stuck_units:  # the application would see rows without children
                 handovers = {dataset.name: Handover(f"it waits for its children in {stuck_units[unit.begin]}")}
             else:
-                _retry_on_conflict(_cancel_open_move, stores, dataset, unit, now, actor)
-                _retry_on_conflict(_recall_unit, stores, dataset, unit, now, actor)
+                retry_while_moving(_cancel_open_move, stores, dataset, unit, now, actor)
+                retry_while_moving(_recall_unit, stores, dataset, unit, now, actor)
                 handovers = _effects_of(dataset).hand_over_rows(stores, dataset, unit, now, actor)
         except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull):
             raise

@@ -15,7 +15,7 @@ from tiering.lifecycle.compliance import holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.move_context import retry_policy
+from tiering.lifecycle.retries import retry_patiently
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
 from tiering.model.marks import Divergence
@@ -34,9 +34,6 @@ log = logging.getLogger(__name__)
 
 Progress = Callable[[str, int, int], None]
 """Called with (dataset, done, total)."""
-
-
-_wait_for_steps = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=20, pause=0.25)
 
 
 class EraseAgain(Protocol):
@@ -117,7 +114,7 @@ def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]
         with stores.warm.transaction("restart", "the open moves") as connection:
             restart_moves(connection, [dataset.name for dataset in _moving_datasets(stores)])
 
-    _wait_for_steps(restart)
+    retry_patiently(restart)
     return divergences
 
 

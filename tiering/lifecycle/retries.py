@@ -1,0 +1,41 @@
+"""The retry policies for work that collides with other work. Call one as `policy(function, *arguments)`.
+
+Each backs off exponentially, and raises the last error when it gives up.
+"""
+
+from __future__ import annotations
+
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
+
+from tiering.errors import CommitConflict, LeaseHeld, NotFound
+
+
+def _build_policy(*error_types: type[Exception], attempts: int, pause_seconds: float) -> Retrying:
+    return Retrying(
+        retry=retry_if_exception_type(error_types),
+        # Jitter keeps two runs that collided once from colliding again.
+        wait=wait_random_exponential(multiplier=pause_seconds, max=20 * pause_seconds),
+        stop=stop_after_attempt(attempts),
+        reraise=True,
+    )
+
+
+retry_conflicts = _build_policy(CommitConflict, attempts=8, pause_seconds=0.05)
+"""Conflicts on a lock or the Iceberg pointer clear in milliseconds; Prefect's retries would take minutes."""
+
+retry_briefly = _build_policy(CommitConflict, attempts=4, pause_seconds=0.02)
+"""For one of many batches, whose pauses would add up."""
+
+retry_while_moving = _build_policy(LeaseHeld, CommitConflict, attempts=30, pause_seconds=0.1)
+"""Waits about half a minute for a run that is moving the unit, or for a lock."""
+
+retry_patiently = _build_policy(LeaseHeld, CommitConflict, attempts=60, pause_seconds=0.1)
+"""Like `retry_while_moving`, for about a minute."""
+
+retry_not_found = _build_policy(NotFound, attempts=4, pause_seconds=0.05)
+"""For a read whose copy of the rows was replaced by a concurrent move."""
+
+
+def with_attempts(policy: Retrying, attempts: int) -> Retrying:
+    """Return a policy with another number of attempts."""
+    return policy.copy(stop=stop_after_attempt(attempts))
