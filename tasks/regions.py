@@ -17,7 +17,6 @@ from tasks.stages import held_resource, hold_resource
 from tasks.watchdog import watch_progress
 from tiering.model.recovery import DrillReport, StageOutcome
 from tiering.model.regions import Picture, Switch, SwitchPlan
-from tiering.regions.plan.failover import refuse_if_lossy
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -63,14 +62,13 @@ def show_region_status(picture: Picture) -> None:
 def plan_switch(to: str | None) -> SwitchPlan | None:
     """Plan a failover to a region, by default the policy's primary. The task fails if the failover is refused."""
     from tiering.regions.config import find_regions
-    from tiering.regions.failover import open_failover
+    from tiering.regions.failover import plan_switch
 
     settings = load_settings()
     policy = find_regions(settings)
     if policy is None:
         return None
-    plan = open_failover(settings, policy, to or policy.primary, log.info).plan()
-    plan = plan if to else refuse_if_lossy(plan)
+    _, plan = plan_switch(settings, policy, to, log.info)
     return failed_if("; ".join(plan.refusals), plan)
 
 
@@ -82,14 +80,9 @@ def begin_switch(plan: SwitchPlan, approved_by: str, owner: str) -> tuple[tuple[
     A plan that was approved as a switchover is refused if it would now lose data. This task and the following ones run
     without Prefect's server, whose database may be among those that are fenced.
     """
-    from tiering.regions import failover
-    from tiering.regions.config import read_region_policy
+    from tiering.regions.failover import open_approved_switch
 
-    settings = load_settings()
-    switcher = failover.open_failover(settings, read_region_policy(settings.policies), plan.to, log.info)
-    hold_resource(failover.exclude_other_runs(switcher, owner))
-    fresh_plan = refuse_if_lossy(switcher.plan()) if plan.is_planned else switcher.plan()
-    run = hold_resource(failover.open_switch(settings, switcher, fresh_plan, approved_by, plan.phrase))
+    run = hold_resource(open_approved_switch(load_settings(), plan, approved_by, owner, log.info))
     run.approve()
     return run.promotion_rounds
 

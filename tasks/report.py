@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from tasks.artifacts import ROWS_MAX, artifact_key, format_time, publish_page, publish_table
@@ -49,7 +48,7 @@ def show_stays(flow_name: str, plan: Plan) -> None:
             "unit": str(stay.unit),
             "tier": stay.tier.value,
             "why": "; ".join(f"{reason.code}: {reason.text}" for reason in stay.reasons),
-            "until": format_time(_next_date(stay)),
+            "until": format_time(stay.next_date),
         }
         for stay in sorted(plan.stays, key=_urgency)[:STAYS_MAX]
     ]
@@ -147,11 +146,7 @@ def _truncation_note(count: int) -> str:
     return f" ({ROWS_MAX} shown)" if count > ROWS_MAX else ""
 
 
-def _next_date(stay: Stay) -> datetime | None:
-    return min((reason.until for reason in stay.reasons if reason.until), default=None)
-
-
 def _urgency(stay: Stay) -> tuple[bool, float, Any]:
-    at = _next_date(stay)
+    at = stay.next_date
     is_routine = all(reason.code not in NEED_ATTENTION for reason in stay.reasons)
     return is_routine, at.timestamp() if at else float("inf"), stay.unit

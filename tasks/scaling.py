@@ -18,32 +18,22 @@ from tiering.settings import load_settings
 @watch_progress()
 def scale_redis(now: datetime) -> str:
     """Take one autoscaling step and describe the decision."""
-    from tiering.scaling import api as scaling
-    from tiering.scaling.redis import RedisStore
-    from tiering.scaling.store import read_policy
-
-    settings = load_settings()
-    if not read_policy(settings, Scaled.REDIS)[1]:
-        return _skip_as_disabled("redis_cluster")
-    decision = scaling.autoscale_once(RedisStore(settings), now).decision
-    return f"{decision.action}, {plural(decision.nodes, 'node')}: {decision.reason}"
+    return _autoscale(Scaled.REDIS, now, "redis_cluster", "node")
 
 
 @task(name="scale postgresql", **EFFECT)
 @watch_progress()
 def scale_postgresql(now: datetime) -> str:
     """Take one autoscaling step and describe the decision."""
-    from tiering.scaling import api as scaling
-    from tiering.scaling.postgres import PostgresStore
-    from tiering.scaling.store import read_policy
-
-    settings = load_settings()
-    if not read_policy(settings, Scaled.POSTGRESQL)[1]:
-        return _skip_as_disabled("postgresql_replicas")
-    decision = scaling.autoscale_once(PostgresStore(settings), now).decision
-    return f"{decision.action}, {plural(decision.nodes, 'replica')}: {decision.reason}"
+    return _autoscale(Scaled.POSTGRESQL, now, "postgresql_replicas", "replica")
 
 
-def _skip_as_disabled(section: str) -> str:
-    reason = f"the policy file has no auto_scaling.{section}: autoscaling is off"
-    return mark_skipped(reason, reason)
+def _autoscale(scaled: Scaled, now: datetime, section: str, noun: str) -> str:
+    from tiering.scaling.api import autoscale_if_enabled
+
+    status = autoscale_if_enabled(load_settings(), scaled, now)
+    if status is None:
+        reason = f"the policy file has no auto_scaling.{section}: autoscaling is off"
+        return mark_skipped(reason, reason)
+    decision = status.decision
+    return f"{decision.action}, {plural(decision.nodes, noun)}: {decision.reason}"

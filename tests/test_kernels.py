@@ -11,8 +11,8 @@ import pytest
 from numba.core.registry import CPUDispatcher
 
 import tiering
+from deployments.runtime.startup import LAST_KERNEL
 from tiering import kernels
-from tiering.cli.startup import LAST_KERNEL
 
 
 def test_every_kernel_is_compiled_at_installation() -> None:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import pwd
+import sys
 from pathlib import Path
 
+from tiering.embedded.processes import inherited_environment
 from tiering.errors import BadArgument
+from tiering.settings import read_variables
 
 ENVIRONMENT_FILE = "/etc/default/tiering"
 
@@ -36,6 +41,17 @@ LimitNOFILE=65536
 [Install]
 WantedBy=multi-user.target
 """
+
+
+def write_current_unit(directory: Path) -> tuple[str, list[str]]:
+    """Write the unit for this user and working directory. Also return the shell's variables that `.env` lacks."""
+    lines, exported = read_variables()
+    names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
+    names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    path = inherited_environment().get("PATH", os.defpath)
+    unit = write_unit(sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names))
+    return unit, names
 
 
 def write_unit(python: str, project: Path, stack_dir: Path, user: str, path: str, *, needs_variables: bool) -> str:

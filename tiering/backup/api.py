@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup import retention
 from tiering.backup.catalogue import Catalogue, Progress, mirror_to_postgres, no_progress, open_catalogue
-from tiering.backup.interface import StoreBackups
+from tiering.backup.interface import RestoreRequest, StoreBackups
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.method import find_physical_obstacle
 from tiering.backup.plan.timelines import Timelines
@@ -31,7 +31,7 @@ from tiering.model.backup import (
     method_of,
 )
 from tiering.policy.backups import KINDS, parse_strategy
-from tiering.settings import Settings, load_settings, read_policies
+from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.postgres.connection import Postgres
 
@@ -174,6 +174,16 @@ def _find_newest_method(catalogue: Catalogue, source: str) -> BackupMethod:
     return method_of(backups[-1].backup_id) if backups else BackupMethod.PHYSICAL
 
 
+def restore_store(store: StoreName, source: str, request: RestoreRequest, timeline: str, cluster: str) -> str:
+    """Restore one source with the recovery kit, and describe the result: a side copy, unless the server is ours."""
+    settings = load_recovery_settings()
+    catalogue = open_catalogue(settings, for_transfer=True)
+    request = replace(request, is_side_copy=not is_configured_server(store, request.into))
+    backups = backups_of(catalogue, store, source, settings.scratch_dir, backup_id=request.backup_id)
+    backups = backups_for_destination(backups, request.into)
+    return str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
+
+
 def is_configured_server(store: StoreName, place: str) -> bool:
     """Return whether the destination of a restore is a MongoDB server that this installation uses."""
     if store is not StoreName.MONGODB:
@@ -220,6 +230,17 @@ def describe_unscheduled(store: StoreName, kind: BackupKind) -> str:
             load_policies(settings.policies)
             return f"the policy file has no {kind} backup of {store}, so none was taken"
     return ""
+
+
+def check_archiving_policy(store: StoreName, warn: Callable[[str], None]) -> None:
+    """Warn if the policy file does not ask for an archiver. Raise SettingsError if pgBackRest does its job."""
+    with suppress(errors.PolicyError):  # archiving needs no policy file
+        strategy = read_strategy(load_settings())
+        if store in strategy.archived and store not in strategy.streamed:
+            cause = "with `method: pgbackrest`, the server's archive_command archives the WAL"
+            raise errors.SettingsError("stream", store, cause, "Remove this service.")
+        if store not in strategy.archived:
+            warn(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
 
 
 def take_backup(

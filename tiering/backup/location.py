@@ -17,7 +17,8 @@ from typing import IO, cast
 from urllib.parse import urlsplit
 
 from tiering.errors import AlreadyExists, BadArgument, NotFound, TieringError
-from tiering.settings import RecoverySettings, Settings
+from tiering.policy.backups import parse_strategy
+from tiering.settings import RecoverySettings, Settings, configured_policies, load_recovery_settings, read_policies
 from tiering.stores.epochs import LEASES
 from tiering.stores.objects.backups import BackupObjects, is_same_location, open_backup_location
 from tiering.stores.objects.directory import BackupDirectory
@@ -76,6 +77,21 @@ def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) 
     elif objects.endpoint_url == settings.s3_url and _is_local_url(settings.s3_url):
         location = "this machine's object store"
     return location and f"backups are in {location}, on the same disk as the data, so a lost disk loses both"
+
+
+def warn_about_backup_location(env: Path, stack_dir: Path, warn: Callable[[str], None]) -> None:
+    """Warn if the backups share the data's disk, or if their directory is not available."""
+    try:
+        if not parse_strategy(read_policies(file := configured_policies(env)), str(file)).stores:
+            warn(f"Nothing is backed up, because {file} has no `backup_strategy`.")
+            return
+        settings = load_recovery_settings(env)
+        if settings.backup_dir:
+            open_backup_location(settings).require_bucket()
+        if warning := shared_disk_warning(settings, stack_dir):
+            warn(f"Warning: {warning}. {SHARED_DISK_HINT}")
+    except TieringError as exc:
+        warn(f"Warning: no backup can be stored: {exc}")
 
 
 def _is_local_url(url: str) -> bool:

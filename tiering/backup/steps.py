@@ -10,12 +10,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from tiering import errors
 from tiering.backup import api
 from tiering.backup.catalogue import Catalogue, ListedBackup, Progress, no_progress, parse_start_time
 from tiering.backup.interface import StoreBackups
 from tiering.backup.primary import is_of_another_cluster
 from tiering.backup.sources import sources_to_back_up
-from tiering.model.backup import CLOCK_AHEAD_MAX, Backup, BackupKind, BackupState, StoreName
+from tiering.model.backup import CLOCK_AHEAD_MAX, Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.settings import Settings
 
 
@@ -48,6 +49,15 @@ class BackupSteps:
     scheduled_at: datetime | None = None
     reads_all: bool = False
 
+    def make_primary(self, store: StoreName, source: str) -> None:
+        """Record that a server, which is a side copy or a new cluster, has replaced the primary."""
+        from tiering.stores.owner.guard import standalone_guard
+        from tiering.stores.owner.plan import VAULT
+
+        if url := sources_to_back_up(self.settings, store).get(source):
+            standalone_guard(self.settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
+            api.backups_to_take(self.settings, self.catalogue, store, source).make_primary(url)
+
     def take(self, store: StoreName, kind: BackupKind, source: str, progress: Progress = no_progress) -> Backup:
         """Take a backup of one source. A full one waits for a running backup or retention; others are refused."""
 
@@ -63,6 +73,15 @@ class BackupSteps:
     def take_first(self, store: StoreName, source: str) -> Backup | None:
         """Find or take the backup for a source's first test restore; return None if it has had one."""
         return api.first_backup_to_prove(self.settings, self.catalogue, store, source, self._now())
+
+    def choose_backups(self, store: StoreName | None, backup_id: str | None) -> list[CatalogueEntry]:
+        """List what to verify: the named backup, or the newest of each server. Raises NotFound if there is none."""
+        entries = [self.catalogue.entry(backup_id)] if backup_id else self.catalogue.readable_entries(store)
+        if not entries:
+            self.catalogue.entries(store)  # raises if the key is the reason
+            raise errors.NotFound("verify", str(store or "backups"), "no backup exists", "Run `tiering backup STORE`.")
+        newest = {(entry.backup.store, entry.backup.source): entry for entry in entries}
+        return list(newest.values())
 
     def verify(self, backup: Backup, progress: Progress = no_progress) -> None:
         """Read a backup back."""

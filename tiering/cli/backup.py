@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,19 +13,16 @@ import typer
 from tiering import errors
 from tiering.cli import backup_location, output
 from tiering.cli.common import Cluster, Json, actor, run_in_foreground
-from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, BackupState, StoreName
+from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
     from tiering.backup.api import ArchiveState
     from tiering.backup.catalogue import Catalogue
     from tiering.backup.steps import BackupSteps
-    from tiering.model.backup import BackupStrategy, CatalogueEntry
+    from tiering.model.backup import CatalogueEntry
     from tiering.policy.backups import BackupDue
     from tiering.settings import Settings
-
-GRACE = timedelta(hours=1)
-"""How late a scheduled backup may be before it counts as overdue."""
 
 StoreOption = Annotated[StoreName | None, typer.Option("--store", help="Only this store.")]
 Source = Annotated[str | None, typer.Option(help="The server: main, or hot or warm if there are two.")]
@@ -52,27 +48,21 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     """
     if context.invoked_subcommand is not None:
         return
-    from tiering.backup import api
-    from tiering.backup.catalogue import open_catalogue
-    from tiering.settings import load_recovery_settings, load_settings
+    from tiering.backup.overview import read_backup_overview
 
     now = datetime.now(UTC)
-    kit = load_recovery_settings()
-    strategy = None
-    with suppress(errors.SettingsError):
-        strategy = api.read_strategy(load_settings())
-    catalogue = open_catalogue(kit)
-    entries = catalogue.all_entries(store)
-    due = _due_backups(strategy, entries, now, store) if strategy else []
-    pauses = _find_pauses(due) if due else {}
-    schedule = [asdict(item) | {"pause": pauses.get(item, "")} for item in due]
-    archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
-    gaps = api.find_log_gaps(catalogue, entries, archives)
+    overview = read_backup_overview(store, now)
+    entries = overview.entries
+    archives = overview.archives
+    gaps = overview.gaps
+    pauses = _find_pauses(overview.due) if overview.due else {}
+    schedule = [asdict(item) | {"pause": pauses.get(item, "")} for item in overview.due]
     timelines = _timeline_rows(archives)
-    gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
     document = {"now": now, "backups": [_entry_document(entry) for entry in entries], "due": schedule, "gaps": gaps}
-    tables = [_entries_table(entries, now), *([_due_table(due, pauses)] if due else [])]
+    tables = [_entries_table(entries, now)]
+    if overview.due:
+        tables.append(_due_table(overview.due, pauses))
     if clusters := _cluster_rows(archives):
         headers = ["store", "source", "cluster", "version", "state", "from", "to"]
         tables.append(output.Table("clusters", headers, [tuple(cluster.values()) for cluster in clusters], ["source"]))
@@ -201,7 +191,7 @@ def backup(
     for source_name in choose_sources(settings, store, source) or [MAIN]:  # whose error says what is not configured
         try:
             if is_primary:
-                _make_primary(settings, catalogue, store, source_name)
+                steps.make_primary(store, source_name)
             entries.append(_back_up_source(steps, store, kind, source_name, proof=proof))
         except errors.TieringError as exc:  # the other server still needs its backup
             problems.append(exc)
@@ -214,17 +204,6 @@ def backup(
     output.emit(
         {"backups": [_entry_document(entry) for entry in entries]}, as_json, _entries_table(entries, datetime.now(UTC))
     )
-
-
-def _make_primary(settings: Settings, catalogue: Catalogue, store: StoreName, source: str) -> None:
-    from tiering.backup import api
-    from tiering.backup.sources import sources_to_back_up
-    from tiering.stores.owner.guard import standalone_guard
-    from tiering.stores.owner.plan import VAULT
-
-    if url := sources_to_back_up(settings, store).get(source):
-        standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
-        api.backups_to_take(settings, catalogue, store, source).make_primary(url)
 
 
 def _back_up_source(
@@ -261,12 +240,7 @@ def verify(
 
     settings, catalogue = api.open_configured_catalogue()
     steps = BackupSteps(settings, catalogue, reads_all=True)
-    candidates = [catalogue.entry(backup_id)] if backup_id else catalogue.readable_entries(store)
-    newest = {(entry.backup.store, entry.backup.source): entry for entry in candidates}
-    entries = list(newest.values())
-    if not entries:
-        catalogue.entries(store)  # raises if the key is the reason
-        raise errors.NotFound("verify", str(store or "backups"), "no backup exists", "Run `tiering backup STORE`.")
+    entries = steps.choose_backups(store, backup_id)
     problems: list[errors.TieringError] = []
     for entry in entries:
         with output.progress(f"verifying {entry.backup.backup_id}") as advance:
@@ -316,9 +290,8 @@ def restore(
         tiering restore --store mongodb --to latest --into env:RESTORE_URL
     """
     from tiering.backup import api
-    from tiering.backup.catalogue import open_catalogue
     from tiering.backup.interface import RestoreRequest
-    from tiering.settings import load_recovery_settings, load_url
+    from tiering.settings import load_url
 
     _check_target(to)
     if timeline and store not in api.PITR_STORES:
@@ -332,16 +305,9 @@ def restore(
         summary = api.abort_mongo_restore(destination, datetime.now(UTC))
         output.emit({"aborted": store, "what": summary}, as_json, output.record_table("", {"result": summary}))
         return
-    settings = load_recovery_settings()
-    catalogue = open_catalogue(settings, for_transfer=True)
     with output.progress(f"restoring {store}/{source}") as advance:
-        is_side_copy = not api.is_configured_server(store, destination)
-        request = RestoreRequest(
-            to, destination, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy, holds_ttl
-        )
-        backups = api.backups_of(catalogue, store, source, settings.scratch_dir, backup_id=backup_id)
-        backups = api.backups_for_destination(backups, destination)
-        summary = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
+        request = RestoreRequest(to, destination, datetime.now(UTC), overwrite, backup_id, advance, holds_ttl=holds_ttl)
+        summary = api.restore_store(store, source, request, timeline, cluster)
     table = output.record_table("restored", {"store": store, "result": summary})
     output.emit({"restored": store, "source": source, "to": to, "what": summary}, as_json, table)
 
@@ -364,21 +330,6 @@ def _update_catalogue_table(settings: Settings, catalogue: Catalogue) -> None:
         api.mirror_catalogue(settings, catalogue)
     except (errors.TransientError, errors.PermanentError) as exc:
         output.note(f"could not update the table tiering.backup in PostgreSQL: {exc}")
-
-
-def _due_backups(
-    strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None
-) -> list[BackupDue]:
-    from tiering.policy.backups import list_due_backups
-
-    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
-    usable = [backup for backup in usable if not backup.is_dated_after(now)]
-    due: list[BackupDue] = []
-    for rules in strategy.stores:
-        if store in (None, rules.store):
-            starts = [(backup.kind, backup.began_at) for backup in usable if backup.store is rules.store]
-            due += list_due_backups(rules, starts, now, GRACE)
-    return due
 
 
 def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
@@ -447,10 +398,11 @@ def stream_postgresql(
         tiering stream postgresql
         tiering stream postgresql --source warm --no-full
     """
+    from tiering.backup.api import check_archiving_policy
     from tiering.backup.postgres.service import WalArchiveService
 
     service = WalArchiveService(output.note, source, slot, name, full)
-    _check_archiving_policy(StoreName.POSTGRESQL)
+    check_archiving_policy(StoreName.POSTGRESQL, output.note)
     document = run_in_foreground(service)
     output.emit(document, as_json, output.record_table("streamed", document))
 
@@ -467,25 +419,13 @@ def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json 
         tiering stream mongodb
         tiering stream mongodb --source warm --no-full
     """
+    from tiering.backup.api import check_archiving_policy
     from tiering.backup.mongo.service import OplogArchiveService
 
     service = OplogArchiveService(output.note, source, full)
-    _check_archiving_policy(StoreName.MONGODB)
+    check_archiving_policy(StoreName.MONGODB, output.note)
     document = run_in_foreground(service)
     output.emit(document, as_json, output.record_table("archived", document))
-
-
-def _check_archiving_policy(store: StoreName) -> None:
-    from tiering.backup import api
-    from tiering.settings import load_settings
-
-    with suppress(errors.PolicyError):  # archiving needs no policy file
-        strategy = api.read_strategy(load_settings())
-        if store in strategy.archived and store not in strategy.streamed:
-            cause = "with `method: pgbackrest`, the server's archive_command archives the WAL"
-            raise errors.SettingsError("stream", store, cause, "Remove this service.")
-        if store not in strategy.archived:
-            output.note(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
 
 
 def wal_push(

@@ -90,22 +90,32 @@ def parse_time_option(text: str | None, option: str = "--at") -> datetime:
         raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint=option) from None
 
 
+def is_interactive() -> bool:
+    """Return whether a person at a terminal can answer a question."""
+    return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def confirm_deletion(question: str) -> None:
+    """Ask a question, and exit with 1 unless the answer is yes."""
+    output.note(f"{question} [y/N]")
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        output.exit_on_problems(["Cancelled; nothing was deleted."])
+
+
 def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], output.Table]) -> None:
     """If a person at a terminal gave a future --at, show what the command would destroy, and ask. Scripts go on.
 
     Raises:
         Exit: the answer was not yes.
     """
-    if yes or now <= datetime.now(UTC) or not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+    if yes or now <= datetime.now(UTC) or not is_interactive():
         return
     table = preview()
     if not table.rows:
         return
     with redirect_stdout(sys.stderr):  # stdout is for the result
         output.emit(None, False, table)
-    output.note(f"--at {now:%Y-%m-%d %H:%M}Z is in the future. {verb} these now? [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        output.exit_on_problems(["Cancelled; nothing was deleted."])
+    confirm_deletion(f"--at {now:%Y-%m-%d %H:%M}Z is in the future. {verb} these now?")
 
 
 def run_in_foreground(service: Service) -> dict[str, object]:

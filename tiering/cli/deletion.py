@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.cli.common import At, Json, actor, confirm_deletion, is_interactive, parse_time_option
 from tiering.context import open_current_stores
 from tiering.deletion.plan import Deleted, span_of
 from tiering.model.text import plural
@@ -71,8 +71,8 @@ def delete(
             marks.warn_if_diverged(stores)
             _show_preview(condition, selection, as_json)
             return
-        if result.row_count and not yes and _is_interactive():
-            _confirm_delete(condition, selection)
+        if result.row_count and not yes and is_interactive():
+            _preview_and_confirm(condition, selection)
         with output.progress(f"delete from {dataset}", len(result.units)) as advance:
             result = api.delete(stores, selection, now, actor(), reason, lambda unit: advance(1, unit))
     output.emit(_result_document(result, dry_run=False), as_json, _units_table("deleted", result))
@@ -109,8 +109,8 @@ def discard(
         target = require_dataset(stores, dataset)
         units = discard.plan_discard(stores, target, now)
         if not dry_run:
-            if units and not yes and _is_interactive():
-                _confirm(f"Discard {plural(len(units), 'unit')} of {dataset}?")
+            if units and not yes and is_interactive():
+                confirm_deletion(f"Discard {plural(len(units), 'unit')} of {dataset}?")
             with output.progress(f"discard {dataset}") as advance:
                 units = discard.discard(stores, target, now, actor(), reason, lambda unit: advance(1, unit))
     rows = [{"unit": unit.unit.name, "tier": unit.tier, "rows": unit.row_count + unit.late_count} for unit in units]
@@ -120,10 +120,6 @@ def discard(
     if units and not dry_run:
         output.note(f"Until the sweep destroys them, `tiering undo {dataset} --expired` brings them back.")
         output.note("Keep the dataset in the policy file until then; `tiering doctor` says when it can go.")
-
-
-def _is_interactive() -> bool:
-    return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _result_document(result: Deleted, *, dry_run: bool) -> dict[str, object]:
@@ -150,14 +146,8 @@ def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: 
     output.emit(document, as_json, _units_table("would be deleted", result), *tables)
 
 
-def _confirm_delete(condition: DeleteCondition, selection: SelectedRows) -> None:
+def _preview_and_confirm(condition: DeleteCondition, selection: SelectedRows) -> None:
     result = selection.summary()
     with redirect_stdout(sys.stderr):  # stdout is for the result
         _show_preview(condition, selection, False)
-    _confirm(f"Delete {plural(result.row_count, 'row')} from {result.dataset}?")
-
-
-def _confirm(question: str) -> None:
-    output.note(f"{question} [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        output.exit_on_problems(["Cancelled; nothing was deleted."])
+    confirm_deletion(f"Delete {plural(result.row_count, 'row')} from {result.dataset}?")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -13,7 +13,6 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.backup_location import warn_about_location
 from tiering.cli.common import Json
 from tiering.model.text import one_line, plural
 
@@ -33,8 +32,6 @@ Server = Annotated[
 ]
 EnvFile = Annotated[Path, typer.Option(help="File to write the servers' URLs and keys to.")]
 DEFAULT_DIRECTORY = Path(".stack")
-STORE_SERVERS = {"postgresql": "postgres", "mongodb": "mongo"}
-"""The backup commands' names for two of the servers, which `stop` and `start` accept too."""
 PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
 PROGRESS_REPORTS = re.compile("starting|stopping|applying")
 REDUNDANT_REPORTS = re.compile(f"{PROGRESS_REPORTS.pattern}|up in .*|already up|stopped")
@@ -62,27 +59,13 @@ def up(
         tiering stack up
         tiering stack up --regions 2
     """
-    from tiering.backup.migration import back_up_migrated
-    from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
-    from tiering.embedded.restored import require_restored
+    from tiering.backup.location import warn_about_backup_location
+    from tiering.regions.embedded import start_stack
 
-    require_restored(directory)
-    unused = find_unused_services(directory, env=env)
-    external = find_given_services(directory, env) - unused
     with show_progress(REDUNDANT_REPORTS) as report:
-        stack = Stack(directory, [name for name in SERVICES if name not in external], report, unused=unused)
-        if regions > 1:
-            _start_regions(stack, env, external, report)
-        else:
-            if stack.regions():
-                from tiering.regions.embedded import require_primary
-
-                require_primary(stack, env, report)
-            stack.up()
-            stack.write_env(env)
-        back_up_migrated(stack, env, report)
+        stack = start_stack(directory, env, regions, report)
     _show_servers(stack, as_json)
-    warn_about_location(env, directory)
+    warn_about_backup_location(env, directory, output.note)
 
 
 @stack_app.command()
@@ -111,8 +94,10 @@ def stop(server: Server, directory: Directory = DEFAULT_DIRECTORY, as_json: Json
         tiering stack stop postgres
         tiering stack stop redis-2
     """
+    from tiering.embedded.expected_processes import find_stack_servers
+
     with show_progress(REDUNDANT_REPORTS) as report:
-        stack, servers = _find_servers("stop", server, directory, report)
+        stack, servers = find_stack_servers("stop", server, directory, report)
         stack.pause(servers)
     _show_servers(stack, as_json)
 
@@ -128,41 +113,14 @@ def start(
     Examples:
         tiering stack start postgres
     """
-    from tiering.embedded import find_given_services
+    from tiering.embedded.expected_processes import find_stack_servers
+    from tiering.regions.embedded import resume_servers
 
     with show_progress(REDUNDANT_REPORTS) as report:
-        stack, servers = _find_servers("start", server, directory, report)
-        if stack.regions():
-            from tiering.regions.embedded import require_primary
-
-            require_primary(stack, env, report)
-        ports = [stack.port(name) for name in servers]
-        stack.resume(servers)
-        if ports != [stack.port(name) for name in servers]:
-            stack.write_env(env, given=find_given_services(directory, env))
+        stack, servers = find_stack_servers("start", server, directory, report)
+        if resume_servers(stack, servers, env, report):
             report(server, f"another program has its port; the new URL is in {env}")
     _show_servers(stack, as_json)
-
-
-def _find_servers(operation: str, name: str, directory: Path, report: Report) -> tuple[Stack, list[str]]:
-    """Open an existing stack, and return the servers that a name stands for.
-
-    Raises:
-        BadArgument: there is no stack in the directory, or it has no such server.
-    """
-    from tiering.embedded import SERVICES, Stack
-    from tiering.embedded.state import StackState
-
-    state = StackState(directory.resolve())
-    if not (services := [service for service in SERVICES if state.program(service)]):
-        hint = "Run `tiering up`, or name the stack's directory with --dir."
-        raise errors.BadArgument(operation, name, f"there is no embedded stack in {state.directory}", hint)
-    stack = Stack(directory, services, report)
-    server = STORE_SERVERS.get(name, name)
-    if not (servers := [node for node in stack.servers() if server in (node, node.split("-")[0])]):
-        hint = f"Its servers are {', '.join(stack.servers())}."
-        raise errors.BadArgument(operation, name, "the embedded stack has no such server", hint)
-    return stack, servers
 
 
 @stack_app.command()
@@ -178,18 +136,6 @@ def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
 
     if not _show_servers(Stack(directory), as_json):
         raise typer.Exit(output.FAILED)
-
-
-def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Report) -> None:
-    from tiering.regions.config import read_region_policy
-    from tiering.regions.embedded import start_embedded_regions
-    from tiering.settings import load_settings
-
-    if external:
-        cause = f"{', '.join(sorted(external))}: you run this server, so you must also run its replicas"
-        raise errors.SettingsError("start", "a second region", cause, "See docs/guides/regions.md.")
-    stack.write_env(env)  # the settings are needed to find the policy file
-    start_embedded_regions(stack, read_region_policy(load_settings(env).policies), env, report)
 
 
 @contextmanager

@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, actor, parse_time_option
-from tiering.context import backup_retention_days, open_current_stores
+from tiering.context import open_current_stores
 from tiering.erasure.plan import PEOPLE_MAX, SCAN_MEGABYTES_PER_SECOND, DataSubject, ErasureObstacle, ErasureRefused
 from tiering.model.text import plural
 
@@ -133,24 +132,15 @@ def _show_reports(reports: Sequence[_PersonReport], as_json: bool, *, is_list: b
 def _erase(
     stores: Stores, people: Sequence[DataSubject], reason: str, now: datetime, except_locked: bool, scan_rate: int
 ) -> list[_PersonReport]:
-    from tiering.erasure import api
+    from tiering.erasure.request import run_erasure_request
 
-    backup_days = backup_retention_days(Path(stores.policies.file))
     try:
-        certificates = api.erase_people(
-            stores,
-            people,
-            reason,
-            actor(),
-            now,
-            except_locked=except_locked,
-            backup_days=backup_days,
-            scan_rate=scan_rate,
+        certificates = run_erasure_request(
+            stores, people, reason, actor(), now, output.note, except_locked=except_locked, scan_rate=scan_rate
         )
     except ErasureRefused as exc:
         output.note(f"Nothing was erased. {exc.hint}")
         return [_report_refusal(obstacles, exc.hint) for obstacles in exc.obstacles_by_person]
-    _erase_rejected_rows(stores, people)
     return [_report_certificate(certificate) for certificate in certificates]
 
 
@@ -162,17 +152,6 @@ def _report_refusal(obstacles: tuple[ErasureObstacle, ...], hint: str) -> _Perso
 def _report_certificate(certificate: dict[str, Any]) -> _PersonReport:
     text = f"{certificate['text']}\nCertificate: {certificate['object']}"
     return _PersonReport(certificate, 0 if certificate["complete"] else output.DIFFERENCES, text=text)
-
-
-def _erase_rejected_rows(stores: Stores, people: Sequence[DataSubject]) -> None:
-    """Erase from the clients' lists on this host. On other hosts, the clients do that themselves."""
-    from tiering.access.write.rejected import erase_from_files
-    from tiering.settings import load_settings
-
-    try:
-        erase_from_files(load_settings().journal_dir, stores.policies, *(person.name for person in people))
-    except errors.StoreUnavailable as exc:
-        output.note(f"The next client erases the person from its rejected rows: {exc}")
 
 
 def _report_plan(plan: ErasurePlan) -> _PersonReport:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-import time
+from dataclasses import astuple
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -15,8 +15,6 @@ from tiering.cli.common import Json, actor, run_in_foreground
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory
 from tiering.model.text import plural
 
-BETWEEN_SECONDS = 1.0
-ANSWER_SECONDS = 15.0
 alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_is_help=True)
 
 
@@ -29,19 +27,11 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     Examples:
         tiering doctor
     """
-    from tiering.context import load_policies
-    from tiering.monitor.doctor import run_checks
-    from tiering.monitor.orchestration import SECRETS, examine_prefect
+    from tiering.monitor.doctor import examine_installation
     from tiering.monitor.plan.doctor import DoctorVerdict
-    from tiering.settings import load_settings
 
     with output.progress("checking") as advance:
-        remarks = list(examine_prefect(directory))
-        if not any(row.topic == SECRETS and row.verdict is DoctorVerdict.PROBLEM for row in remarks):
-            settings = load_settings()
-            for remark in run_checks(settings, load_policies(settings.policies), directory):
-                remarks.append(remark)
-                advance(1, remark.server)
+        remarks = examine_installation(directory, lambda server: advance(1, server))
     problems = [remark for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
     rows = [(row.server, row.topic, row.verdict, row.text, row.remedy) for row in remarks]
     headers = ["server", "check", "verdict", "finding", "remedy"]
@@ -82,46 +72,26 @@ def health(as_json: Json = False) -> None:
         tiering health
         tiering health --json
     """
-    from tiering.monitor.api import open_targets
-    from tiering.monitor.plan.alerts import BY_NAME
-    from tiering.monitor.plan.metrics import METRICS, format_metric
-    from tiering.monitor.polling import Poller
+    from tiering.monitor.health import check_health
     from tiering.settings import load_settings
 
-    with open_targets(load_settings(), BETWEEN_SECONDS) as targets:
-        poller = Poller(targets, answer_seconds=ANSWER_SECONDS)
-        poller.poll()
-        time.sleep(BETWEEN_SECONDS)  # rates need two samples
-        poller.poll()
-        silent = [store for store in targets if store.problem or not store.latest_sample()]
-        problems = {store.name: store.problem or "it did not answer in time" for store in silent}
-    state = poller.state
-    breaches = {(BY_NAME[name].metric, label): name for name, label in state.alerts}
-    rows = []
-    cells = []
-    for metric in METRICS:
-        for series in sorted(series for series in state.values if series.name == metric.name):
-            value = state.values[series]
-            alert = breaches.get((metric.name, series.of), "")
-            rows.append({"number": metric.name, "of": series.of, "value": value, "unit": metric.unit, "alert": alert})
-            cells.append((metric.name, series.of, format_metric(metric, value), alert))
+    report = check_health(load_settings())
+    rows = [
+        {"number": r.metric, "of": r.subject, "value": r.value, "unit": r.unit, "alert": r.alert}
+        for r in report.readings
+    ]
+    cells = [(reading.metric, reading.subject, reading.text, reading.alert) for reading in report.readings]
     tables = [output.Table("", ["metric", "subject", "value", "alert"], cells)]
-    if problems:
-        tables.append(output.Table("no data", ["store", "reason"], problems.items()))
-    metrics = {
-        metric.name: {row["of"]: row["value"] for row in rows if row["number"] == metric.name} or None
-        for metric in METRICS
-    }
-    document = {"numbers": rows, "metrics": metrics, "silent": problems, "missing_rights": state.missing_rights}
+    if report.silent:
+        tables.append(output.Table("no data", ["store", "reason"], report.silent.items()))
+    metrics = report.values_by_metric
+    document = {"numbers": rows, "metrics": metrics, "silent": report.silent, "missing_rights": report.missing_rights}
     output.emit(document, as_json, *tables)
     if not as_json and (unknown := [name for name, values in metrics.items() if not values and name != "silence"]):
         output.note(f"No data for: {', '.join(unknown)}.")
-    for right in state.missing_rights:
-        output.note(f"{right}. {right.remedy}")
-    remedies = {(name, BY_NAME[name].remedy_for(label)) for (_, label), name in breaches.items()}
-    for name, remedy in sorted(remedies):
-        output.note(f"{name}: {BY_NAME[name].text} {remedy}")
-    if breaches or problems:
+    output.notes(f"{right}. {right.remedy}" for right in report.missing_rights)
+    output.notes(report.alert_texts)
+    if report.alert_texts or report.silent:
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -132,29 +102,11 @@ def list_alerts(as_json: Json = False) -> None:
     Examples:
         tiering alerts list
     """
-    from tiering.monitor.plan.alerts import ALERTS
-    from tiering.monitor.plan.causes import OUTAGE_SECONDS
-    from tiering.monitor.plan.metrics import BY_NAME, format_metric, format_seconds
-    from tiering.settings import load_settings
-    from tiering.stores.ledger.silences import list_silences
-    from tiering.stores.postgres.connection import Postgres
+    from tiering.monitor.silencing import describe_alerts
 
-    silences = list_silences(Postgres(load_settings().warm_pg_url, "silences"))
-    rows = []
-    for alert in ALERTS:
-        until, reason = silences.get(alert.name, (None, ""))
-        condition = (
-            f"{alert.metric} {'<' if alert.is_below else '>'} {format_metric(BY_NAME[alert.metric], alert.limit)}"
-        )
-        if alert.name == "StoreSilent":
-            condition += f" (a server: {format_seconds(OUTAGE_SECONDS)})"
-        duration = f" for {format_seconds(alert.for_seconds)}" if alert.for_seconds else ""
-        rows.append((alert.name, str(alert.severity), condition + duration, until, reason))
-    names = ["alert", "severity", "rings_when", "silent_until", "reason"]
-    document = {"alerts": [dict(zip(names, row, strict=True)) for row in rows]}
-    output.emit(
-        document, as_json, output.Table("", ["alert", "severity", "fires when", "silenced until", "reason"], rows)
-    )
+    alerts = describe_alerts()
+    headers = ["alert", "severity", "fires when", "silenced until", "reason"]
+    output.emit({"alerts": alerts}, as_json, output.Table("", headers, map(astuple, alerts)))
 
 
 @alerts_app.command("silence")
@@ -173,16 +125,9 @@ def silence_alert(
     Examples:
         tiering alerts silence StorageFills --for 2d --reason "new disk on Monday"
     """
-    from tiering.monitor.plan.alerts import BY_NAME
-    from tiering.policy.spans import add_span, parse_span
-    from tiering.settings import load_settings
-    from tiering.stores.ledger.silences import put_silence
-    from tiering.stores.postgres.connection import Postgres
+    from tiering.monitor.silencing import silence_alert
 
-    if name not in BY_NAME:
-        raise errors.BadArgument("silence", name, "no such alert", f"Known alerts: {', '.join(BY_NAME)}.")
-    until = add_span(datetime.now(UTC), parse_span(lasts))
-    put_silence(Postgres(load_settings().warm_pg_url, "silences"), name, until, reason, actor())
+    until = silence_alert(name, datetime.now(UTC), lasts, reason, actor())
     output.emit(
         {"alert": name, "silent_until": until},
         as_json,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -57,11 +57,9 @@ def regions(
 
 
 def _show_lost_rows(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
-    from tiering.backup.stores.postgres.programs import PgTools
-    from tiering.embedded.binaries import find_postgres_bin
     from tiering.regions.loss import count_lost_rows
 
-    losses = count_lost_rows(PgTools(find_postgres_bin()), directory, servers)
+    losses = count_lost_rows(directory, servers)
     headers = ["database", "table", "inserted", "updated", "deleted"]
     rows = [(loss.database, loss.table or "(not found)", loss.inserted, loss.updated, loss.deleted) for loss in losses]
     output.emit({"lost": losses}, as_json, output.Table("rows that were not replicated", headers, rows))
@@ -110,14 +108,12 @@ def failback(
 
 def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
     from tiering.regions.config import read_region_policy
-    from tiering.regions.failover import open_failover, run_switch
-    from tiering.regions.plan.failover import refuse_if_lossy
+    from tiering.regions.failover import plan_switch, run_switch
     from tiering.settings import load_settings
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)
-    operation = open_failover(settings, policy, to or policy.primary, output.note)
-    plan = operation.plan() if to else refuse_if_lossy(operation.plan())
+    operation, plan = plan_switch(settings, policy, to, output.note)
     table = output.Table(f"data in {plan.to}", ["store", "complete up to"], _complete_until_rows(plan.reached))
     if dry_run:
         output.emit(plan, as_json, table)
@@ -132,23 +128,12 @@ def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: 
 
 
 def _abort_failover(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.regions.abort import FailoverAbort
-    from tiering.regions.config import load_all_region_settings, read_region_policy
-    from tiering.regions.failover import open_failover
-    from tiering.regions.servers import open_fences
+    from tiering.regions.abort import abort_failover
     from tiering.settings import load_settings
 
-    settings = load_settings()
-    policy = read_region_policy(settings.policies)
-    abort = FailoverAbort(open_failover(settings, policy, to or policy.primary, output.note))
-    plan = abort.plan()
+    plan = abort_failover(load_settings(), to, approve, confirm, output.note, dry_run=dry_run)
     if dry_run:
-        for text in plan.refusals or (plan.outlook, f"To approve: --approve NAME --confirm {plan.phrase!r}"):
-            output.note(text)
-    else:
-        abort.run(
-            plan, open_fences(load_all_region_settings(settings, policy), plan.old), approve, confirm, datetime.now(UTC)
-        )
+        output.notes(plan.refusals or (plan.outlook, f"To approve: --approve NAME --confirm {plan.phrase!r}"))
     output.emit(plan, as_json)
     raise typer.Exit(output.DIFFERENCES if dry_run and plan.refusals else 0)
 

@@ -9,6 +9,7 @@ import typer
 
 from tiering.cli import output
 from tiering.cli.common import Json
+from tiering.model.scaling import Scaled
 from tiering.model.text import format_bytes
 
 app = typer.Typer(
@@ -55,8 +56,6 @@ def apply(
         tiering scale apply --replicas 2
     """
     from tiering.scaling import api as scaling
-    from tiering.scaling.postgres import PostgresStore
-    from tiering.scaling.redis import RedisStore
     from tiering.settings import load_settings
 
     settings = load_settings()
@@ -70,10 +69,11 @@ def apply(
     document: dict[str, Any] = {}
     rows = []
     if to is not None:
-        document = {"before": scaling.scale_to(RedisStore(settings), to, now, output.note), "nodes": to}
+        cluster = scaling.open_scaled_store(settings, Scaled.REDIS)
+        document = {"before": scaling.scale_to(cluster, to, now, output.note), "nodes": to}
         rows.append(("Redis Cluster", document["before"], to))
     if replicas is not None:
-        before = scaling.scale_to(PostgresStore(settings), replicas, now, output.note)
+        before = scaling.scale_to(scaling.open_scaled_store(settings, Scaled.POSTGRESQL), replicas, now, output.note)
         document["postgresql"] = {"before": before, "nodes": replicas}
         rows.append(("PostgreSQL replicas", before, replicas))
     output.emit(document, as_json, output.Table("", ["store", "nodes before", "nodes now"], rows))

@@ -4,95 +4,33 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import sys
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.backup_location import warn_about_location
 from tiering.cli.common import Json
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory, describe_servers, show_progress
 from tiering.launch import PROJECT, command_of, prefer_our_packages
 
 if TYPE_CHECKING:
     from tiering.embedded.stack import Report
-    from tiering.embedded.state import StackState
 
 prefer_our_packages()  # the working directory may have a package named `deployments`
 
 secrets_app = typer.Typer()
 
-SPACE_BYTES = 3_000_000_000
-FULL_BYTES = 50_000_000
 
-LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
-"""This exists in the package once `tiering.kernels` has run."""
+def start_platform(directory: Path, report: Report) -> object:
+    """Start whatever is not running, for commands that may not import `deployments`."""
+    from deployments.runtime import startup
 
-
-def _start_compiling(log: Path, report: Report) -> Any:
-    """Compile the numba kernels in the background, so that the first flow runs do not each compile them."""
-    from tiering.embedded.processes import ServerCommand, inherited_environment, spawn
-
-    if any(Path(__file__).parents[1].glob(LAST_KERNEL)):
-        return None
-    report("kernels", "compiling functions for this CPU, once per installation")
-    return spawn(ServerCommand("kernels", command_of("tiering.kernels"), log, inherited_environment()))
-
-
-@contextmanager
-def _stop_on_failure(directory: Path, report: Report) -> Iterator[None]:
-    """If the body fails or is interrupted, stop the processes that it started."""
-    from deployments.runtime import interrupts
-
-    interrupts.install_handlers()
-    from deployments.runtime import bringup
-
-    try:
-        yield
-    except BaseException as exc:
-        interrupts.ignore_interrupts()
-        is_full = directory.exists() and shutil.disk_usage(directory).free < FULL_BYTES
-        if directory.exists():
-            with suppress(errors.TieringError, OSError, ValueError):  # e.g. no disk space to record the stop
-                bringup.undo_startup(directory, report)
-        interrupts.stop_children()
-        if is_full and isinstance(exc, Exception):  # whichever server failed first could not log the cause
-            hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or use another disk."
-            raise errors.StoreFull("start servers in", str(directory.resolve()), "the disk is full", hint) from exc
-        raise
-
-
-def start_platform(directory: Path, report: Report) -> Any:
-    """Start whatever is not running, with the working directory as the project; return the duration of each phase."""
-    with _stop_on_failure(directory, report):
-        from deployments.runtime import bringup
-        from tiering.embedded import Stack
-        from tiering.embedded.processes import is_running, wait_ready
-
-        log = Stack(directory).directory / "logs" / "kernels.log"
-        compiler = _start_compiling(log, report)
-        timings = bringup.up(directory, Path.cwd(), report)
-        if compiler:
-            wait_ready("kernels", compiler, log, lambda: not is_running(compiler))
-    return timings
-
-
-def _wait_for_services(directory: Path, report: Report) -> dict[str, str]:
-    """Wait for the background services and the workers; return those that do not answer, and why."""
-    with _stop_on_failure(directory, report):
-        from deployments.runtime import readiness
-
-        report("services", "starting")
-        problems = readiness.wait_for_services(directory, Path.cwd())
-    report("services", f"no answer from {', '.join(problems)}" if problems else "all answer")
-    return problems
+    return startup.start_platform(directory, report)
 
 
 def describe_addresses(directory: Path) -> str:
@@ -123,20 +61,21 @@ def up(
         tiering up
         tiering up --foreground
     """
+    from deployments.runtime import startup
+
     if foreground:
         from deployments.runtime import supervisor
 
         supervisor.claim_stack(directory)
     with show_progress() as report:
-        timings = start_platform(directory, report)
-        problems = _wait_for_services(directory, report)
-    from deployments.runtime import bringup
+        timings = startup.start_platform(directory, report)
+        problems = startup.wait_for_services(directory, report)
+    from deployments.runtime import bringup, summary
+    from tiering.backup.location import warn_about_backup_location
 
     stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
-    from deployments.runtime import summary
-
     output.note(summary.next_steps(directory, stop))
-    warn_about_location(Path(".env"), directory)
+    warn_about_backup_location(Path(".env"), directory, output.note)
     for name, problem in problems.items():
         output.note(f"Warning: {name} does not answer: {problem}. See {directory / 'logs' / name}.log.")
     if as_json:
@@ -158,18 +97,9 @@ def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False
     Examples:
         tiering systemd
     """
-    import pwd
-
     from deployments.runtime import systemd
-    from tiering.embedded.processes import inherited_environment
-    from tiering.settings import read_variables
 
-    lines, exported = read_variables()
-    names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
-    names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
-    user = pwd.getpwuid(os.geteuid()).pw_name
-    path = inherited_environment().get("PATH", os.defpath)
-    unit = systemd.write_unit(sys.executable, Path.cwd(), directory.resolve(), user, path, needs_variables=bool(names))
+    unit, names = systemd.write_current_unit(directory)
     output.emit_text({"unit": unit, "variables": names}, as_json, unit.rstrip("\n"))
     if names:
         output.note(
@@ -257,7 +187,7 @@ def deploy(
         tiering deploy --pool tiering
         tiering deploy --reset expire/news-data
     """
-    from tiering.monitor.orchestration import check_setup, check_version, check_workers
+    from tiering.monitor.orchestration import check_deployed_server
     from tiering.settings import require_prefect_server
 
     if pool is not None and (not pool.strip() or re.search(r"[/%&><]|^prefect", pool, re.IGNORECASE)):
@@ -275,10 +205,13 @@ def deploy(
 
                 first_backups.schedule_first_backups(server, result.changes)
         pools = [change.name for change in result.changes if change.kind == "work pool"]
-        remarks = [*check_version(version), *check_setup(server), *check_workers(server, pools)]
+        remarks = check_deployed_server(server, version, pools)
     notes = [*result.notes, *(f"Note: {remark.text}. {remark.remedy}" for remark in remarks if remark.remedy)]
     headers = ["kind", "name", "action", "detail"]
-    changes = [{key: getattr(change, key) for key in headers} for change in result.changes]
+    changes = [
+        {"kind": change.kind, "name": change.name, "action": change.action, "detail": change.detail}
+        for change in result.changes
+    ]
     rows = [list(change.values()) for change in changes if change["action"] != "unchanged"]
     document = {"server": server.address, "pool": result.pool, "dry_run": dry_run, "changes": changes, "notes": notes}
     output.emit(document, as_json, *([output.Table("", headers, rows)] if rows else []))
@@ -298,16 +231,10 @@ def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTOR
         tiering secrets
     """
     if context.invoked_subcommand is None:
-        from deployments.runtime import bringup
+        from deployments.runtime import stack_secrets
 
-        state = _running_state(directory)
-        rows: list[dict[str, Any]] = [
-            {"name": name, "variables": variables, "owner": "you" if _is_external(name, directory) else "the stack"}
-            | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
-            for name, variables in bringup.SECRETS.items()
-            if name not in state.unused_services()
-        ]
-        cells = [(row["name"], ", ".join(row["variables"]), row["owner"], row["changed_at"] or "never") for row in rows]
+        rows = stack_secrets.list_secrets(directory)
+        cells = [(row.name, ", ".join(row.variables), row.owner, row.changed_at or "never") for row in rows]
         output.emit(
             {"secrets": rows}, as_json, output.Table("", ["secret", "variables in .env", "set by", "changed"], cells)
         )
@@ -328,61 +255,16 @@ def change_secrets(
         tiering secrets change --all
         tiering secrets change postgres redis
     """
-    from deployments.runtime import bringup
+    from deployments.runtime import rotation, stack_secrets
 
     if bool(names) == every:
         raise errors.BadArgument("change", "secrets", "give either names or --all", "`tiering secrets` lists them.")
-    to_rotate = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]
-    for name in to_rotate:
-        if name not in bringup.SECRETS:
-            raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
-        if _is_external(name, directory):
-            hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
-            raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
-    unused = _running_state(directory).unused_services()
-    if unused_names := sorted(unused & set(names or ())):
-        raise errors.BadArgument(
-            "change", unused_names[0], "the stack has no such server", "`tiering secrets` lists them."
-        )
-    to_rotate = [name for name in to_rotate if name not in unused]
+    to_rotate = stack_secrets.choose_secrets(names or [], directory)
     with show_progress() as report:
-        from deployments.runtime import rotation
-
         rotation.change_secrets(list(dict.fromkeys(to_rotate)), directory, Path.cwd(), report)
     if "backup" in to_rotate:
         output.note("TIERING_BACKUP_KEY in .env now starts with a new key. Update your off-site copy of that line.")
     output.emit({"changed": to_rotate}, as_json)
-
-
-def _is_external(name: str, directory: Path) -> bool:
-    """Return whether a secret is the user's, in the environment or a Secret block, rather than the stack's."""
-    from tiering.config.prefect_api import is_reference
-    from tiering.embedded import find_given_services
-    from tiering.settings import ENV_FILE, read_variables
-
-    if name == "prefect":
-        from deployments import external
-
-        return external.find_external(directory, ENV_FILE) is not None
-    if name == "backup":
-        lines, exported = read_variables()
-        return "TIERING_BACKUP_KEY" in exported or is_reference(lines.get("TIERING_BACKUP_KEY", ""))
-    return name in find_given_services(env_file=ENV_FILE)
-
-
-def _running_state(directory: Path) -> StackState:
-    """Open the state of a running stack.
-
-    Raises:
-        NotFound: no stack is running in the directory.
-    """
-    from tiering.embedded.processes import is_running
-    from tiering.embedded.state import StackState
-
-    state = StackState(directory.resolve())
-    if not any(is_running(process) for process in state.processes().values()):
-        raise errors.NotFound("find secrets in", str(directory.resolve()), "no stack is running", "Run `tiering up`.")
-    return state
 
 
 def demo(

@@ -1,12 +1,16 @@
-"""Compare a stack with what the last `tiering up` ran in it."""
+"""Open an existing stack, and compare it with what the last `tiering up` ran in it."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from tiering import errors
 from tiering.embedded.processes import ProcessIdentity
-from tiering.embedded.stack import SERVICES, Stack
+from tiering.embedded.stack import SERVICES, Report, Stack
 from tiering.embedded.state import StackState
+
+STORE_SERVERS = {"postgresql": "postgres", "mongodb": "mongo"}
+"""The backup commands' names for two of the servers, which `stop` and `start` accept too."""
 
 
 def open_expected_stack(directory: Path) -> Stack:
@@ -20,3 +24,21 @@ def read_status(stack: Stack) -> dict[str, ProcessIdentity | None]:
     """Like `Stack.status`, but list Prefect's processes even if they were stopped, and so are no longer recorded."""
     status = stack.status()
     return status | dict.fromkeys(sorted(stack.state.expected_processes() - {*SERVICES, *status}))
+
+
+def find_stack_servers(operation: str, name: str, directory: Path, report: Report) -> tuple[Stack, list[str]]:
+    """Open an existing stack, and return the servers that a name stands for.
+
+    Raises:
+        BadArgument: there is no stack in the directory, or it has no such server.
+    """
+    state = StackState(directory.resolve())
+    if not (services := [service for service in SERVICES if state.program(service)]):
+        hint = "Run `tiering up`, or name the stack's directory with --dir."
+        raise errors.BadArgument(operation, name, f"there is no embedded stack in {state.directory}", hint)
+    stack = Stack(directory, services, report)
+    server = STORE_SERVERS.get(name, name)
+    if not (servers := [node for node in stack.servers() if server in (node, node.split("-")[0])]):
+        hint = f"Its servers are {', '.join(stack.servers())}."
+        raise errors.BadArgument(operation, name, "the embedded stack has no such server", hint)
+    return stack, servers

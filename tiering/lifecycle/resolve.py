@@ -6,10 +6,12 @@ then puts in the trash, as after any correction.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from itertools import islice
 
 from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
@@ -20,8 +22,9 @@ from tiering.model import Dataset, State
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.policy.spans import add_span
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.bson.text import format_id, parse_key
-from tiering.stores.bson.versions import combine_versions, has_path
+from tiering.stores.bson.edit import DOCUMENT
+from tiering.stores.bson.text import format_id, parse_key, relaxed_text
+from tiering.stores.bson.versions import combine_versions, has_path, missing_paths
 from tiering.stores.ledger import conflicts as ledger
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.mongo.versions import replace_unchanged
@@ -49,6 +52,17 @@ class Combination:
             raise errors.BadArgument("combine", f"the document {format_id(pair.key)}", str(exc), hint) from None
 
 
+@dataclass(frozen=True, slots=True)
+class ConflictDescription:
+    """Both versions of a document in Extended JSON, and the paths that the hot one is `missing`."""
+
+    id: str
+    unit: str | None
+    missing: list[str]
+    hot: object
+    moved: object
+
+
 def list_conflicts(stores: Stores, dataset: Dataset, id_texts: Collection[str] = ()) -> Iterator[VersionPair]:
     """Yield the open conflicts: all, or those of some `_id`s, written as a query shows them. Read-only."""
     if dataset.hot != "mongodb" or not dataset.is_tiered:
@@ -58,6 +72,21 @@ def list_conflicts(stores: Stores, dataset: Dataset, id_texts: Collection[str] =
     finder = ConflictFinder(stores, dataset)
     pairs = finder.find_pairs(set(map(_parse_key, id_texts))) if id_texts else finder.find_all_pairs()
     return filter(finder.is_open, pairs)
+
+
+def describe_conflicts(
+    stores: Stores, dataset: Dataset, id_texts: Collection[str], limit: int
+) -> tuple[list[ConflictDescription], int]:
+    """Describe the first of `list_conflicts`, and count all of them."""
+    pairs = list_conflicts(stores, dataset, id_texts)
+    descriptions = []
+    for pair in islice(pairs, limit):
+        unit = pair.unit.name if pair.unit else None
+        missing = list(missing_paths(pair.hot, pair.moved))
+        hot = json.loads(relaxed_text(bytes([DOCUMENT]) + pair.hot))
+        moved = json.loads(relaxed_text(bytes([DOCUMENT]) + pair.moved))
+        descriptions.append(ConflictDescription(format_id(pair.key), unit, missing, hot, moved))
+    return descriptions, len(descriptions) + sum(1 for _ in pairs)
 
 
 def resolve_conflicts(

@@ -474,6 +474,11 @@ class Stay:
     tier: Tier
     reasons: tuple[Reason, ...]
 
+    @property
+    def next_date(self) -> datetime | None:
+        """The earliest time at which one of the reasons ends."""
+        return min((reason.until for reason in self.reasons if reason.until), default=None)
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:

@@ -23,7 +23,7 @@ from tiering.access.stores.cache.diagnosis import find_bypass_cause
 from tiering.backup.api import backed_up_stores
 from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
 from tiering.backup.sources import sources_to_back_up
-from tiering.context import lint_policies, suite_files
+from tiering.context import lint_policies, load_policies, suite_files
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.lifecycle.checkpoints import trial
@@ -42,6 +42,7 @@ from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
 from tiering.monitor.buckets import check_capabilities
+from tiering.monitor.orchestration import SECRETS, examine_prefect
 from tiering.monitor.ownership import check_only_copy, check_owner
 from tiering.monitor.plan.doctor import (
     DoctorRemark,
@@ -60,7 +61,7 @@ from tiering.monitor.schedules import check_schedules
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_by_store
-from tiering.settings import Settings, read_policies
+from tiering.settings import Settings, load_settings, read_policies
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
@@ -71,6 +72,18 @@ from tiering.stores.ports import Bucket
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.rows.children import hot_columns
+
+
+def examine_installation(stack_dir: Path, progress: Callable[[str], None]) -> list[DoctorRemark]:
+    """Check Prefect, and then everything that the settings name."""
+    remarks = list(examine_prefect(stack_dir))
+    if any(remark.topic == SECRETS and remark.verdict is DoctorVerdict.PROBLEM for remark in remarks):
+        return remarks  # the settings refer to those secrets, so they cannot be loaded
+    settings = load_settings()
+    for remark in run_checks(settings, load_policies(settings.policies), stack_dir):
+        remarks.append(remark)
+        progress(remark.server)
+    return remarks
 
 
 def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:

@@ -53,6 +53,11 @@ def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
         )
 
 
+def check_deployed_server(server: PrefectServer, version: str, pools: Collection[str]) -> list[DoctorRemark]:
+    """Check what `tiering deploy` cannot arrange: the server's version and setup, and the workers of its pools."""
+    return [*check_version(version), *check_setup(server), *check_workers(server, pools)]
+
+
 def check_version(version: str) -> Iterator[DoctorRemark]:
     """Report a supported server that is older than the client, which Prefect advises against."""
     our_version = client_version()

@@ -1,5 +1,5 @@
 """Start and stop tiering a database that already exists.
 
-init.py inspects it and drafts a policy. uninstall.py removes what was installed, once lifecycle/untier/ has brought
-the units back.
+init.py inspects it and drafts a policy, install.py prepares the stores, and uninstall.py removes what was installed,
+once lifecycle/untier/ has brought the units back.
 """

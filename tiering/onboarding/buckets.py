@@ -9,10 +9,11 @@ from itertools import combinations
 
 from tiering import errors
 from tiering.backup.api import backed_up_stores
+from tiering.backup.location import initialize_location
 from tiering.lifecycle.schema.creation import has_file_datasets
 from tiering.model.buckets import is_nested
 from tiering.query.stores.duck import hash_object
-from tiering.settings import Settings
+from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object
 from tiering.stores.opening import Stores
@@ -74,6 +75,16 @@ def require_capable_buckets(buckets: Mapping[str, Bucket], installation_id: str)
             if isinstance(exc, errors.TransientError):
                 break
     return postponed
+
+
+def prepare_backup_location() -> str:
+    """Create or mark the backup location, probe it if it is a bucket, and return its address."""
+    objects = open_backup_location(load_recovery_settings())
+    initialize_location(objects)
+    if isinstance(objects, Bucket):
+        with suppress(errors.AccessDenied):  # the credentials may be unable to delete
+            probe_store(VAULT, objects)
+    return objects.location("")
 
 
 def probe_store(name: str, bucket: Bucket) -> bool:

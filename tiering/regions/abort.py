@@ -10,20 +10,23 @@ Each step is idempotent and allows writes only after the earlier ones, so a kill
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 from tiering import errors
 from tiering.model.regions import AbortPlan
 from tiering.regions.candidate import RETRY_SECONDS, retry_on_conflict
-from tiering.regions.failover import Failover
+from tiering.regions.config import load_all_region_settings, read_region_policy
+from tiering.regions.failover import Failover, open_failover
 from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import Tenure
 from tiering.regions.plan.abort import JournalEntry, PromotionEvent, is_aborted, plan_abort
 from tiering.regions.plan.status import DATABASES
+from tiering.regions.servers import open_fences
 from tiering.regions.stores.fence import WriteFence
+from tiering.settings import Settings
 
 _OPERATION = "abort the failover to"
 
@@ -112,6 +115,19 @@ class FailoverAbort:
         else:
             with suppress(errors.TieringError):  # the cache's pause expires by itself
                 fence.allow_writes(confirm)
+
+
+def abort_failover(
+    settings: Settings, to: str, approved_by: str, confirm: str, report: Callable[[str], None], *, dry_run: bool
+) -> AbortPlan:
+    """Plan and run the abort of the failover to a region, or without `to` of the failback."""
+    policy = read_region_policy(settings.policies)
+    abort = FailoverAbort(open_failover(settings, policy, to or policy.primary, report))
+    plan = abort.plan()
+    if not dry_run:
+        fences = open_fences(load_all_region_settings(settings, policy), plan.old)
+        abort.run(plan, fences, approved_by, confirm, datetime.now(UTC))
+    return plan
 
 
 def _require_approved(plan: AbortPlan, approved_by: str, confirm: str) -> None:

@@ -1,19 +1,23 @@
-"""Start the embedded stack in several regions, with the roles that the witness has recorded."""
+"""Start the embedded stack in one region or several, with the roles that the witness has recorded."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.embedded import Stack
+from tiering.backup.migration import back_up_migrated
+from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
 from tiering.embedded.regions import RegionStack, WitnessStack
 from tiering.embedded.regions.stack import REPLICA_ONLY, WITNESS_BUCKET
+from tiering.embedded.restored import require_restored
 from tiering.embedded.s3 import REGION
 from tiering.embedded.stack import REGIONS, Report
 from tiering.model.regions import RegionPolicy
 from tiering.policy.regions import parse_regions
+from tiering.regions.config import read_region_policy
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import load_settings, read_policies
@@ -22,6 +26,41 @@ from tiering.stores.objects.s3 import S3Objects
 
 def _ignore_report(service: str, message: str) -> None:
     """Discard a progress message."""
+
+
+def start_stack(directory: Path, env: Path, region_count: int, report: Report) -> Stack:
+    """Start the servers that the policy uses and that are not external, and write their URLs to `env`."""
+    require_restored(directory)
+    unused = find_unused_services(directory, env=env)
+    external = find_given_services(directory, env) - unused
+    stack = Stack(directory, [name for name in SERVICES if name not in external], report, unused=unused)
+    if region_count > 1:
+        _start_regions(stack, env, external, report)
+    else:
+        require_primary(stack, env, report)
+        stack.up()
+        stack.write_env(env)
+    back_up_migrated(stack, env, report)
+    return stack
+
+
+def resume_servers(stack: Stack, servers: list[str], env: Path, report: Report) -> bool:
+    """Start servers that are down. Return whether one has a new port, which is then written to `env`."""
+    require_primary(stack, env, report)
+    old_ports = [stack.port(name) for name in servers]
+    stack.resume(servers)
+    if old_ports == [stack.port(name) for name in servers]:
+        return False
+    stack.write_env(env, given=find_given_services(stack.directory, env))
+    return True
+
+
+def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Report) -> None:
+    if external:
+        cause = f"{', '.join(sorted(external))}: you run this server, so you must also run its replicas"
+        raise errors.SettingsError("start", "a second region", cause, "See docs/guides/regions.md.")
+    stack.write_env(env)  # the settings are needed to find the policy file
+    start_embedded_regions(stack, read_region_policy(load_settings(env).policies), env, report)
 
 
 def start_embedded_regions(stack: Stack, policy: RegionPolicy, env: Path, report: Report = _ignore_report) -> None:

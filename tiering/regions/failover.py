@@ -28,11 +28,11 @@ from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan
 from tiering.recovery.notify import Notice, send_notification
 from tiering.regions.candidate import RETRY_SECONDS, Candidate, open_candidate, verify_writable
-from tiering.regions.config import load_all_region_settings, open_lease
+from tiering.regions.config import load_all_region_settings, open_lease, read_region_policy
 from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import TTL, RegionLease, Tenure
 from tiering.regions.plan.abort import JournalEntry, PromotionEvent
-from tiering.regions.plan.failover import plan_failover, split_brain_refusals
+from tiering.regions.plan.failover import plan_failover, refuse_if_lossy, split_brain_refusals
 from tiering.regions.preflight import complete_plan
 from tiering.regions.reconcile import reconcile_region
 from tiering.regions.status import collect_status
@@ -406,6 +406,15 @@ def open_failover(
     return Failover(policy, to, status, lease, report, announce, preflight)
 
 
+def plan_switch(
+    settings: Settings, policy: RegionPolicy, to: str | None, report: Callable[[str], None]
+) -> tuple[Failover, SwitchPlan]:
+    """Plan a failover to a region. Without `to`, plan the failback, which is refused if it would lose data."""
+    failover = open_failover(settings, policy, to or policy.primary, report)
+    plan = failover.plan()
+    return failover, plan if to else refuse_if_lossy(plan)
+
+
 def run_switch(settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str) -> Switch:
     """Run a plan that was approved with its confirmation phrase. If the old primary is up, this is a switchover.
 
@@ -437,6 +446,20 @@ def open_switch(
         is_up = plan.is_planned and not plan.refusals
         incumbent = exit_stack.enter_context(open_incumbent(settings, policy, plan.old, to)) if is_up else None
         yield FailoverRun(failover, plan, candidate, approved_by, datetime.now(UTC), incumbent)
+
+
+@contextmanager
+def open_approved_switch(
+    settings: Settings, plan: SwitchPlan, approved_by: str, owner: str, report: Callable[[str], None]
+) -> Iterator[FailoverRun]:
+    """Like `open_switch`, for a flow run whose plan has waited for its approval. Other runs are excluded."""
+    failover = open_failover(settings, read_region_policy(settings.policies), plan.to, report)
+    with exclude_other_runs(failover, owner):
+        fresh_plan = failover.plan()
+        if plan.is_planned:  # it was approved as a switchover, which loses nothing
+            fresh_plan = refuse_if_lossy(fresh_plan)
+        with open_switch(settings, failover, fresh_plan, approved_by, plan.phrase) as run:
+            yield run
 
 
 def exclude_other_runs(failover: Failover, owner: str) -> AbstractContextManager[BackupLease]:

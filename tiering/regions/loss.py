@@ -20,6 +20,7 @@ from tiering import errors
 from tiering.backup.plan.wal import LSN_MAX, parse_history
 from tiering.backup.stores.postgres.programs import PgTools, WalRecord
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream, parse_segment_name
+from tiering.embedded.binaries import find_postgres_bin
 from tiering.model.regions import Lost
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, fetch
@@ -41,11 +42,10 @@ Changes = Counter[tuple[int, int, str]]
 """Row counts by database OID, file node and kind of change."""
 
 
-def count_lost_rows(tools: PgTools, old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
+def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
     """Count the changes in an old primary's data directory that its successor does not have.
 
     Args:
-        tools: PostgreSQL's programs.
         old_dir: the data directory; no server may be running on it.
         servers: one of them must be its promoted standby, or a standby of that.
 
@@ -53,6 +53,7 @@ def count_lost_rows(tools: PgTools, old_dir: Path, servers: Iterable[SecretStr])
         NotFound: none of the servers is, or the old WAL does not reach back to the fork.
         PermanentError: `old_dir` is not a data directory.
     """
+    tools = PgTools(find_postgres_bin())
     system_id = _IDENTIFIER.search(tools.run("pg_controldata", "-D", old_dir, subject=str(old_dir)))
     new_url = next((url for url in servers if system_id and _identify_server(url).system_id == system_id[1]), None)
     if new_url is None:

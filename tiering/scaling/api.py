@@ -17,6 +17,17 @@ Report = Callable[[str], None]
 NOT_SCALABLE = (errors.SettingsError, errors.Unsupported)
 
 
+def open_scaled_store(settings: Settings, scaled: Scaled) -> ScaledStore:
+    """Open Redis Cluster or PostgreSQL for scaling."""
+    return RedisStore(settings) if scaled is Scaled.REDIS else PostgresStore(settings)
+
+
+def autoscale_if_enabled(settings: Settings, scaled: Scaled, now: datetime) -> ScalingStatus | None:
+    """Take one autoscaling step; return None if the policy file does not scale this store."""
+    _, is_enabled = read_policy(settings, scaled)
+    return autoscale_once(open_scaled_store(settings, scaled), now) if is_enabled else None
+
+
 def inspect_store(store: ScaledStore, now: datetime) -> ScalingStatus:
     """Measure and decide without changing anything."""
     return store.evaluate(now)[0]

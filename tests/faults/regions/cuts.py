@@ -37,9 +37,7 @@ from tests.support.interrupts import run_interruptible
 from tests.support.setups.two_regions import EAST, POLICY
 from tests.support.wait import wait_until
 from tiering import errors
-from tiering.backup.stores.postgres.programs import PgTools
 from tiering.embedded import Stack
-from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.processes import find_descendants, spawn
 from tiering.embedded.regions.link import RegionLink
 from tiering.regions.config import read_regions
@@ -200,9 +198,7 @@ class Campaign:
         missed = len(here.lost_in(new))
         opened_at = min(there.journal.values())
         kept = old.directory / f"postgres.before-epoch-{epoch}"
-        reported = sum(
-            one.inserted for one in count_lost_rows(PgTools(find_postgres_bin()), kept, [new.settings().hot_pg_url])
-        )
+        reported = sum(one.inserted for one in count_lost_rows(kept, [new.settings().hot_pg_url]))
         self.pair.forget_the_replaced()
         self.counts.update(
             failovers=1,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -14,7 +12,7 @@ from tiering.context import open_current_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.documents.conflicts import VersionPair
+    from tiering.lifecycle.resolve import ConflictDescription
 
 
 def conflicts(
@@ -60,29 +58,15 @@ def conflicts(
             output.emit_text({"resolved": resolved, "conflicts": count}, as_json, text)
             is_open = resolved < len(set(ids)) if ids else count > 0
         else:
-            pairs = resolve.list_conflicts(stores, target, ids or ())
-            listed_pairs = list(islice(pairs, limit))
-            count = len(listed_pairs) + sum(1 for _ in pairs)
-            _emit_conflicts(listed_pairs, count, as_json)
+            entries, count = resolve.describe_conflicts(stores, target, ids or (), limit)
+            _emit_conflicts(entries, count, as_json)
             is_open = count > 0
     if is_open:
         raise typer.Exit(output.DIFFERENCES)
 
 
-def _emit_conflicts(pairs: list[VersionPair], count: int, as_json: bool) -> None:
-    from tiering.stores.bson.edit import DOCUMENT
-    from tiering.stores.bson.text import format_id, relaxed_text
-    from tiering.stores.bson.versions import missing_paths
-
-    entries = []
-    rows = []
-    for pair in pairs:
-        id_text = format_id(pair.key)
-        unit = pair.unit.name if pair.unit else None
-        missing = list(missing_paths(pair.hot, pair.moved))
-        hot, moved = (json.loads(relaxed_text(bytes([DOCUMENT]) + version)) for version in (pair.hot, pair.moved))
-        entries.append({"id": id_text, "unit": unit, "missing": missing, "hot": hot, "moved": moved})
-        rows.append([id_text, unit, ", ".join(missing)])
+def _emit_conflicts(entries: list[ConflictDescription], count: int, as_json: bool) -> None:
+    rows = [[entry.id, entry.unit, ", ".join(entry.missing)] for entry in entries]
     title = f"conflicts: {len(rows):,} of {count:,}" if count else "conflicts"
     table = output.Table(title, ["_id", "moved version in", "the hot version lacks"], rows)
     output.emit({"conflicts": count, "documents": entries}, as_json, table)

@@ -52,8 +52,6 @@ def convert(
     """
     from tiering.lifecycle.maintenance import convert
     from tiering.lifecycle.planning.survey import require_dataset
-    from tiering.lifecycle.schema.columns import read_layout
-    from tiering.lifecycle.schema.value_changes import describe_changes, read_state
 
     if keep_rows and discard_rows:
         raise typer.BadParameter("it cannot be combined with --keep-rows", param_hint="--discard-rows")
@@ -68,14 +66,13 @@ def convert(
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress(f"convert {dataset}") as advance:
         target = require_dataset(stores, dataset)
-        problems = []
+        problem = ""
         if dry_run:
             units, values = convert.preview_conversion(stores, target, request, now)
         else:
             units = convert.convert(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
             values = []
-            if changes := read_state(stores, target).changes:
-                problems.append(". ".join(describe_changes(target, read_layout(stores, target), changes)))
+            problem = convert.describe_open_changes(stores, target)
     headers = ["unit", "tier", "rows"]
     rows = [(record.unit.name, record.tier, record.row_count) for record in units]
     document = {
@@ -90,4 +87,4 @@ def convert(
             output.Table("values in the newest unit", ["key", "column", "old", "new"], values, keep_empty=True)
         )
     output.emit(document, as_json, *tables)
-    output.exit_on_problems(problems)
+    output.exit_on_problems([problem] if problem else [])

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, DataClassOption, Json, Yes, actor, confirm_future, parse_time_option
-from tiering.context import lint_policies, load_policies, open_current_stores, select_datasets
+from tiering.context import lint_policies, load_policies, open_current_stores
 from tiering.model import Form, TimeFormat
 from tiering.model.text import format_bytes, plural
 
@@ -46,49 +45,23 @@ def install(
         tiering install
         tiering install --class market_data
     """
-    from tiering.backup import location
-    from tiering.backup.api import backed_up_stores
-    from tiering.lifecycle import install
-    from tiering.lifecycle.compliance import erased, holds
-    from tiering.lifecycle.retention import unusual_expiry
-    from tiering.lifecycle.schema import creation, live_policies
-    from tiering.lifecycle.schema.table_layout import require_movable
-    from tiering.onboarding.buckets import require_capable_buckets, used_buckets
+    from tiering.onboarding.install import install_policy
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
     with open_current_stores() as stores:
-        moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
-        datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
-        creation.require_sources(stores, datasets)
-        settings = load_settings()
-        buckets = used_buckets(settings, stores)
-        if not stores.ownership.survey(buckets).refusal:  # only the owner may probe, and it does so before it claims
-            buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
-        creation.require_own_stores(stores)
-        install.install_tables(stores, allowed_publications or ())
-        creation.create_buckets(stores, enables_lock=enables_lock)
-        if backed_up_stores(settings):
-            location.create_bucket(settings)
-        buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
-        creation.require_own_stores(stores)  # claims the new buckets
-        require_capable_buckets(buckets, stores.ownership.installation_id())  # those that are probed by their claim
-        holds.reapply_holds(stores, actor())
-        erased.synchronize_records(stores)
-        live_policies.require_applicable_policies(stores, datasets)
-        rows = []
-        for dataset in datasets:
-            columns = install.install_dataset(stores, dataset)
-            install.evolve_lake_table(stores, dataset)
-            unusual_expiry.record_retention(stores, dataset)
-            adopted = install.prepare_units(stores, dataset, now)
-            rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
-            try:
-                require_movable(stores, dataset)
-            except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
-                output.note(f"The moves of {dataset.name} are paused: {exc.cause}. {exc.hint}")
-    table = output.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
-    output.emit({"installed": rows}, as_json, table)
+        installed = install_policy(
+            load_settings(),
+            stores,
+            now,
+            actor(),
+            output.note,
+            data_class=data_class,
+            enables_lock=enables_lock,
+            allowed_publications=allowed_publications or (),
+        )
+    table = output.Table("installed", ["dataset", "columns", "units adopted"], map(astuple, installed))
+    output.emit({"installed": installed}, as_json, table)
 
 
 def fsck(

@@ -19,7 +19,7 @@ from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.plan.run_report import RunReport
+    from tiering.lifecycle.runs.due_moves import DueMovesResult
     from tiering.model import Dataset
     from tiering.model.space import SpaceUsage
     from tiering.stores.opening import Stores
@@ -52,9 +52,7 @@ def run(
         tiering run hot-to-warm
         tiering run warm-to-cold --dataset market_bars
     """
-    from tiering.lifecycle.runs.in_place import InPlaceSteps
-    from tiering.lifecycle.runs.run import MoveRun
-    from tiering.lifecycle.space.reclaim import read_usage
+    from tiering.lifecycle.runs.due_moves import run_due_moves
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
@@ -65,56 +63,33 @@ def run(
         targets = select_families(stores.policies, [target.name for target in chosen])
         if transition is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
-        steps = InPlaceSteps(
-            stores,
-            now,
-            actor(),
-            fan_out=settings.fan_out,
-            checks_conflicts=transition is Transition.MERGE,
-            forces_search=transition is Transition.MERGE,
-            progress_bar=output.progress,
-        )
-        report = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes).run(targets, [transition])
-        moved_names = {receipt.unit.dataset for receipt in report.receipts}
-        usages = {target.name: read_usage(stores, target) for target in targets if target.name in moved_names}
-    output.notes([*steps.conflict_warnings, *report.leased.values()])
-    _show_run(transition, now, report, steps.expiry_warnings, usages, as_json)
+        result = run_due_moves(stores, targets, transition, now, actor(), settings.fan_out, output.progress)
+    _show_run(transition, now, result, as_json)
 
 
-def _show_run(
-    transition: Transition,
-    now: datetime,
-    report: RunReport,
-    warnings: Sequence[str],
-    usages: Mapping[str, SpaceUsage | None],
-    as_json: bool,
-) -> None:
-    """Print a run's report, and exit with its code. A move that failed or was leased has a message, not a receipt."""
-    from tiering.lifecycle.plan.run_report import is_finished
-
-    stopped_units = report.problems.keys() | report.leased.keys()
-    receipts = [
-        receipt for receipt in report.receipts if is_finished(receipt) or str(receipt.unit) not in stopped_units
-    ]
-    problems = list(report.problems.values())
-    problems += [str(errors.StoreFull("move", wait.dataset, wait.text)) for wait in report.waits if wait.is_stalled]
+def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_json: bool) -> None:
+    """Print a run's report, and exit with its code."""
+    report = result.report
+    receipts = result.receipts
+    output.notes([*result.conflict_warnings, *report.leased.values()])
     headers = ["unit", "state", "rows", "size", "new size", "seconds"]
+    last_receipts = {receipt.unit: receipt for receipt in receipts}
     rows = [
         (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds)
-        for r in {receipt.unit: receipt for receipt in receipts}.values()  # a unit's last move
+        for r in last_receipts.values()
     ]
     document = {
         "now": now,
         "receipts": receipts,
-        "failed": problems,
-        "warnings": warnings,
+        "failed": result.problems,
+        "warnings": result.expiry_warnings,
         "waiting": report.waits,
-        "space": usages,
+        "space": result.usages,
     }
-    title = f"{transition} moves at {now:%Y-%m-%d %H:%M}Z"
-    output.emit(document, as_json, output.Table(title, headers, rows, ["seconds", "size"]), *_space_tables(usages))
+    table = output.Table(f"{transition} moves at {now:%Y-%m-%d %H:%M}Z", headers, rows, ["seconds", "size"])
+    output.emit(document, as_json, table, *_space_tables(result.usages))
     output.notes(f"{text}." for text in report.describe_waits())
-    for warning in warnings:
+    for warning in result.expiry_warnings:
         output.note(f"WARNING: {warning}")
     for receipt in receipts:
         if CONFLICTS_COMMAND in receipt.problem or f"`tiering release {receipt.unit.name}`" in receipt.problem:
@@ -122,7 +97,7 @@ def _show_run(
         elif receipt.problem:
             hint = f"HINT: `tiering release {receipt.unit.name}`."
             output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
-    output.exit_on_problems(dict.fromkeys(problems))  # a missing server is the same error for each dataset
+    output.exit_on_problems(dict.fromkeys(result.problems))  # a missing server is the same error for each dataset
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(output.DIFFERENCES)
 
@@ -135,19 +110,10 @@ def _space_tables(usages: Mapping[str, SpaceUsage | None]) -> list[output.Table]
 
 
 def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
-    """List the units that would expire. A dataset that cannot be planned now is listed too, as it may be later."""
-    from tiering.lifecycle.plan.moves import LateRows
-    from tiering.lifecycle.planning.survey import plan_dataset
+    from tiering.lifecycle.runs.due_moves import list_expiring_units
 
-    rows: list[tuple[object, ...]] = []
-    for dataset in datasets:
-        try:
-            plan = plan_dataset(stores, dataset, now, [Transition.EXPIRE], LateRows.ASSUME_MERGED)
-            rows += [(move.unit.name, move.row_count, format_bytes(move.size_bytes)) for move in plan.moves]
-            # The run itself may remove this obstacle, by moving the child's waiting rows.
-            rows += [(stay.unit.name, None, None) for stay in plan.stays if stay.reasons[0].code == "family"]
-        except errors.TieringError as exc:
-            rows.append((f"{dataset.name}: {exc.cause}", None, None))
+    units = list_expiring_units(stores, datasets, now)
+    rows = [(name, count, None if size is None else format_bytes(size)) for name, count, size in units]
     return output.Table("would expire", ["unit", "rows", "size"], rows)
 
 

@@ -24,14 +24,15 @@ from tiering.cli.common import (
 )
 from tiering.cli.table import format_value
 from tiering.context import choose_datasets, open_current_stores, select_datasets
-from tiering.model import Reason, State
+from tiering.model import State
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
+    from tiering.lifecycle.explain import DatasetExplanation, UnitExplanation
     from tiering.lifecycle.plan.estimates import PlanTotals
     from tiering.lifecycle.plan.placement import PlacementDecision
-    from tiering.lifecycle.saved_plans import EstimatedPlans, SurveyedDataset
-    from tiering.model import Dataset, Move, Pin, Residence, Stay
+    from tiering.lifecycle.saved_plans import EstimatedPlans
+    from tiering.model import Dataset, Pin
     from tiering.model.space import SpaceCost
 
 UNITS_MAX = 60
@@ -65,7 +66,7 @@ def plan(
         tiering plan --apply plan.json
     """
     from tiering.lifecycle import saved_plans
-    from tiering.lifecycle.retention.past_retention import past_retention_of
+    from tiering.lifecycle.explain import explain_plans
 
     now = parse_time_option(at)
     if apply_file:
@@ -75,33 +76,31 @@ def plan(
         return
     with open_current_stores() as stores:
         datasets = select_datasets(stores.policies, dataset, data_class)
-        plans = saved_plans.make_plans(stores, datasets, now, is_routine=not out_file)  # a saved plan must be exact
+        explained = explain_plans(stores, datasets, now, is_routine=not out_file)  # a saved plan must be exact
         version = stores.policies.version
-        notes = {
-            survey.dataset.name: reasons
-            for survey in plans.surveyed
-            if (reasons := saved_plans.find_unmovable_reasons(stores, survey.dataset))
-        }
-        counts = (past_retention_of(stores, s.dataset, s.residences, s.newest, now) for s in plans.surveyed)
-        past_retention = [overdue for overdue in counts if overdue]
+    plans = explained.plans
     if out_file:
         saved_plans.write_plan(saved_plans.to_document(plans, version), out_file)
-    document: dict[str, Any] = {"now": now, "policy_version": version, "plans": plans.plans}
-    document |= {
+    document = {
+        "now": now,
+        "policy_version": version,
+        "plans": plans.plans,
         "estimates": plans.estimates,
         "totals": plans.totals,
         "ledger_position": plans.position,
-        "notes": notes,
+        "notes": explained.notes,
         "children": plans.children,
+        "past_retention": explained.past_retention,
+        "space": plans.space,
+        "waiting": plans.waits,
     }
-    document |= {"past_retention": past_retention, "space": plans.space, "waiting": plans.waits}
     tables = () if as_json else _plan_tables(plans)
     output.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
-    for name, note in ((name, note) for name, reasons in notes.items() for note in reasons):
-        output.note(f"{name}: {note.code}: {note.text}")
+    for name, reasons in explained.notes.items():
+        output.notes(f"{name}: {reason.code}: {reason.text}" for reason in reasons)
     for child in plans.children:
         output.note(f"{child.dataset}: the total includes about {plural(child.row_count, 'row')} of this child table.")
-    output.notes(past_retention)
+    output.notes(explained.past_retention)
     output.notes([f"{wait.dataset}: {wait.text}." for wait in plans.waits])
     if out_file:
         output.note(f"Saved {plural(len(plans.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
@@ -139,7 +138,7 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
         for stay in plan.stays:
             row = counts.setdefault((plan.dataset, str(stay.tier), stay.reasons[0].code), [0, None])
             row[0] += 1
-            dates = [date for date in (row[1], _next_date(stay.reasons)) if date]
+            dates = [date for date in (row[1], stay.next_date) if date]
             row[1] = min(dates, default=None)
     stay_rows = [(*key, *row) for key, row in sorted(counts.items())]
     return [
@@ -151,10 +150,6 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
 
 def _format_cost_change(amount: float) -> str:
     return f"{amount:+.4f}" if round(amount, 4) else "0.0000"
-
-
-def _next_date(reasons: Sequence[Reason]) -> datetime | None:
-    return min((reason.until for reason in reasons if reason.until), default=None)
 
 
 def _total_tables(totals: PlanTotals, space: SpaceCost, bases: Sequence[str]) -> list[output.Table]:
@@ -226,9 +221,7 @@ def explain(
         tiering explain market_bars
         tiering explain market_bars market_bars/2024-01-05 --json
     """
-    from tiering.lifecycle import saved_plans
-    from tiering.lifecycle.integrity import validation_results
-    from tiering.lifecycle.planning import placement
+    from tiering.lifecycle.explain import explain_dataset
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
@@ -241,42 +234,15 @@ def explain(
             return
         target = select_datasets(stores.policies, dataset)[0]
         only_unit = parse_unit(stores, name) if name else None
-        plans = saved_plans.make_plans(stores, [target], now)
-        (survey,) = plans.surveyed
-        notes = saved_plans.find_dataset_notes(stores, target)
-        notes += tuple(Reason("budget", wait.text) for wait in plans.waits)
-        surveyed = (survey.residences, survey.newest)
-        terms = (
-            placement.format_decisions(placement.score_dataset(stores, stores.heat, target, now, surveyed))
-            if in_full
-            else {}
-        )
-        results = validation_results.newest_by_unit(stores.warm, target.name)
-    moves = survey.moves
-    stays = survey.stays
-    settings = load_settings()
-    rows = [
-        _unit_explanation(survey, residence, moves.get(residence.unit.begin), stays.get(residence.unit.begin))
-        | {"placement": terms.get(residence.unit.begin, ())}
-        | {
-            "validation": validation_results.describe_result(settings, result)
-            if (result := results.get(residence.unit.name))
-            else None
-        }
-        for residence in survey.residences
-        if only_unit is None or residence.unit.begin == only_unit.begin
-    ]
-    if only_unit and not rows:
+        explanation = explain_dataset(load_settings(), stores, target, now, only_unit, with_placement=in_full)
+    if only_unit and not explanation.units:
         hint = f"See `tiering explain {dataset}`."
         raise errors.BadArgument("read unit name", str(name), "this unit has no rows", hint)
-    document = {"now": now, "dataset": target.name, "reference": survey.plan.reference, "notes": notes, "units": rows}
-    index = validation_results.data_docs_url(settings, validation_results.index_page(target.name))
-    document |= {"placement": terms.get(None, ()), "data_docs": index}
-    output.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
-    for note in notes:
-        output.note(f"{target.name}: {note.code}: {note.text}")
+    output.emit(explanation, as_json, *(() if as_json else _explain_tables(explanation, in_full)))
+    output.notes(f"{target.name}: {note.code}: {note.text}" for note in explanation.notes)
     if not as_json:
-        _note_results([row["validation"] for row in rows if row["validation"]], index, is_one_unit=bool(only_unit))
+        results = [entry.validation for entry in explanation.units if entry.validation]
+        _note_results(results, explanation.data_docs, is_one_unit=bool(only_unit))
 
 
 def _note_results(entries: Sequence[dict[str, Any]], index: str | None, *, is_one_unit: bool) -> None:
@@ -299,60 +265,30 @@ def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
     output.note(f"{dataset.name}: {reason.code}: {reason.text}")
 
 
-def _unit_explanation(
-    survey: SurveyedDataset, residence: Residence, move: Move | None, stay: Stay | None
-) -> dict[str, Any]:
-    from tiering.lifecycle.plan.explain import evaluate_rules, governing_pins
-
-    next_move = move.transition if move else None
-    reasons = stay.reasons if stay else ()
-    return {
-        "unit": str(residence.unit),
-        "tier": residence.tier,
-        "storage_class": residence.storage_class,
-        "compressed": residence.is_compressed,
-        "state": residence.move_state or "at rest",
-        "transition": residence.move_transition,
-        "generation": residence.unit.generation,
-        "rows": residence.row_count,
-        "size_bytes": residence.size_bytes,
-        "late_rows": residence.late_count,
-        "location": residence.location,
-        "next": next_move,
-        "due_at": move.due_at if move else None,
-        "next_date": _next_date(reasons),
-        "reasons": reasons,
-        "rules": evaluate_rules(survey.dataset, residence, survey.pins, survey.plan.reference, next_move),
-        "pins": governing_pins(residence, survey.pins),
-        "hold": residence.hold,
-        "lease": residence.lease_owner,
-        "rehydrated_until": residence.rehydrated_until,
-    }
-
-
-def _explain_tables(survey: SurveyedDataset, rows: Sequence[dict[str, Any]], in_full: bool) -> list[output.Table]:
+def _explain_tables(explanation: DatasetExplanation, in_full: bool) -> list[output.Table]:
+    rows = explanation.units
     entries = rows if in_full else rows[-UNITS_MAX:]
-    ages = f" (ages as of {format_value(survey.plan.reference)})" if survey.plan.reference else ""
+    ages = f" (ages as of {format_value(explanation.reference)})" if explanation.reference else ""
     cutoff_note = f"; newest {len(entries)} of {len(rows):,}, see --all" if len(entries) < len(rows) else ""
     headers = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
     optional = ["size", "late rows", "state", "rows"]
-    unit_rows = [_unit_row(row, survey.plan.now) for row in entries]
-    table = output.Table(f"units of {survey.dataset.name}{ages}{cutoff_note}", headers, unit_rows, optional)
+    unit_rows = [_unit_row(row, explanation.now) for row in entries]
+    table = output.Table(f"units of {explanation.dataset}{ages}{cutoff_note}", headers, unit_rows, optional)
     return [table, *(rules for row in entries for rules in _rule_tables(row))] if in_full else [table]
 
 
-def _unit_row(row: dict[str, Any], now: datetime) -> tuple[Any, ...]:
-    place = row["storage_class"] if row["tier"] == "cold" else ""
-    tier = " ".join(word for word in (row["tier"], "compressed" if row["compressed"] else "", place) if word)
-    reasons = "; ".join(f"{reason.code}: {reason.text}" for reason in row["reasons"])
-    due_move = f"{row['next']} now"
-    if row["rehydrated_until"] and row["rehydrated_until"] > now:
-        due_move += f"; rehydrated until {format_value(row['rehydrated_until'])}"
-    size = format_bytes(row["size_bytes"])
-    return row["unit"], tier, row["state"], row["rows"], row["late_rows"], size, reasons or due_move
+def _unit_row(row: UnitExplanation, now: datetime) -> tuple[Any, ...]:
+    place = row.storage_class if row.tier == "cold" else ""
+    tier = " ".join(word for word in (row.tier, "compressed" if row.compressed else "", place) if word)
+    reasons = "; ".join(f"{reason.code}: {reason.text}" for reason in row.reasons)
+    due_move = f"{row.next} now"
+    if row.rehydrated_until and row.rehydrated_until > now:
+        due_move += f"; rehydrated until {format_value(row.rehydrated_until)}"
+    size = format_bytes(row.size_bytes)
+    return row.unit, tier, row.state, row.rows, row.late_rows, size, reasons or due_move
 
 
-def _rule_tables(row: dict[str, Any]) -> list[output.Table]:
+def _rule_tables(row: UnitExplanation) -> list[output.Table]:
     rules = [
         (
             f"{rule.transition} {rule.target}".strip(),
@@ -362,17 +298,17 @@ def _rule_tables(row: dict[str, Any]) -> list[output.Table]:
             rule.due_at,
             rule.verdict,
         )
-        for rule in row["rules"]
+        for rule in row.rules
     ]
     headers = ["rule", "age", "threshold", "policy", "date", "verdict"]
-    lines = [("location", row["location"] or "none (expired)")]
-    lines += [(key, row[key]) for key in ("hold", "lease") if row[key]]
-    if result := row["validation"]:
+    lines = [("location", row.location or "none (expired)")]
+    lines += [(label, text) for label, text in (("hold", row.hold), ("lease", row.lease)) if text]
+    if result := row.validation:
         score = f"{result['expectations'] - result['failures']} of {plural(result['expectations'], 'expectation')} met"
         lines.append(("checkpoint", f"{result['outcome']} for {result['transition']}, {score}"))
-    lines += [("placement", "; ".join(row["placement"]))] if row["placement"] else []
-    tables = [output.Table("\n".join([row["unit"], *map(": ".join, lines)]), headers, rules)]
-    return tables + [_pin_table(pin) for pin in row["pins"]]
+    lines += [("placement", "; ".join(row.placement))] if row.placement else []
+    tables = [output.Table("\n".join([row.unit, *map(": ".join, lines)]), headers, rules)]
+    return tables + [_pin_table(pin) for pin in row.pins]
 
 
 def _pin_table(pin: Pin) -> output.Table:

@@ -28,12 +28,10 @@ def list_results(
     """
     from tiering.lifecycle.integrity import validation_results
     from tiering.settings import load_settings
-    from tiering.stores.ledger import validations
 
     with open_current_stores() as stores:
         select_datasets(stores.policies, dataset)
-        with stores.warm.transaction("list", "validation results", read_only=True) as connection:
-            records = validations.list_results(connection, dataset, only_failed=failed, limit=limit)
+        records = validation_results.list_results(stores.warm, dataset, only_failed=failed, limit=limit)
     settings = load_settings()
     headers = ["unit", "transition", "outcome", "expectations", "failures", "checked at"]
     rows = [(r.unit, r.transition, r.outcome, r.expectations, r.failures, r.checked_at) for r in records]

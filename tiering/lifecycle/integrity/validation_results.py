@@ -119,6 +119,12 @@ def read_result(
     return StoredResult(record, join_samples(validation, samples or {}), state, tuple(records))
 
 
+def list_results(database: Postgres, dataset: str | None, *, only_failed: bool, limit: int) -> list[ResultRecord]:
+    """List the results of quarantined units, and then the newest ones."""
+    with database.transaction("list", "validation results", read_only=True) as connection:
+        return validations.list_results(connection, dataset, only_failed=only_failed, limit=limit)
+
+
 def newest_by_unit(database: Postgres, dataset: str) -> dict[str, ResultRecord]:
     """Map the names of a dataset's units to their newest results. Empty if this role cannot read results."""
     with database.transaction("list results of", dataset, read_only=True) as connection:

@@ -35,7 +35,7 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.value_changes import find_repeated_expressions
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema import value_changes
-from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
+from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_layout
 from tiering.lifecycle.schema.table_layout import read_table_layout
 from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
 from tiering.model import Column, Dataset, Form, LakeColumn, State, Tier
@@ -120,6 +120,12 @@ def convert(
                 if "tiering convert" in move.problem:
                     lifecycle.release_unit(stores, move.unit, actor)
         return units
+
+
+def describe_open_changes(stores: Stores, dataset: Dataset) -> str:
+    """Describe the changes of a table that still need a conversion; empty if there are none."""
+    changes = value_changes.read_state(stores, dataset).changes
+    return ". ".join(describe_changes(dataset, read_layout(stores, dataset), changes)) if changes else ""
 
 
 def preview_conversion(

@@ -1,0 +1,55 @@
+"""Collect what `tiering backups` lists. Read-only, and the recovery kit is enough."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from tiering import errors
+from tiering.backup import api
+from tiering.backup.catalogue import open_catalogue
+from tiering.model.backup import BackupState, BackupStrategy, CatalogueEntry, StoreName
+from tiering.policy.backups import BackupDue, list_due_backups
+from tiering.settings import load_recovery_settings, load_settings
+
+GRACE = timedelta(hours=1)
+"""How late a scheduled backup may be before it counts as overdue."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupOverview:
+    """The backups, their schedule, and the archives with their gaps."""
+
+    entries: list[CatalogueEntry]
+    due: list[BackupDue]
+    archives: list[api.ArchiveState]
+    gaps: list[api.LogGap]
+
+
+def read_backup_overview(store: StoreName | None, now: datetime) -> BackupOverview:
+    """Describe the backups of one store or of all. With only the recovery kit, there is no schedule."""
+    kit = load_recovery_settings()
+    strategy = None
+    with suppress(errors.SettingsError):
+        strategy = api.read_strategy(load_settings())
+    catalogue = open_catalogue(kit)
+    entries = catalogue.all_entries(store)
+    due = _due_backups(strategy, entries, now, store) if strategy else []
+    archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
+    gaps = api.find_log_gaps(catalogue, entries, archives)
+    gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
+    return BackupOverview(entries, due, archives, gaps)
+
+
+def _due_backups(
+    strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None
+) -> list[BackupDue]:
+    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+    usable = [backup for backup in usable if not backup.is_dated_after(now)]
+    due: list[BackupDue] = []
+    for rules in strategy.stores:
+        if store in (None, rules.store):
+            starts = [(backup.kind, backup.began_at) for backup in usable if backup.store is rules.store]
+            due += list_due_backups(rules, starts, now, GRACE)
+    return due

@@ -1,0 +1,135 @@
+"""Select the moves and deletes that `tiering undo` names, and undo them in order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering import errors
+from tiering.context import select_datasets
+from tiering.deletion.undo import list_deletes, undo_deletes
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.undo.undo_requests import (
+    UndoableMove,
+    cancel_expiries,
+    list_undoable,
+    nothing_to_undo_error,
+    undo_moves,
+)
+from tiering.model import Dataset, Transition, Unit
+from tiering.stores.opening import Stores
+
+ProgressBar = Callable[[str, int], AbstractContextManager[Callable[[int, str], None]]]
+"""Takes a title and a total, and yields a function that advances the bar."""
+
+
+@dataclass(frozen=True, slots=True)
+class UndoSelection:
+    """The conditions that a move must meet. A dataset includes its children, and None stands for all datasets."""
+
+    dataset: str | None
+    unit: Unit | None
+    only_expiries: bool
+    since: datetime | None
+    delete_number: int | None
+
+    @property
+    def is_listing(self) -> bool:
+        """Whether it names at most a dataset, which only asks what can be undone."""
+        return not (self.unit or self.only_expiries or self.since) and self.delete_number is None
+
+    def includes(self, move: UndoableMove) -> bool:
+        """Return whether a move is of the selected kind and time."""
+        if self.only_expiries and move.transition is not Transition.EXPIRE:
+            return False
+        if self.since and move.moved_at < self.since:
+            return False
+        return self.delete_number in (None, move.delete)
+
+
+def preview_undo(stores: Stores, selection: UndoSelection, now: datetime) -> list[UndoableMove]:
+    """List the selected moves. Read-only; raises as `undo_selected`."""
+    moves = _select_moves(stores, selection, now)
+    marks.warn_if_diverged(stores)
+    return moves
+
+
+def undo_selected(
+    stores: Stores, selection: UndoSelection, now: datetime, actor: str, reason: str, progress_bar: ProgressBar
+) -> tuple[list[UndoableMove], int]:
+    """Undo the selected moves. Return their outcomes, and the number of unfinished expiries that were cancelled.
+
+    Raises:
+        NotFound: the selected unit or delete has nothing to undo.
+    """
+    selected_moves = _select_moves(stores, selection, now)
+    results: list[UndoableMove] = []
+    cancelled_count = 0
+    # Children first: their rows return to the table with their parent's.
+    for dataset in reversed(select_datasets(stores.policies, selection.dataset)):
+        moves = [move for move in selected_moves if move.unit.startswith(f"{dataset.name}/")]
+        while moves:
+            outcomes = _undo_round(stores, dataset, moves, now, actor, reason, progress_bar)
+            results += outcomes
+            moves = _select_earlier_moves(stores, dataset, selection, outcomes, now) if selection.since else []
+        if selection.only_expiries:
+            cancelled_count += cancel_expiries(stores, dataset, now, actor, reason)
+    return results, cancelled_count
+
+
+def _select_moves(stores: Stores, selection: UndoSelection, now: datetime) -> list[UndoableMove]:
+    begin = selection.unit.begin if selection.unit else None
+    moves: list[UndoableMove] = []
+    for dataset in select_datasets(stores.policies, selection.dataset):
+        moves += filter(selection.includes, _list_undoable(stores, dataset, now, begin))
+    if selection.delete_number is not None and not moves:
+        hint = "`tiering undo` lists what can be undone. Rows that the sweep has destroyed are only in backups."
+        cause = "the trash has no rows of it to give back"
+        raise errors.NotFound("undo", f"delete {selection.delete_number}", cause, hint)
+    if selection.unit and not moves:
+        raise nothing_to_undo_error(stores, selection.unit)
+    return moves if selection.is_listing else _latest_per_unit(moves)
+
+
+def _select_earlier_moves(
+    stores: Stores, dataset: Dataset, selection: UndoSelection, outcomes: Sequence[UndoableMove], now: datetime
+) -> list[UndoableMove]:
+    """Select the next round. Only a unit's last move can be undone, so each undo uncovers the one before it."""
+    undone_begins = {move.begin for move in outcomes if not move.refusal}
+    moves = _latest_per_unit(filter(selection.includes, _list_undoable(stores, dataset, now)))
+    return [move for move in moves if move.begin in undone_begins]
+
+
+def _undo_round(
+    stores: Stores,
+    dataset: Dataset,
+    entries: Sequence[UndoableMove],
+    now: datetime,
+    actor: str,
+    reason: str,
+    progress_bar: ProgressBar,
+) -> list[UndoableMove]:
+    moves = [entry for entry in entries if entry.delete is None]
+    deletes = [entry for entry in entries if entry.delete is not None]
+    outcomes = []
+    with progress_bar(f"undo {dataset.name}", len(entries)) as advance:
+        if moves:
+            outcomes += undo_moves(stores, dataset, moves, now, actor, reason, lambda unit: advance(1, unit))
+        if deletes:
+            outcomes += undo_deletes(stores, dataset, deletes, now, actor, reason, lambda unit: advance(1, unit))
+    return outcomes
+
+
+def _list_undoable(
+    stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None
+) -> list[UndoableMove]:
+    """List the last move of each unit, and its deletes."""
+    moves = [*list_undoable(stores, dataset, now, begin), *list_deletes(stores, dataset, begin)]
+    return sorted(moves, key=lambda move: (move.begin, move.move_id))
+
+
+def _latest_per_unit(moves: Iterable[UndoableMove]) -> list[UndoableMove]:
+    """Keep the last entry of each unit."""
+    return list({move.unit: move for move in moves}.values())

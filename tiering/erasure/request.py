@@ -1,0 +1,39 @@
+"""The steps of `tiering erase`: the stores first, and then the clients' files on this host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from tiering import errors
+from tiering.access.write.rejected import erase_from_files
+from tiering.context import backup_retention_days
+from tiering.erasure.api import erase_people
+from tiering.erasure.plan import DataSubject
+from tiering.settings import load_settings
+from tiering.stores.opening import Stores
+
+
+def run_erasure_request(
+    stores: Stores,
+    people: Sequence[DataSubject],
+    reason: str,
+    actor: str,
+    now: datetime,
+    warn: Callable[[str], None],
+    *,
+    except_locked: bool,
+    scan_rate: float,
+) -> list[dict[str, Any]]:
+    """Erase people and return their certificates. Raises as `erase_people`."""
+    backup_days = backup_retention_days(Path(stores.policies.file))
+    certificates = erase_people(
+        stores, people, reason, actor, now, except_locked=except_locked, backup_days=backup_days, scan_rate=scan_rate
+    )
+    try:  # on other hosts, the clients do this themselves
+        erase_from_files(load_settings().journal_dir, stores.policies, *(person.name for person in people))
+    except errors.StoreUnavailable as exc:
+        warn(f"The next client erases the person from its rejected rows: {exc}")
+    return certificates

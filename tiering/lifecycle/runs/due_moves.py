@@ -1,0 +1,83 @@
+"""Run the due moves of one transition without Prefect, for `tiering run`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering import errors
+from tiering.lifecycle.plan.moves import LateRows
+from tiering.lifecycle.plan.run_report import RunReport, is_finished
+from tiering.lifecycle.planning.survey import plan_dataset
+from tiering.lifecycle.runs.in_place import InPlaceSteps
+from tiering.lifecycle.runs.run import MoveRun
+from tiering.lifecycle.space.reclaim import read_usage
+from tiering.model import Dataset, Receipt, Transition
+from tiering.model.space import SpaceUsage
+from tiering.stores.opening import Stores
+
+
+@dataclass(frozen=True, slots=True)
+class DueMovesResult:
+    """A run's report and warnings, and the disk space of the datasets that moved."""
+
+    report: RunReport
+    conflict_warnings: list[str]
+    expiry_warnings: list[str]
+    usages: dict[str, SpaceUsage | None]
+
+    @property
+    def receipts(self) -> list[Receipt]:
+        """The receipts to show. A move that failed or was leased has a message instead."""
+        report = self.report
+        stopped_units = report.problems.keys() | report.leased.keys()
+        return [
+            receipt for receipt in report.receipts if is_finished(receipt) or str(receipt.unit) not in stopped_units
+        ]
+
+    @property
+    def problems(self) -> list[str]:
+        """The failures, and the waits for a budget that need a person."""
+        stalls = [errors.StoreFull("move", wait.dataset, wait.text) for wait in self.report.waits if wait.is_stalled]
+        return [*self.report.problems.values(), *map(str, stalls)]
+
+
+def run_due_moves(
+    stores: Stores,
+    datasets: Sequence[Dataset],
+    transition: Transition,
+    now: datetime,
+    owner: str,
+    fan_out: int,
+    progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]],
+) -> DueMovesResult:
+    """Run a transition for whole families. A merge also runs the searches that scheduled runs skip for their cost."""
+    is_merge = transition is Transition.MERGE
+    steps = InPlaceSteps(
+        stores, now, owner, fan_out, checks_conflicts=is_merge, forces_search=is_merge, progress_bar=progress_bar
+    )
+    report = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes).run(datasets, [transition])
+    moved_names = {receipt.unit.dataset for receipt in report.receipts}
+    usages = {dataset.name: read_usage(stores, dataset) for dataset in datasets if dataset.name in moved_names}
+    return DueMovesResult(report, steps.conflict_warnings, steps.expiry_warnings, usages)
+
+
+def list_expiring_units(
+    stores: Stores, datasets: Sequence[Dataset], now: datetime
+) -> list[tuple[str, int | None, int | None]]:
+    """List the name, rows and bytes of each unit that would expire.
+
+    A dataset that cannot be planned now is listed with the cause, because the run may be able to plan it.
+    """
+    units: list[tuple[str, int | None, int | None]] = []
+    for dataset in datasets:
+        try:
+            plan = plan_dataset(stores, dataset, now, [Transition.EXPIRE], LateRows.ASSUME_MERGED)
+            units += [(move.unit.name, move.row_count, move.size_bytes) for move in plan.moves]
+            # The run itself may remove this obstacle, by moving the child's waiting rows.
+            units += [(stay.unit.name, None, None) for stay in plan.stays if stay.reasons[0].code == "family"]
+        except errors.TieringError as exc:
+            units.append((f"{dataset.name}: {exc.cause}", None, None))
+    return units
