@@ -91,16 +91,13 @@ def deploy(
     is_plain = definitions.is_plain_document(document)
     pools = plan.pool_changes()
     removals = [*plan.removals(), *plan.limit_removals(former_limits())]
-    deployments = (
-        plan.deployment_changes()
-        if is_plain
-        else [
-            ServerChange(
-                "deployment", name, CHANGED if name in plan.our_deployments else CREATED, "by `prefect deploy`"
-            )
-            for name in plan.entries
-        ]
-    )
+    if is_plain:
+        deployments = plan.deployment_changes()
+    else:
+        deployments = []
+        for name in plan.entries:
+            action = CHANGED if name in plan.our_deployments else CREATED
+            deployments.append(ServerChange("deployment", name, action, "by `prefect deploy`"))
     if dry_run:
         ids = [plan.our_deployments[name]["id"] if name in plan.our_deployments else name for name in plan.entries]
     else:

@@ -80,10 +80,9 @@ def deployment_name_of(entry: Entry) -> str:
 def shipped_slugs() -> dict[str, list[str]]:
     """Map `key_of` each deployment of the releases and of the shipped prefect.yaml to the slugs in that file."""
     releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
-    slugs = {
-        key_of(entry): [s.get("slug") for s in entry.get("schedules") or []]
-        for entry in shipped.get("deployments") or []
-    }
+    slugs = {}
+    for entry in shipped.get("deployments") or []:
+        slugs[key_of(entry)] = [schedule.get("slug") for schedule in entry.get("schedules") or []]
     return {key: [] for release in releases.values() for key in release} | slugs
 
 

@@ -146,11 +146,8 @@ def _is_same_schedule(remote: Entry, schedule: Entry) -> bool:
 
 def outdated_schedules(deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]) -> list[Entry]:
     """List the schedules that we created and no longer want. Those that somebody else added are not among them."""
-    return [
-        remote
-        for remote in deployment["schedules"]
-        if remote["slug"] in our_slugs.keys() - {item["slug"] for item in specs}
-    ]
+    outdated_slugs = our_slugs.keys() - {item["slug"] for item in specs}
+    return [remote for remote in deployment["schedules"] if remote["slug"] in outdated_slugs]
 
 
 def schedule_requests(deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]) -> list[Request]:

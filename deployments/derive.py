@@ -109,7 +109,9 @@ def _derive(
         if is_mistake:
             raise error
     specs = {f"{spec.entrypoint}/{spec.name}": spec for spec in deployments}
-    lacks = {key: [VARIABLES[need] for need in sorted(spec.needs) if need in missing] for key, spec in specs.items()}
+    lacks = {}
+    for key, deployment in specs.items():
+        lacks[key] = [VARIABLES[need] for need in sorted(deployment.needs) if need in missing]
     switched_off = _disabled_server_urls()
     kept_keys = [key for key, unset in lacks.items() if unset and key in deployed and switched_off.isdisjoint(unset)]
     left_out = _find_left_out(specs, policies, {key: lacks[key] for key in lacks if key not in kept_keys}, edits)

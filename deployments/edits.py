@@ -69,7 +69,10 @@ def full_name(key: str) -> str:
 
 def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
     """Compute the checksums that a file of these deployments ends with."""
-    return {name: " ".join(checksum_of(entry.get(key)) for key in KEYS) for name, entry in entries.items()}
+    checksums = {}
+    for name, entry in entries.items():
+        checksums[name] = " ".join(checksum_of(entry.get(key)) for key in KEYS)
+    return checksums
 
 
 def find_edits(document: Entry, originals: Sequence[Checksums]) -> FileEdits:

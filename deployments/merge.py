@@ -151,7 +151,8 @@ def _merge_parameters(
         if name not in names or is_empty(value) or value == defined.get(name):
             continue
         is_template = _is_template(defined.get(name))
-        before = UNKNOWN if applied is None else applied.get(name, UNKNOWN if is_template else None)
+        default = UNKNOWN if is_template else None
+        before = UNKNOWN if applied is None else applied.get(name, default)
         if value == before or (is_template and before is UNKNOWN):
             continue
         merged.parameters[name] = value

@@ -38,7 +38,9 @@ def format_time(instant: datetime | None) -> str:
 
 def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> None:
     """Publish the first ROWS_MAX rows of a table, with a one-line description."""
-    cells = [{name: _escape_cell(value) for name, value in row.items()} for row in rows[:ROWS_MAX]]
+    cells = []
+    for row in rows[:ROWS_MAX]:
+        cells.append({name: _escape_cell(value) for name, value in row.items()})
     create_table_artifact(cells, key, markdown(text))
 
 

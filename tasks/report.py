@@ -43,15 +43,10 @@ def show_stays(flow_name: str, plan: Plan) -> None:
     """Publish why the other units stay: first those that need attention, then those that are due soonest."""
     if not plan.stays:
         return
-    rows = [
-        {
-            "unit": str(stay.unit),
-            "tier": stay.tier.value,
-            "why": "; ".join(f"{reason.code}: {reason.text}" for reason in stay.reasons),
-            "until": format_time(stay.next_date),
-        }
-        for stay in sorted(plan.stays, key=_urgency)[:STAYS_MAX]
-    ]
+    rows = []
+    for stay in sorted(plan.stays, key=_urgency)[:STAYS_MAX]:
+        why = "; ".join(f"{reason.code}: {reason.text}" for reason in stay.reasons)
+        rows.append({"unit": str(stay.unit), "tier": stay.tier.value, "why": why, "until": format_time(stay.next_date)})
     counts = Counter(stay.reasons[0].code for stay in plan.stays)
     summary = ", ".join(f"{count} {code}" for code, count in counts.most_common())
     note = "" if len(plan.stays) <= STAYS_MAX else f"; {STAYS_MAX} shown"

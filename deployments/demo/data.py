@@ -71,7 +71,9 @@ def insert_late(stores: Stores, units: Sequence[Unit], count: int) -> None:
     """Insert bars for units that have left the hot tier into the hot table, as an application would."""
     with stores.hot.transaction("insert", "late bars") as connection:
         for number, unit in enumerate(units):
-            share = count // len(units) + (number < count % len(units))
+            share = count // len(units)
+            if number < count % len(units):
+                share += 1
             execute(
                 connection,
                 """INSERT INTO hot.market_bars SELECT 'S00000', 'US', '1m', %s + m * interval '1 minute',
@@ -128,7 +130,8 @@ def require_held(stores: Stores, unit: Unit, now: datetime) -> None:
     if record is None or record.tier is Tier.EXPIRED:
         raise DemoFailed(f"{unit.name} expired under a legal hold")
     stays = lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, unit.dataset), now).stays
-    if not any(stay.unit.begin == unit.begin and "held" in {r.code for r in stay.reasons} for stay in stays):
+    reasons = next((stay.reasons for stay in stays if stay.unit.begin == unit.begin), ())
+    if not any(reason.code == "held" for reason in reasons):
         raise DemoFailed(f"the plan does not report {unit.name} as held")
     if not [r for r in stores.ledger.units(unit.dataset) if r.tier is Tier.EXPIRED]:
         raise DemoFailed(f"no other unit of {unit.dataset} has expired")
@@ -167,14 +170,10 @@ def require_nothing_lost(stores: Stores, before: RowInventory, expected: RowInve
         The numbers of present and of expired rows.
     """
     after = take_inventory(stores)
-    ranges = {
-        dataset.name: [
-            (record.unit.begin.strftime(HOUR), record.unit.end.strftime(HOUR))
-            for record in stores.ledger.units(dataset.name)
-            if record.tier is Tier.EXPIRED
-        ]
-        for dataset in select_datasets(stores.policies)
-    }
+    ranges = {}
+    for dataset in select_datasets(stores.policies):
+        units = [record.unit for record in stores.ledger.units(dataset.name) if record.tier is Tier.EXPIRED]
+        ranges[dataset.name] = [(unit.begin.strftime(HOUR), unit.end.strftime(HOUR)) for unit in units]
 
     def has_expired(group: tuple[str, str]) -> bool:
         return any(begin <= group[1] < end for begin, end in ranges.get(group[0], []))

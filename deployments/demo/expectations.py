@@ -148,7 +148,9 @@ def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[st
     candidates = members.get(POSTS, set()) & locked_users
     if not candidates:
         raise Impossible("no user is in posts and in the audit log")
-    places = {person: frozenset(name for name, people in members.items() if person in people) for person in candidates}
+    places = {}
+    for person in candidates:
+        places[person] = frozenset(name for name, people in members.items() if person in people)
     return max(places.items(), key=lambda item: (len(item[1]), item[0]))
 
 

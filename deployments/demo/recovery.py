@@ -52,7 +52,9 @@ def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]
     components: list[dict[str, Any]] = reports[-1][1]["measured"]
     say(f"Recovery points restored and verified: {', '.join(entry['pick'] for entry in reports[-1][1]['points'])}.")
     keys = ("rto", "rto_objective", "rpo", "rpo_objective")
-    rows = ([entry["component"], *(f"{entry[key]:.0f} s" for key in keys)] for entry in components)
+    rows = []
+    for entry in components:
+        rows.append([entry["component"], *(f"{entry[key]:.0f} s" for key in keys)])
     terminal.table(("component", "RTO", "objective", "RPO", "objective"), rows)
     say("The report's signature is valid. The RTO includes the policy's time for detecting an outage.")
     return components

@@ -41,7 +41,9 @@ class DemoReport:
     def add_run(self, flow: str, wall_s: float, start_s: float) -> None:
         """Add one run, with the seconds from its submission to its end and to its start."""
         total = self.totals[flow]
-        total.runs, total.wall_s, total.start_s = total.runs + 1, total.wall_s + wall_s, total.start_s + start_s
+        total.runs += 1
+        total.wall_s += wall_s
+        total.start_s += start_s
 
     def add_moves(self, receipts: Sequence[Receipt]) -> None:
         """Add committed moves."""
@@ -57,7 +59,9 @@ class DemoReport:
     def add_sweep(self, copies: int, size_bytes: int, data_s: float) -> None:
         """Add the copies that the sweep destroyed."""
         total = self.totals["sweep"]
-        total.units, total.bytes_before, total.data_s = total.units + copies, total.bytes_before + size_bytes, data_s
+        total.units += copies
+        total.bytes_before += size_bytes
+        total.data_s = data_s
 
     def show(self) -> None:
         """Print the table."""

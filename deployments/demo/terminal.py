@@ -34,7 +34,7 @@ def progress(name: str, text: str) -> None:
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print rows in columns: the first aligned left, the others right."""
-    cells = [list(head), *([str(value) for value in row] for row in rows)]
+    cells = [list(head), *(list(map(str, row)) for row in rows)]
     first_width, *other_widths = (max(map(len, column)) for column in zip(*cells, strict=True))
     for row in cells:
         line = "  ".join([row[0].ljust(first_width), *map(str.rjust, row[1:], other_widths)])

@@ -103,7 +103,9 @@ def _query_all_tiers(demo: Demo, source: Sequence[DailyBar]) -> None:
     rows = sorted(bars.query_all(demo.stores))
     bars.require_equal(rows, source, "the query result")
     tiers = (Tier.COLD, Tier.WARM, Tier.HOT)
-    firsts = [next(bar for bar in rows if bar.day.year >= year) for year in (0, WARM_FROM, HOT_FROM)]
+    firsts = []
+    for year in (0, WARM_FROM, HOT_FROM):
+        firsts.append(next(bar for bar in rows if bar.day.year >= year))
     terminal.table(
         ["tier", *DailyBar._fields], ([tier, *_bar_cells(bar)] for tier, bar in zip(tiers, firsts, strict=True))
     )

@@ -58,7 +58,8 @@ class FirstBackups:
             except TieringError as exc:
                 if str(exc) != last_error:
                     self._log(f"the first backups have to wait: {exc}")
-                delay, last_error = RETRY_SECONDS, str(exc)
+                delay = RETRY_SECONDS
+                last_error = str(exc)
 
     def advance(self) -> float:
         """Start the next run if it is time to; return the seconds until the next call, or 0 if all is done."""

@@ -113,7 +113,8 @@ class ForkServer:
         with contextlib.suppress(ChildProcessError):
             while (child := os.waitpid(-1, os.WNOHANG))[0]:
                 if child[0] == self._services_pid:
-                    self._services_pid, self._services_exit_code = 0, os.waitstatus_to_exitcode(child[1])
+                    self._services_pid = 0
+                    self._services_exit_code = os.waitstatus_to_exitcode(child[1])
         return listener in ready
 
     def _stop_services(self) -> None:

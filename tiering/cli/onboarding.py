@@ -66,7 +66,7 @@ def untier(
         bounds = _parse_bound(target, begin, "--from"), _parse_bound(target, end, "--to")
         if resume:
             ranges = untier.resume_tiering(stores, target, *bounds, actor())
-            kept = [[None if bound.year in (1, 9999) else bound for bound in pair] for pair in ranges]
+            kept = [(_finite_bound(first), _finite_bound(last)) for first, last in ranges]
             output.emit({"kept": kept}, as_json, output.Table("still kept hot", ["from", "to"], kept))
             return
         if dry_run:
@@ -112,7 +112,7 @@ def withheld(
     from tiering.query.export.files import format_of, write_file
 
     is_change = drops or assignments is not None
-    if drops + (assignments is not None) + (out is not None) > 1:
+    if [drops, assignments is not None, out is not None].count(True) > 1:
         raise typer.BadParameter("give only one of them", param_hint="--set, --drop and --out")
     if is_change and not where:
         raise typer.BadParameter("--set and --drop need it; `true` selects every withheld row", param_hint="--where")
@@ -176,3 +176,7 @@ def _parse_bound(dataset: Dataset, text: str | None, option: str) -> datetime | 
     if text is not None and re.fullmatch(r"\d{4}-\d\d-\d\d", text):
         return parse_time_option(f"{text}T00:00Z", option)
     return None if text is None else on_clock(dataset, parse_time_option(text, option))
+
+
+def _finite_bound(bound: datetime) -> datetime | None:
+    return None if bound.year in (1, 9999) else bound

@@ -166,10 +166,9 @@ def _print_result(result: pa.Table, limit: int, as_json: bool, extra: dict[str, 
         return
     head = result.slice(0, limit)
     # A table rounds floats and times, which suits reports but not the user's data.
-    cells = [
-        [value if value is None or isinstance(value, int) else exact_text(value) for value in row]
-        for row in zip(*map(readable_values, head.columns), strict=True)
-    ]
+    cells = []
+    for row in zip(*map(readable_values, head.columns), strict=True):
+        cells.append([value if value is None or isinstance(value, int) else exact_text(value) for value in row])
     output.emit(None, False, output.Table("", names, cells, keep_empty=True))
     if head.num_rows < result.num_rows:
         total = plural(result.num_rows, "row")

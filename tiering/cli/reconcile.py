@@ -59,11 +59,9 @@ def reconciled_tables(result: Reconciled, *, dry_run: bool = False) -> list[outp
     """Build the tables of a reconciliation's repairs and losses; none if it has neither."""
     repairs = [(repair.unit or repair.dataset, repair.text) for repair in result.repairs]
     losses = [(loss.unit or loss.dataset, loss.row_count, loss.text) for loss in result.losses]
-    return [
-        *(
-            [output.Table("repairs to make" if dry_run else "repairs", ["subject", "repair"], repairs)]
-            if repairs
-            else []
-        ),
-        *([output.Table("lost", ["subject", "rows", "cause"], losses)] if losses else []),
-    ]
+    tables = []
+    if repairs:
+        tables.append(output.Table("repairs to make" if dry_run else "repairs", ["subject", "repair"], repairs))
+    if losses:
+        tables.append(output.Table("lost", ["subject", "rows", "cause"], losses))
+    return tables

@@ -154,17 +154,7 @@ def _show_regions(picture: Picture, as_json: bool) -> None:
                 "is_primary": region.name == picture.primary,
                 "can_take_over": region.can_take_over,
                 "why_not": region.why_not,
-                "stores": [
-                    {
-                        "store": copy.store,
-                        "role": copy.role,
-                        "lag_s": copy.lag.total_seconds() if copy.lag is not None else None,
-                        "reached": copy.reached,
-                        "can_take_over": copy.can_take_over,
-                        "why_not": copy.why_not,
-                    }
-                    for copy in region.copies
-                ],
+                "stores": list(map(_copy_fields, region.copies)),
             }
             for region in picture.regions
         ],
@@ -172,6 +162,17 @@ def _show_regions(picture: Picture, as_json: bool) -> None:
     }
     output.emit(document, as_json, output.Table("", ["region", "store", "role", "lag", "can take over"], rows))
     output.exit_on_problems(picture.problems, output.DIFFERENCES)
+
+
+def _copy_fields(copy: Copy) -> dict[str, object]:
+    return {
+        "store": copy.store,
+        "role": copy.role,
+        "lag_s": copy.lag.total_seconds() if copy.lag is not None else None,
+        "reached": copy.reached,
+        "can_take_over": copy.can_take_over,
+        "why_not": copy.why_not,
+    }
 
 
 def _complete_until_rows(reached: Sequence[tuple[str, datetime | None]]) -> list[tuple[str, str]]:

@@ -65,14 +65,16 @@ def print_tables(tables: Sequence[Table], width: int) -> None:
 def _render(table: Table, width: int) -> Iterator[Any]:
     from rich.text import Text
 
-    rows = [[format_value(value) for value in row] for row in table.rows]
+    rows = [list(map(format_value, row)) for row in table.rows]
     if not rows and not table.keep_empty:
         yield f"{lines(table.title)}: none" if table.title else "None."
         return
     if table.title:
         yield Text(lines(table.title), style="bold")
     # A column is its header followed by its cells.
-    columns = [[lines(name), *(row[index] for row in rows)] for index, name in enumerate(table.columns)]
+    columns = []
+    for index, name in enumerate(table.columns):
+        columns.append([lines(name), *(row[index] for row in rows)])
     columns = [column for column in columns if table.keep_empty or any(column[1:])]
     for count in range(len(table.optional) + 1):
         visible = [column for column in columns if column[0] not in table.optional[:count]]

@@ -66,7 +66,8 @@ def with_live_secrets(settings: Model, lines: EnvFile, environment: Mapping[str,
     exported_names = {name.upper() for name in environment}
     live_secrets: dict[str, SecretStr] = {}
     for key in settings.model_fields_set:
-        value, name = getattr(settings, key), f"TIERING_{key.upper()}"
+        value = getattr(settings, key)
+        name = f"TIERING_{key.upper()}"
         if isinstance(value, SecretStr) and name not in exported_names:
             live_secrets[key] = LiveSecret(functools.partial(read, name, value.get_secret_value()))
     return settings.model_copy(update=live_secrets)

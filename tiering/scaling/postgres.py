@@ -80,7 +80,8 @@ class PostgresStore(ScaledStore):
             nodes_min = min(policy.nodes_min, REPLICAS_MAX)
             nodes_max = min(policy.nodes_max, REPLICAS_MAX)
             policy = replace(policy, nodes_min=nodes_min, nodes_max=nodes_max)
-        self.policy, self.nodes_min = policy, policy.nodes_min if self._is_automatic else 0
+        self.policy = policy
+        self.nodes_min = policy.nodes_min if self._is_automatic else 0
 
     @override
     def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:

@@ -315,9 +315,8 @@ def _show_dry_run(
         shown_tables.append(output.Table(title, ["column", "source", "read as"], columns))
         if summary.preview:
             headers = [name.replace("line_number", "line") for name in summary.preview[0]]
-            shown_tables.append(
-                output.Table("", headers, [[_cell_text(cell) for cell in row.values()] for row in summary.preview])
-            )
+            cells = [list(map(_cell_text, row.values())) for row in summary.preview]
+            shown_tables.append(output.Table("", headers, cells))
     document = {"dataset": dataset, "dry_run": True, "files": documents, "would_load": counts, "notes": notes}
     output.emit(
         document | {"past_retention": past_retention},

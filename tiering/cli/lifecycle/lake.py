@@ -202,9 +202,8 @@ def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str 
     from tiering.lifecycle.lake import deep_archive
     from tiering.lifecycle.planning.survey import require_dataset
 
-    first, last = (
-        parse_time_option(text, option) if text else None for text, option in ((begin, "--from"), (end, "--to"))
-    )
+    first = parse_time_option(begin, "--from") if begin else None
+    last = parse_time_option(end, "--to") if end else None
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset) if dataset else None
         return deep_archive.find_objects(stores, dataset=target, begin=first, end=last, prefix=prefix)
@@ -226,5 +225,7 @@ def _show_objects(records: Sequence[ObjectRecord], as_json: bool, title: str) ->
         for record in records
     ]
     headers = ["object", "dataset", "class", "bytes", "created", "restore", "expected", "until"]
-    rows = [[value for key, value in fields.items() if key != "begin"] for fields in objects]
+    rows = []
+    for fields in objects:
+        rows.append([value for key, value in fields.items() if key != "begin"])
     output.emit({"objects": objects}, as_json, output.Table(title, headers, rows, ["dataset", "created"]))

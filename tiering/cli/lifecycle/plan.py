@@ -30,7 +30,7 @@ from tiering.model.text import format_bytes, plural
 if TYPE_CHECKING:
     from tiering.lifecycle.explain import DatasetExplanation, UnitExplanation
     from tiering.lifecycle.plan.estimates import PlanTotals
-    from tiering.lifecycle.plan.placement import PlacementDecision
+    from tiering.lifecycle.plan.placement import PlacementDecision, PlacementOutcome
     from tiering.lifecycle.saved_plans import EstimatedPlans
     from tiering.model import Dataset, Pin
     from tiering.model.space import SpaceCost
@@ -357,15 +357,7 @@ def placement(
         "applied": apply,
         "pins_written": pin_count,
         "failed": [str(problem) for problem in problems],
-        "datasets": [
-            {
-                "dataset": outcome.dataset,
-                "heat": outcome.heat,
-                "decisions": [_decision_fields(decision) for decision in outcome.decisions],
-                "hot_symbols": [score.symbol for score in outcome.hot_symbols],
-            }
-            for outcome in outcomes
-        ],
+        "datasets": [_outcome_fields(outcome) for outcome in outcomes],
     }
     headers = ["subject", "heat", "age", "importance", "total", "tier", "transition", "action", "reason"]
     rows = [_decision_row(decision) for outcome in outcomes for decision in outcome.decisions]
@@ -375,6 +367,15 @@ def placement(
         hot = ", ".join(score.symbol for score in outcome.hot_symbols)
         output.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")
     output.exit_on_problems(problems)
+
+
+def _outcome_fields(outcome: PlacementOutcome) -> dict[str, Any]:
+    return {
+        "dataset": outcome.dataset,
+        "heat": outcome.heat,
+        "decisions": [_decision_fields(decision) for decision in outcome.decisions],
+        "hot_symbols": [score.symbol for score in outcome.hot_symbols],
+    }
 
 
 def _decision_fields(decision: PlacementDecision) -> dict[str, Any]:

@@ -15,7 +15,9 @@ def plan_slots(owners: Sequence[str], masters: Sequence[str]) -> dict[int, str]:
     counts = Counter(owners)
     share, remainder = divmod(len(owners), len(masters))
     by_size = sorted(masters, key=lambda name: (-counts[name], name))
-    deficit = {name: share + (rank < remainder) - counts[name] for rank, name in enumerate(by_size)}
+    deficit = {name: share - counts[name] for name in by_size}
+    for name in by_size[:remainder]:
+        deficit[name] += 1
     surplus = {name: max(0, -deficit[name]) if name in deficit else counts[name] for name in counts}
     moved_slots = []
     for slot in range(len(owners) - 1, -1, -1):
