@@ -144,7 +144,7 @@ def open_stored_view(
 
 
 @contextmanager
-def _enforce_timeout(timeout: timedelta | None, engine: Any, progress: Progress) -> Iterator[Progress]:
+def _enforce_timeout(timeout: timedelta | None, engine: duck.Connection, progress: Progress) -> Iterator[Progress]:
     """Interrupt DuckDB after `timeout`. Yield a `progress` that also ends a fetch at its next batch."""
     if timeout is None:
         yield progress

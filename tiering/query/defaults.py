@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.schema import value_changes
@@ -21,7 +20,7 @@ from tiering.stores.ledger.columns import were_columns_renamed
 from tiering.stores.opening import Stores
 
 
-def lake_defaults(engine: Any, stores: Stores, scan: DatasetScan, files: Sequence[str]) -> ColumnDefaults:
+def lake_defaults(engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str]) -> ColumnDefaults:
     """Convert the columns' initial defaults to the types of the lake, and find the files that use other names."""
     columns = [column for column in scan.columns if column.initial_default is not None]
     renames = _find_renamed_columns(engine, stores, scan, files)
@@ -33,7 +32,7 @@ def lake_defaults(engine: Any, stores: Stores, scan: DatasetScan, files: Sequenc
         texts = (
             engine.from_arrow(row)
             .project(", ".join(f"{quote_identifier(c.name)}::VARCHAR" for c in columns))
-            .fetchone()
+            .fetchall()[0]
         )
         exact = []
         for column in (c for c in columns if c.name in exact_values):
@@ -44,7 +43,7 @@ def lake_defaults(engine: Any, stores: Stores, scan: DatasetScan, files: Sequenc
 
 
 def _find_renamed_columns(
-    engine: Any, stores: Stores, scan: DatasetScan, files: Sequence[str]
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str]
 ) -> list[tuple[dict[str, str], list[str]]]:
     """Group the files by the names that the columns had in `_exact`. Footers are read only if a name has changed."""
     current_names = {column.field_id: column.name for column in scan.columns if column.kind in KINDS_WITH_SPECIALS}
@@ -99,7 +98,7 @@ def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
         raise errors.IncompatibleColumns("query", dataset.name, f"{cause}: {exc.cause}", remedy) from exc
 
 
-def warn_of_unknown_values(engine: Any, scan: DatasetScan) -> None:
+def warn_of_unknown_values(engine: duck.Connection, scan: DatasetScan) -> None:
     """Warn of each column of the dataset's view that is NULL in a row whose value is unknown."""
     dataset = scan.dataset
     for column, until in ((c, c.unknown_until) for c in scan.columns if c.unknown_until):

@@ -11,7 +11,6 @@ import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from itertools import chain
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -53,7 +52,7 @@ LOOKUP_COST = 4
 """About how many `_id`s can be read in order in the time that it takes to look up one."""
 
 
-def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
+def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
     """Load a dataset's hot and warm documents into DuckDB, and define its view over them and the lake files.
 
     Returns:
@@ -118,7 +117,7 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
 
 
 def _count_conflicts(
-    engine: Any, stores: Stores, scan: DatasetScan, files: Sequence[str], hidden_by_number: pa.Table | None
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, files: Sequence[str], hidden_by_number: pa.Table | None
 ) -> int:
     """Count the scan's moved documents that are in conflict with the hot one that hides them."""
     if scan.dataset.late == "replace":
@@ -166,7 +165,7 @@ def _open_complete_files(
     return [record.location for record in cold if record.location in complete_files]
 
 
-def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:
+def _fill_superseded(engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:
     """Load the `_id`s of the lake's documents that are superseded or deleted."""
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         superseded = list_superseded(connection, scan.dataset.name)
@@ -200,7 +199,7 @@ def _read_ranges(place: locations.DatasetCollection, ranges: Sequence[tuple[date
 
 
 def _read_hot_outside_bounds(
-    engine: Any, scan: DatasetScan, hot: locations.DatasetCollection, moved_count: int
+    engine: duck.Connection, scan: DatasetScan, hot: locations.DatasetCollection, moved_count: int
 ) -> Iterator[RawBatch]:
     """Yield the hot documents outside the bounds that have an older version in the view, and possibly others.
 

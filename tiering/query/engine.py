@@ -115,11 +115,11 @@ class DatasetScan(ABC):
         """Return the aggregates of a statement, if the store can compute them."""
         return None
 
-    def lake_defaults(self, engine: Any, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
+    def lake_defaults(self, engine: duck.Connection, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
         """Return the values of the columns that older lake files lack."""
         return ColumnDefaults()
 
-    def superseded_tests(self, engine: Any) -> list[str]:
+    def superseded_tests(self, engine: duck.Connection) -> list[str]:
         """Return the conditions that hide a row `r` whose newer version is in another unit."""
         return []
 
@@ -273,10 +273,10 @@ def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any
 
 
 @contextmanager
-def single_threaded(engine: Any) -> Iterator[None]:
+def single_threaded(engine: duck.Connection) -> Iterator[None]:
     """Stop DuckDB's other threads for calls of `fill_table`. One inserts a batch, while the others would spin."""
     with duck.map_errors("set threads of", "DuckDB"):
-        (threads,) = engine.execute("SELECT current_setting('threads')").fetchone()
+        (threads,) = engine.execute("SELECT current_setting('threads')").fetchall()[0]
         engine.execute("SET threads = 1")
         try:
             yield
@@ -284,7 +284,9 @@ def single_threaded(engine: Any) -> Iterator[None]:
             engine.execute(f"SET threads = {threads:d}")
 
 
-def fill_superseded(engine: Any, scan: DatasetScan, groups: Sequence[tuple[pa.Array, datetime, datetime]]) -> None:
+def fill_superseded(
+    engine: duck.Connection, scan: DatasetScan, groups: Sequence[tuple[pa.Array, datetime, datetime]]
+) -> None:
     """Create the table `<dataset> superseded`: the `_id`s to hide in the lake files, each with a time range."""
     table = quote_identifier(f"{scan.dataset.name} superseded")
     with duck.map_errors("fill", table):
@@ -298,7 +300,9 @@ def fill_superseded(engine: Any, scan: DatasetScan, groups: Sequence[tuple[pa.Ar
 # -- deduplication ----------------------------------------------------------------------------------------------
 
 
-def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults | None = None) -> None:
+def define_view(
+    engine: duck.Connection, scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults | None = None
+) -> None:
     """Define the dataset as a view: late rows win over sealed ones, both win over warm and cold ones.
 
     `files` and `defaults` come from `lake.open_files`.

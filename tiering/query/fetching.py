@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from tiering import errors
 from tiering.lifecycle.integrity import marks
@@ -16,6 +16,7 @@ from tiering.query.defaults import report_value_changes
 from tiering.query.engine import DatasetScan, Progress, single_threaded
 from tiering.query.kinds import TableScan
 from tiering.query.replicas import open_replica
+from tiering.query.stores import duck
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,7 @@ UnitBegins = dict[str, list[datetime]]
 
 
 def fetch_scans(
-    engine: Any, stores: Stores, scans: Sequence[DatasetScan], progress: Progress, may_use_replica: bool
+    engine: duck.Connection, stores: Stores, scans: Sequence[DatasetScan], progress: Progress, may_use_replica: bool
 ) -> None:
     """Make the rows of each scan available as a view, and count the accesses."""
     tiered_scans = [scan for scan in scans if scan.dataset.is_tiered]
@@ -59,7 +60,9 @@ def count_access(stores: Stores, scan: DatasetScan, begins: Sequence[datetime]) 
         stores.heat.touch(scan.dataset.name, scan.now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
 
 
-def _fetch_tables(engine: Any, stores: Stores, scans: Sequence[TableScan], progress: Progress) -> UnitBegins:
+def _fetch_tables(
+    engine: duck.Connection, stores: Stores, scans: Sequence[TableScan], progress: Progress
+) -> UnitBegins:
     with ExitStack() as reports:
         for scan in scans:
             if scan.dataset.is_tiered:
@@ -71,13 +74,15 @@ def _fetch_tables(engine: Any, stores: Stores, scans: Sequence[TableScan], progr
     return {name: scanned_units.begins for name, scanned_units in units.items()}
 
 
-def _fetch_documents(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> UnitBegins:
+def _fetch_documents(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: Progress) -> UnitBegins:
     from tiering.query import documents  # imports MongoDB's driver
 
     return {scan.dataset.name: documents.fetch(engine, stores, scan, progress)}
 
 
-def _fetch_from_replica(engine: Any, stores: Stores, scans: Sequence[TableScan], progress: Progress) -> UnitBegins:
+def _fetch_from_replica(
+    engine: duck.Connection, stores: Stores, scans: Sequence[TableScan], progress: Progress
+) -> UnitBegins:
     """Fetch tables with the hot rows of a replica. Return nothing to fall back to the primary."""
     if any(scan.dataset.append_only for scan in scans):
         return {}  # without a key, a row that moves between two snapshots would count twice

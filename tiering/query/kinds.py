@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from typing_extensions import override
 
@@ -26,6 +25,7 @@ from tiering.query.engine import (
 from tiering.query.plan.aggregates import AggregateSummary, find_summary
 from tiering.query.plan.syntax import Node
 from tiering.query.staging import fill_table
+from tiering.query.stores import duck
 from tiering.query.tables import ScannedUnits, StatementSnapshot
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.opening import Stores
@@ -40,7 +40,9 @@ class TableScan(DatasetScan):
     def read_columns(stores: Stores, dataset: Dataset, select: Node) -> tuple[Column, ...]:
         return read_layout(stores, dataset).live
 
-    def load_rows(self, engine: Any, stores: Stores, snapshot: StatementSnapshot, progress: Progress) -> ScannedUnits:
+    def load_rows(
+        self, engine: duck.Connection, stores: Stores, snapshot: StatementSnapshot, progress: Progress
+    ) -> ScannedUnits:
         """Load the rows that are in PostgreSQL. Raises NotFound if the snapshot is outdated."""
         return tables.load_rows(engine, stores, snapshot, self, progress)
 
@@ -49,7 +51,7 @@ class TableScan(DatasetScan):
         return find_summary(select, self.visible_columns, self.dataset.table_key or self.dataset.key)
 
     @override
-    def lake_defaults(self, engine: Any, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
+    def lake_defaults(self, engine: duck.Connection, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
         return lake_defaults(engine, stores, self, files)
 
     @property
@@ -81,7 +83,9 @@ class UntieredScan(TableScan):
             return plan_columns(described_columns(connection, dataset.hot_table))
 
     @override
-    def load_rows(self, engine: Any, stores: Stores, snapshot: StatementSnapshot, progress: Progress) -> ScannedUnits:
+    def load_rows(
+        self, engine: duck.Connection, stores: Stores, snapshot: StatementSnapshot, progress: Progress
+    ) -> ScannedUnits:
         for place in ("late", "hot", "sealed", "warm"):
             fill_table(engine, self, place, (), progress)
         if not self.is_empty:
@@ -117,7 +121,7 @@ class DocumentScan(DatasetScan):
         return tuple(bound for bound in self.bounds if bound.column == self.dataset.time_column)
 
     @override
-    def superseded_tests(self, engine: Any) -> list[str]:
+    def superseded_tests(self, engine: duck.Connection) -> list[str]:
         table = quote_identifier(f"{self.dataset.name} superseded")
         time = quote_identifier(self.dataset.time_column)
         edges = f"(SELECT begins FROM {table} UNION SELECT ends FROM {table}) AS edges (edge)"

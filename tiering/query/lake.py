@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Any
 
 from tiering import errors
 from tiering.query.damage import describe_damage, find_damaged_object
@@ -22,7 +21,7 @@ CACHED_BYTES_MAX = 64 << 20
 
 
 def open_files(
-    engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
 ) -> tuple[list[str], ColumnDefaults]:
     """Let DuckDB read the files with exactly the rows of these units; return them, and the values that they lack."""
     files, defaults = choose_files(engine, stores, scan, cold)
@@ -32,7 +31,7 @@ def open_files(
 
 
 def choose_files(
-    engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
 ) -> tuple[list[str], ColumnDefaults]:
     """Like `open_files`, for a DuckDB that runs no SQL of a user, and is never locked down."""
     files = [record.location for record in cold]
@@ -60,7 +59,7 @@ def choose_files(
     return files, defaults
 
 
-def _are_files_readable(engine: Any, stores: Stores, files: Sequence[CompactedFile]) -> bool:
+def _are_files_readable(engine: duck.Connection, stores: Stores, files: Sequence[CompactedFile]) -> bool:
     """Read the files' footers, which DuckDB keeps. Only the parts are authoritative, so a bad file is no error."""
     duck.connect_to_files(engine, stores.objects, [file.location for file in files])
     objects = [LiveObject(file.dataset, None, file.location, file.size_bytes, file.sha256) for file in files]
@@ -69,7 +68,7 @@ def _are_files_readable(engine: Any, stores: Stores, files: Sequence[CompactedFi
             return False
         with duck.map_errors("read", files[0].dataset):
             statement = "SELECT sum(num_rows) FROM parquet_file_metadata($1)"
-            (count,) = engine.execute(statement, [[file.location for file in files]]).fetchone()
+            (count,) = engine.execute(statement, [[file.location for file in files]]).fetchall()[0]
     except errors.TieringError as exc:
         if isinstance(exc, errors.StoreUnavailable) and "404" not in exc.cause:
             raise

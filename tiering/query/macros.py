@@ -22,7 +22,7 @@ from tiering.query.plan.operands import Macro, MacroPurpose, column_error
 from tiering.query.plan.rewrite import INTERVAL_OF_PARTS, INTERVAL_PARTS
 from tiering.query.plan.syntax import Node, walk_tree
 from tiering.query.plan.text_types import DIGITS, ComparisonFamily, decimal_conversion
-from tiering.query.stores import catalog
+from tiering.query.stores import catalog, duck
 from tiering.query.views import DatasetView
 from tiering.stores.postgres.connection import Postgres
 
@@ -42,7 +42,7 @@ _INTERVAL_MACROS = (
 class Macros:
     """Defines macros over the datasets' views. `database` has the types."""
 
-    engine: Any
+    engine: duck.Connection
     database: Postgres
     views: Mapping[str, DatasetView]
 
@@ -114,7 +114,9 @@ class Macros:
         """Return an expression for the rank of the text `x` in PostgreSQL's order."""
         texts, values = self._texts_query(macro.origin)
         self.engine.execute(f"CREATE OR REPLACE TEMP TABLE tiering_texts AS SELECT DISTINCT x FROM ({texts})", values)
-        count, size = self.engine.execute("SELECT count(*), coalesce(sum(strlen(x)), 0) FROM tiering_texts").fetchone()
+        count, size = self.engine.execute("SELECT count(*), coalesce(sum(strlen(x)), 0) FROM tiering_texts").fetchall()[
+            0
+        ]
         if count > RANKED_MAX or size > RANKED_BYTES_MAX:
             limit = f"{RANKED_MAX:,} values or {format_bytes(RANKED_BYTES_MAX)}"
             raise column_error(
@@ -150,7 +152,7 @@ class Macros:
                 SELECT x, first(x) OVER (PARTITION BY {macro.name}(x) ORDER BY {order}) AS chosen
                 FROM (SELECT DISTINCT x FROM ({texts})) QUALIFY x <> chosen""",
             values,
-        ).fetchone()
+        ).fetchall()[0]
         for dataset, column in macro.origin.columns if count else ():
             stored_value = f"{self.views[dataset].stored_view}.{quote_identifier(column)}"
             self.views[dataset].replace_column(

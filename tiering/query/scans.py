@@ -25,7 +25,7 @@ _TRUNCATING_KINDS = (Kind.TIMESTAMP, Kind.DATE)
 
 
 def plan_scan(
-    engine: Any, dataset: Dataset, select: Node, need: DatasetNeed, columns: tuple[Column, ...]
+    engine: duck.Connection, dataset: Dataset, select: Node, need: DatasetNeed, columns: tuple[Column, ...]
 ) -> DatasetScan:
     """Evaluate the constants of a dataset's filters, and return its scan."""
     used_names = set(need.columns)
@@ -56,7 +56,7 @@ def plan_scan(
     return scan
 
 
-def _evaluate_filter(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
+def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
     """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
     values: list[Any] = []
     is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATING_KINDS)
@@ -89,7 +89,7 @@ def _is_comparable(kind: Kind, operator: str, value: object) -> bool:
     return kind in _NUMBERS and type(value) is int and abs(value) < 2**53
 
 
-def _evaluate_constants(engine: Any, constants: Sequence[Node], form: str) -> Iterator[Any]:
+def _evaluate_constants(engine: duck.Connection, constants: Sequence[Node], form: str) -> Iterator[Any]:
     """Yield the values of constant expressions within the SQL `form`. None means that one has an error."""
     types = {node["value"]["type"]["id"] if node["class"] == "CONSTANT" else "" for node in constants}
     try:
@@ -103,6 +103,6 @@ def _evaluate_constants(engine: Any, constants: Sequence[Node], form: str) -> It
             else:  # as columns, because a list would give them a common type
                 for start in range(0, len(constants), _CONSTANTS_AT_ONCE):
                     row = duck.select_text(engine, constants[start : start + _CONSTANTS_AT_ONCE])
-                    yield from engine.execute(f"SELECT {form.format('COLUMNS(*)')} FROM ({row})").fetchone()
+                    yield from engine.execute(f"SELECT {form.format('COLUMNS(*)')} FROM ({row})").fetchall()[0]
     except errors.TieringError:
         yield None  # running the query will report the error

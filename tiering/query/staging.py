@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, count, groupby
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -25,7 +24,7 @@ _PART_NUMBERS = count()
 
 
 def fill_table(
-    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
+    engine: duck.Connection, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
 ) -> int:
     """Create or replace the relation of a place from batches, and count their rows."""
     name = f"{scan.dataset.name} {place}"
@@ -39,7 +38,7 @@ def fill_table(
 
 
 def append_batches(
-    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
+    engine: duck.Connection, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
 ) -> int:
     """Add batches to the relation of a place, and count their rows. Each call may nest it in another view."""
     with duck.map_errors("fill", place):
@@ -47,7 +46,7 @@ def append_batches(
     return _add_batches(engine, scan, place, batches, progress, free_bytes)
 
 
-def wrap_in_view(engine: Any, name: str, clauses: str) -> None:
+def wrap_in_view(engine: duck.Connection, name: str, clauses: str) -> None:
     """Replace a place's relation with the view `FROM relation clauses`."""
     relation = quote_identifier(name)
     part = quote_identifier(f"{name} {next(_PART_NUMBERS)}")
@@ -55,12 +54,17 @@ def wrap_in_view(engine: Any, name: str, clauses: str) -> None:
     engine.execute(f"CREATE TEMP VIEW {relation} AS FROM {part} {clauses}; SET VARIABLE {relation} = true")
 
 
-def _is_view(engine: Any, name: str) -> bool:
-    return bool(engine.execute(f"SELECT getvariable({quote_literal(name)})").fetchone()[0])
+def _is_view(engine: duck.Connection, name: str) -> bool:
+    return bool(engine.execute(f"SELECT getvariable({quote_literal(name)})").fetchall()[0][0])
 
 
 def _add_batches(
-    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress, free_bytes: int
+    engine: duck.Connection,
+    scan: DatasetScan,
+    place: str,
+    batches: Iterable[pa.RecordBatch],
+    progress: Progress,
+    free_bytes: int,
 ) -> int:
     """Add batches to a relation. Columns that they lack are NULL."""
     name = f"{scan.dataset.name} {place}"
@@ -99,9 +103,11 @@ def _decode(batch: pa.RecordBatch) -> pa.RecordBatch:
     return pa.record_batch(arrays, names=batch.schema.names)
 
 
-def _write_file(engine: Any, scan: DatasetScan, schema: pa.Schema, batches: Iterable[pa.RecordBatch]) -> str:
+def _write_file(
+    engine: duck.Connection, scan: DatasetScan, schema: pa.Schema, batches: Iterable[pa.RecordBatch]
+) -> str:
     """Write each batch as a row group, and return the SELECT that reads them."""
-    (directory,) = engine.execute("SELECT current_setting('temp_directory')").fetchone()
+    (directory,) = engine.execute("SELECT current_setting('temp_directory')").fetchall()[0]
     path = f"{directory}/rows-{next(_PART_NUMBERS)}.parquet"
     options = {"use_dictionary": False, "write_statistics": False, "store_decimal_as_integer": True}
     try:

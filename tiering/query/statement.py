@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -90,7 +89,13 @@ class PreparedStatement:
 
 
 def prepare_statement(
-    engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[DatasetScan], *, checks_dialect: bool
+    engine: duck.Connection,
+    stores: Stores,
+    text: str,
+    select: Node,
+    scans: Sequence[DatasetScan],
+    *,
+    checks_dialect: bool,
 ) -> PreparedStatement:
     """Rewrite a statement that computes with columns that are stored as text, or whose scan has a summary.
 
@@ -141,7 +146,7 @@ def _dataset_fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[
 
 
 def run_statement(
-    engine: Any,
+    engine: duck.Connection,
     stores: Stores,
     prepared: PreparedStatement,
     scans: Sequence[tuple[DatasetScan, DatasetNeed]],
@@ -165,7 +170,7 @@ def run_statement(
     return result
 
 
-def _execute(engine: Any, text: str, spool: ResultSpool | None) -> pa.Table:
+def _execute(engine: duck.Connection, text: str, spool: ResultSpool | None) -> pa.Table:
     """Return a statement's result. If its rows go to a spool, that has only the columns."""
     if spool is None:
         return engine.execute(text).to_arrow_table()

@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
 
 import pyarrow as pa
 
@@ -38,6 +37,7 @@ from tiering.query.fetching import UNITS_HEATED_MAX
 from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.lake import open_files
 from tiering.query.staging import fill_table
+from tiering.query.stores import duck
 from tiering.query.stores.streaming import stream_result
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.bson.text import format_id
@@ -162,12 +162,12 @@ def _text_expression(column: Column) -> str:
     )
 
 
-def _distinct_texts(engine: Any, rows: str, column: Column) -> pa.Table:
+def _distinct_texts(engine: duck.Connection, rows: str, column: Column) -> pa.Table:
     text = _text_expression(column)
     return engine.execute(f"SELECT DISTINCT {text} FROM {rows} AND {text} IS NOT NULL").to_arrow_table()
 
 
-def _filter_condition(engine: Any, rows: str, column: Column, equality: EqualityFilter) -> str:
+def _filter_condition(engine: duck.Connection, rows: str, column: Column, equality: EqualityFilter) -> str:
     tests = [f"{_text_expression(column)} IS NULL"] if equality.accepts_null else []
     if not _can_use_literals(column, equality):
         batches = _distinct_texts(engine, rows, column).to_batches(VALUES_AT_ONCE)
@@ -181,7 +181,7 @@ def _filter_condition(engine: Any, rows: str, column: Column, equality: Equality
 
 
 def _sort_expressions(
-    engine: Any, rows: str, column: Column, rank: Callable[[list[str]], Mapping[str, int]]
+    engine: duck.Connection, rows: str, column: Column, rank: Callable[[list[str]], Mapping[str, int]]
 ) -> list[str]:
     """Return the sort expressions of a key column."""
     name = quote_identifier(column.name)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import pyarrow as pa
 from psycopg2 import sql
@@ -42,13 +41,15 @@ def summary_relation(summary: AggregateSummary, rows: sql.Composable) -> sql.Com
     )
 
 
-def reset_table(engine: Any, scan: DatasetScan) -> None:
+def reset_table(engine: duck.Connection, scan: DatasetScan) -> None:
     """Create the empty table of PostgreSQL's results, if the scan has a summary."""
     if scan.summary:
         fill_table(engine, replace(scan, columns=scan.summary.columns), _PLACE, (), lambda *_: None)
 
 
-def add_results(engine: Any, scan: DatasetScan, batches: Iterable[pa.RecordBatch], progress: Progress) -> bool:
+def add_results(
+    engine: duck.Connection, scan: DatasetScan, batches: Iterable[pa.RecordBatch], progress: Progress
+) -> bool:
     """Add results and return True, unless one has a value such as NaN. A query must see that row, to warn of it."""
     assert scan.summary, "only then are there results"
     fill_table(engine, replace(scan, columns=scan.summary.columns), _UNCHECKED, batches, progress)
@@ -60,7 +61,7 @@ def add_results(engine: Any, scan: DatasetScan, batches: Iterable[pa.RecordBatch
     return True
 
 
-def rewrite_over_summaries(engine: Any, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
+def rewrite_over_summaries(engine: duck.Connection, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
     """Rewrite a SELECT to read both the summaries and the dataset's view, which lacks the rows that they cover."""
     groups = [quote_identifier(column.name) for column in summary.groups]
     duckdb_items = [*groups]

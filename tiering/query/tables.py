@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain, islice
-from typing import Any
 
 import pyarrow as pa
 from psycopg2 import sql
@@ -26,7 +25,7 @@ from tiering.query.key_ranges import skip_by_key
 from tiering.query.lake import open_files
 from tiering.query.plan.partitions import PartitionRange, choose_partitions
 from tiering.query.staging import fill_table
-from tiering.query.stores import catalog
+from tiering.query.stores import catalog, duck
 from tiering.stores.ledger.audit import audit_position, require_nothing_given_back
 from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import UnitRecord
@@ -89,7 +88,7 @@ def open_snapshot(stores: Stores, subject: str) -> Iterator[StatementSnapshot]:
 
 
 def load_rows(
-    engine: Any, stores: Stores, snapshot: StatementSnapshot, scan: DatasetScan, progress: Progress
+    engine: duck.Connection, stores: Stores, snapshot: StatementSnapshot, scan: DatasetScan, progress: Progress
 ) -> ScannedUnits:
     """Load a dataset's hot and warm rows into DuckDB.
 
@@ -133,7 +132,7 @@ def load_rows(
     return ScannedUnits(begins, skip_by_key(warm, scan, cold))
 
 
-def load_untiered_rows(engine: Any, hot: Connection, scan: DatasetScan, progress: Progress) -> None:
+def load_untiered_rows(engine: duck.Connection, hot: Connection, scan: DatasetScan, progress: Progress) -> None:
     """Load the rows of a table that has no other tier. Raises like `load_rows`."""
     table = scan.dataset.hot_table
     reader = _PlaceReader(engine, hot, scan, "hot", progress)
@@ -142,7 +141,7 @@ def load_untiered_rows(engine: Any, hot: Connection, scan: DatasetScan, progress
 
 
 def add_cold_units(
-    engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord], progress: Progress
+    engine: duck.Connection, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord], progress: Progress
 ) -> None:
     """Define a dataset's view over the rows that were loaded and the lake files."""
     if scan.now:
@@ -192,7 +191,7 @@ def _sealed_rows(
 class _PlaceReader:
     """Reads one place of a dataset in a snapshot. Only the rows of `read_overriding_rows` can hide others."""
 
-    engine: Any
+    engine: duck.Connection
     connection: Connection
     scan: DatasetScan
     place: str

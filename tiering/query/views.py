@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
-from typing import Any
 
 from tiering.model import EXACT_COLUMN, Kind
 from tiering.model.text import plural
 from tiering.query.engine import DatasetScan, quote_identifier, quote_literal
 from tiering.query.plan.syntax import DatasetNeed
 from tiering.query.plan.text_types import WIDE_DIGITS
+from tiering.query.stores import duck
 
 
 @dataclass(slots=True)
 class DatasetView:
     """A dataset's view in DuckDB. The scan must include `_exact`, which the view has only if the statement names it."""
 
-    engine: Any
+    engine: duck.Connection
     scan: DatasetScan
     need: DatasetNeed
     _replaced: dict[str, str] = field(default_factory=dict)
@@ -70,7 +70,7 @@ class DatasetView:
             result = self.engine.execute(
                 f"SELECT {', '.join(places)} FROM {self.stored_view} WHERE {condition}", values
             )
-            scales = [scale or 0 for scale in result.fetchone()]
+            scales = [scale or 0 for scale in result.fetchall()[0]]
         for c, scale in zip(columns, scales, strict=True):
             self.replace_column(
                 c.name, f"CAST({quote_identifier(c.name)} AS DECIMAL({max(c.precision, WIDE_DIGITS)}, {scale}))"
@@ -91,7 +91,7 @@ class DatasetView:
         """After the statement has run, describe the values that it saw as NULL because only `_exact` has them."""
         dataset = self.scan.dataset
         columns = self._lossy_columns()
-        has_nulls = self.engine.execute(f"SELECT {self._count_null} > 1").fetchone()[0]
+        has_nulls = self.engine.execute(f"SELECT {self._count_null} > 1").fetchall()[0][0]
         if not has_nulls and dataset.time_column not in columns:
             return
         # A row with such a time has no unit.

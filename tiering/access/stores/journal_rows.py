@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import asyncpg
 
 from tiering import errors
 from tiering.access.plan.replay import ABSENT
-from tiering.access.stores.postgres import AsyncPostgres, quote_name
+from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres, quote_name
 
 _POSITION = "SELECT position, xmin FROM tiering.journal WHERE journal = $1"
 _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON CONFLICT (journal)
@@ -34,7 +33,7 @@ class KeyLookup:
     texts: Sequence[Sequence[str | None]]
     has_index: bool
 
-    async def versions(self, connection: Any, *, locks: bool = False) -> list[int]:
+    async def versions(self, connection: AsyncConnection, *, locks: bool = False) -> list[int]:
         """Return the `xmin` of the row with each key, or ABSENT."""
         places = range(1, len(self.names) + 1)
         arrays = ", ".join(f"${n}::text::text[]" for n in places)
@@ -117,7 +116,7 @@ async def put_lines(
     """
     expectations = [lines.expected for lines in tables if lines.expected]
 
-    async def write(connection: Any) -> bool:
+    async def write(connection: AsyncConnection) -> bool:
         try:
             # At this level, an upsert fails if its key was inserted after the check.
             async with connection.transaction(isolation="repeatable_read" if expectations else None):
@@ -143,13 +142,13 @@ async def put_lines(
     return await database.run(write, seconds, "write", "journal")
 
 
-async def copy_lines(connection: Any, schema: str, table: str, columns: Sequence[str], text: bytes) -> None:
+async def copy_lines(connection: AsyncConnection, schema: str, table: str, columns: Sequence[str], text: bytes) -> None:
     """COPY text into a table."""
     # asyncpg would interpret plain bytes as a file name.
     await connection.copy_to_table(table, schema_name=schema, columns=columns, source=memoryview(text))
 
 
-async def _upsert_lines(connection: Any, lines: CopyLines) -> None:
+async def _upsert_lines(connection: AsyncConnection, lines: CopyLines) -> None:
     target = quote_name(lines.schema, lines.table)
     stage = quote_name("pg_temp", "journal_rows")
     names = ", ".join(map(quote_name, lines.columns))

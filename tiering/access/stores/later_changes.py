@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 from tiering.access.plan.replay import ErasedPeople, PastErasure, PastRemoval
-from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres
 from tiering.stores.ledger.reader_sql import RECENT_ERASURES, RECENT_REMOVALS
 
 
@@ -26,7 +26,7 @@ async def removals_since(ledger: AsyncPostgres, dataset: str, since: float, seco
 async def _fetch_since(
     ledger: AsyncPostgres, statement: str, since: float, seconds: float, *arguments: str
 ) -> list[tuple[Any, ...]]:
-    async def fetch(connection: Any) -> list[tuple[Any, ...]]:
+    async def fetch(connection: AsyncConnection) -> list[tuple[Any, ...]]:
         now = time.time()  # before the server's, so that a write which followed an erasure never counts as earlier
         return [(now - age, *rest) for age, *rest in await connection.fetch(statement, now - since, *arguments)]
 

@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
 import asyncpg
@@ -28,6 +28,8 @@ from tiering.access.stores.postgres_login import connection_arguments, open_sess
 from tiering.lifecycle.cache import CLIENT_NAME
 from tiering.stores.login import log_in_async
 from tiering.stores.postgres.connection import READ_ONLY, classify_sqlstate
+
+AsyncConnection: TypeAlias = asyncpg.Connection
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +102,7 @@ class AsyncPostgres:
             TieringError: the server's error, translated.
         """
 
-        async def query(connection: Any) -> list[Any]:
+        async def query(connection: AsyncConnection) -> list[Any]:
             connection.add_log_listener(_log_warning)  # a pool does not keep listeners
             try:
                 rows: list[Any] = await connection.fetch(statement, *arguments)
@@ -199,7 +201,7 @@ class AsyncPostgres:
             release_task.exception()  # the pool has closed a connection that it could not take back
 
     @staticmethod
-    def _terminate(connection: Any) -> None:
+    def _terminate(connection: AsyncConnection) -> None:
         """Terminate a connection in an unknown state. A cancel request could hang for the same reason."""
         if connection is not None:
             with contextlib.suppress(asyncpg.InterfaceError):
@@ -276,13 +278,13 @@ class AsyncPostgres:
             pool.terminate()
 
 
-def _log_warning(_connection: Any, message: Any) -> None:
+def _log_warning(_connection: AsyncConnection, message: Any) -> None:
     """Pass on a server's warning, such as that of a live view about a column whose older values are unknown."""
     if message.severity_en == "WARNING":
         log.warning("%s. %s", message.message, message.hint or "")
 
 
-async def _set_json_codecs(connection: Any) -> None:
+async def _set_json_codecs(connection: AsyncConnection) -> None:
     for kind in ("json", "jsonb"):
         await connection.set_type_codec(kind, schema="pg_catalog", encoder=_to_json, decoder=json.loads)
 
@@ -291,5 +293,5 @@ def _to_json(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, default=str)
 
 
-async def _nothing_to_reset(_connection: Any) -> None:
+async def _nothing_to_reset(_connection: AsyncConnection) -> None:
     pass

@@ -34,7 +34,7 @@ from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
 from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents
-from tiering.access.stores.postgres import AsyncPostgres, quote_name
+from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres, quote_name
 from tiering.access.write.forgetting import CacheInvalidator
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import distinct_keys, group_by_columns
@@ -217,7 +217,7 @@ class WriteThrough:
         groups = group_by_columns(dataset, shape, rows)
         statements = [statement for group in groups for statement in self._build_upserts(dataset.name, shape, group)]
 
-        async def write(connection: Any) -> list[Any]:
+        async def write(connection: AsyncConnection) -> list[Any]:
             async with connection.transaction() if len(statements) > 1 else nullcontext():
                 return [row for statement in statements for row in await connection.fetch(*statement)]
 

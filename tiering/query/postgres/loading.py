@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
 
 import pyarrow as pa
 
@@ -21,6 +20,7 @@ from tiering.query.fetching import count_access
 from tiering.query.kinds import TableScan
 from tiering.query.postgres.binding import TableNeed
 from tiering.query.postgres.stores.chunks import read_chunks
+from tiering.query.stores import duck
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.postgres.copy import write_rows
@@ -46,7 +46,7 @@ class RowSource:
     stores: Stores
     need: TableNeed
     scan: TableScan
-    engine: Any
+    engine: duck.Connection
     units: tables.ScannedUnits
     progress: Progress
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Protocol
 
+from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 from typing_extensions import override
 
@@ -170,7 +171,7 @@ class ManualFence(WriteFence):
                 raise HeldError("lift the fence of", self.name, "a person has to", hint)
 
 
-def _missing_privileges(connection: Any, privileges: dict[str, str]) -> str:
+def _missing_privileges(connection: Connection, privileges: dict[str, str]) -> str:
     [(user, *flags)] = fetch(connection, f"SELECT quote_ident(current_user), {', '.join(privileges.values())}")
     grants = [f"GRANT {name} TO {user}" for name, is_held in zip(privileges, flags, strict=True) if not is_held]
     return f"{user} may not fence it: {'; '.join(grants)}" if grants else ""
@@ -186,11 +187,11 @@ def _open_connection(name: str, url: SecretStr, application_name: str = "tiering
             yield connection
 
 
-def _is_read_only(connection: Any) -> bool:
+def _is_read_only(connection: Connection) -> bool:
     return fetch(connection, "SHOW default_transaction_read_only") == [("on",)]
 
 
-def _await_read_only(connection: Any, name: str, seconds: float) -> None:
+def _await_read_only(connection: Connection, name: str, seconds: float) -> None:
     """Wait until new sessions are read-only; clients terminated before that could reconnect and write.
 
     The postmaster reloads the setting before it signals this session, so seeing it here is enough.

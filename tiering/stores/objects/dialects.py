@@ -8,9 +8,12 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiering.model.buckets import IF_NONE_MATCH, S3Endpoint
+
+if TYPE_CHECKING:
+    from botocore.client import BaseClient
 
 RETRY_AFTER_SECONDS_MAX = 30
 """A request with a longer `Retry-After` fails, and is left to its task's retries."""
@@ -18,7 +21,7 @@ RETRY_AFTER_SECONDS_MAX = 30
 _CREATE_ONLY = "tiering_create_only"
 
 
-def install_dialect(client: Any, endpoint: S3Endpoint, attempts_max: int) -> None:
+def install_dialect(client: BaseClient, endpoint: S3Endpoint, attempts_max: int) -> None:
     """Register the handlers. Callers write `IfNoneMatch="*"` for every store."""
     events = client.meta.events
     events.register("before-call.s3.DeleteObjects", _replace_crc_with_md5)

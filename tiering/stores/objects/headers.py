@@ -7,13 +7,16 @@ response would describe an object without its storage class, lock or metadata, o
 from __future__ import annotations
 
 from http.client import HTTPResponse, RemoteDisconnected
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from botocore import awsrequest
 from typing_extensions import override
 
+if TYPE_CHECKING:
+    from botocore.client import BaseClient
 
-def reject_truncated_headers(client: Any) -> None:
+
+def reject_truncated_headers(client: BaseClient) -> None:
     """Make a botocore client treat truncated headers as a lost connection, which it retries."""
     client._endpoint.http_session._pool_classes_by_scheme.update(http=_Pool, https=_TlsPool)
 

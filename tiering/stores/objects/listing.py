@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from datetime import datetime
 from email.utils import parsedate_to_datetime
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import unquote_plus
 from xml.parsers import expat
 
 from tiering.stores.ports import ObjectStat
+
+if TYPE_CHECKING:
+    from botocore.client import BaseClient
 
 STATS = "Stats"
 """The key that holds the entries of a `list_objects_v2` page, instead of `Contents`."""
@@ -19,7 +22,7 @@ STATS = "Stats"
 _Response = dict[str, Any]
 
 
-def install_parser(client: Any) -> None:
+def install_parser(client: BaseClient) -> None:
     """Install this parser for `list_objects_v2` in a botocore client."""
     # The wildcard makes this run before botocore's error check, which would parse the whole page again.
     client.meta.events.register("before-parse.*.ListObjectsV2", _parse_page)

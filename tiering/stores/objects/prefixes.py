@@ -6,17 +6,20 @@ Keys in requests and responses are relative to the prefix. The markers between p
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiering.errors import Unsupported
 from tiering.model.buckets import split_location
 from tiering.stores.objects.listing import STATS
 
+if TYPE_CHECKING:
+    from botocore.client import BaseClient
+
 _PREFIX = "tiering_prefix"
 _ENTRY_LISTS = ("Versions", "DeleteMarkers", "Uploads", "Deleted", "Errors")
 
 
-def install_prefixes(client: Any) -> None:
+def install_prefixes(client: BaseClient) -> None:
     """Add the prefix to the keys of every request, and remove it from those of every response."""
     client.meta.events.register("provide-client-params.s3", _add_prefix)
     client.meta.events.register_last("after-call.s3", _remove_prefix)

@@ -17,6 +17,7 @@ from tiering.ingest.files.api import load_file
 from tiering.model import Dataset
 from tiering.query.api import query
 from tiering.query.engine import open_engine, quote_identifier, quote_literal
+from tiering.query.stores import duck
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.temporary import temporary_directory
@@ -47,7 +48,9 @@ def _to_text(value: Any) -> str | None:
 class RowComparison:
     """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
 
-    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable) -> None:
+    def __init__(
+        self, engine: duck.Connection, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable
+    ) -> None:
         self._engine = engine
         self._stores = stores
         self._dataset = dataset
@@ -95,7 +98,7 @@ class RowComparison:
         """Count this part's missing rows and different rows."""
         missing, different = self._conditions()
         select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._join_clause()}"
-        row = self._engine.execute(select).fetchone()
+        row = self._engine.execute(select).fetchall()[0]
         return int(row[0]), int(row[1])
 
     def _join_clause(self) -> str:
@@ -119,7 +122,7 @@ class RowComparison:
         return f"g.{column} IS NOT DISTINCT FROM t.{column}::VARCHAR"
 
     def _count(self, relation: str) -> int:
-        return int(self._engine.execute(f"SELECT count(*) FROM {relation}").fetchone()[0])
+        return int(self._engine.execute(f"SELECT count(*) FROM {relation}").fetchall()[0][0])
 
 
 @contextmanager

@@ -14,12 +14,11 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
-from typing import Any
 
 from tiering import errors
 from tiering.access.stores.cache.connection import ignore_failure
 from tiering.access.stores.fair_timeout import FairTimeout
-from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres
 from tiering.lifecycle.cache import TRUST_SECONDS as TRUST_SECONDS
 from tiering.stores.ledger.cache_epoch import BEGIN_EPOCH, POLL_EPOCH
 
@@ -109,7 +108,7 @@ class CacheTrust:
                 self._wake_waiting()
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _poll(self, connection: Any) -> None:
+    async def _poll(self, connection: AsyncConnection) -> None:
         self._poll_now.clear()
         polled_at = time.monotonic()
         async with FairTimeout(TRUST_SECONDS):

@@ -30,6 +30,7 @@ from typing import Any
 import numpy as np
 import psycopg2
 from psycopg2.extensions import QuotedString
+from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 from typing_extensions import override
 
@@ -50,7 +51,7 @@ _ARCHIVE, _DATA, _MANIFEST, _PROGRESS = b"ndmp"
 class BaseBackup(io.RawIOBase):
     """A running BASE_BACKUP. Read the archive to its end, then the manifest. Any thread may close it."""
 
-    def __init__(self, connection: Any, copy: CopyStream) -> None:
+    def __init__(self, connection: Connection, copy: CopyStream) -> None:
         super().__init__()
         self._connection = connection
         self._copy = copy

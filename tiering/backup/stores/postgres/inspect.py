@@ -19,6 +19,7 @@ from typing import Any
 
 import psycopg2
 from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
 from tiering.errors import SettingsError
@@ -236,7 +237,7 @@ def _run_checks(connections: list[Any], checks: list[_Check], findings: Inspecti
 
 
 def _read_blocks(
-    database: str, relation: str, columns: list[str] | None, blocks: tuple[int, int | None], connection: Any,
+    database: str, relation: str, columns: list[str] | None, blocks: tuple[int, int | None], connection: Connection,
     findings: InspectionFindings,
 ) -> None:  # fmt: skip
     """Read and count the rows. COPY has to output the TOAST values too. ONLY: a child may be a foreign table."""
@@ -258,7 +259,7 @@ def _read_blocks(
             findings.relations += 1
 
 
-def _install_amcheck(connection: Any) -> sql.Identifier:
+def _install_amcheck(connection: Connection) -> sql.Identifier:
     """Return the name of its function for B-trees."""
     for (trigger,) in fetch(connection, "SELECT evtname FROM pg_event_trigger"):  # it may forbid or record DDL
         execute(connection, sql.SQL("ALTER EVENT TRIGGER {} DISABLE").format(sql.Identifier(trigger)))
@@ -267,7 +268,7 @@ def _install_amcheck(connection: Any) -> sql.Identifier:
 
 
 def _check_with_amcheck(
-    function: sql.Identifier, oid: int, subject: str, connection: Any, findings: InspectionFindings
+    function: sql.Identifier, oid: int, subject: str, connection: Connection, findings: InspectionFindings
 ) -> None:
     call = sql.SQL("SELECT {}({}::regclass").format(function, sql.Literal(oid))
     with findings.record_errors(subject):
@@ -282,7 +283,7 @@ def _check_with_amcheck(
         findings.indexes += 1
 
 
-def _check_indexes(database: str, connection: Any, findings: InspectionFindings) -> None:
+def _check_indexes(database: str, connection: Connection, findings: InspectionFindings) -> None:
     """Scan each index in order, and compare the row count with that of a sequential scan."""
     counts: dict[tuple[str, str], int] = {}
     for schema, table, index, column in fetch(connection, _INDEXES):
