@@ -16,7 +16,7 @@ from prefect.artifacts import (
     update_progress_artifact,
 )
 
-from tiering.model.text import Link, log_record, markdown
+from tiering.model.text import Link, format_time, log_record, markdown
 from tiering.process.manual import resolve_citations
 
 # Escape log records too: the UI and the worker show them. Every flow imports this module.
@@ -31,9 +31,9 @@ def artifact_key(*words: str) -> str:
     return re.sub("[^a-z0-9]", "-", "-".join(words).lower())
 
 
-def format_time(instant: datetime | None) -> str:
+def format_time_cell(instant: datetime | None) -> str:
     """Format a UTC time to the minute; None becomes an empty cell."""
-    return f"{instant:%Y-%m-%d %H:%M}Z" if instant else ""
+    return format_time(instant) if instant else ""
 
 
 def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> None:

@@ -10,6 +10,7 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
+from tiering.model.text import format_time
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.placement import PlacementDecision
@@ -39,7 +40,7 @@ def show_placement(applied: AppliedPlacement) -> None:
     ]
     symbols = ", ".join(score.symbol for score in outcome.hot_symbols[:50])
     text = (
-        f"{outcome.dataset} at {outcome.now:%Y-%m-%d %H:%M}Z: {outcome.heat}; {len(outcome.changes)} of "
+        f"{outcome.dataset} at {format_time(outcome.now)}: {outcome.heat}; {len(outcome.changes)} of "
         f"{len(rows)} decisions write a pin, {len(applied.written)} written. Hot symbols: {symbols or 'none'}."
     )
     publish_table(rows, artifact_key("placement", outcome.dataset), text)

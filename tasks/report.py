@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tasks.artifacts import ROWS_MAX, artifact_key, format_time, publish_page, publish_table
+from tasks.artifacts import ROWS_MAX, artifact_key, format_time_cell, publish_page, publish_table
 from tiering.model import Plan, Receipt, Stay
 from tiering.model.space import SpaceUsage
 from tiering.model.text import Link, markdown, one_line, plural
@@ -29,12 +29,12 @@ def show_plan(flow_name: str, plan: Plan) -> None:
             "transition": move.transition.value,
             "rows": move.row_count,
             "bytes": move.size_bytes,
-            "due at": format_time(move.due_at),
+            "due at": format_time_cell(move.due_at),
         }
         for move in plan.moves
     ]
     due = f"{plural(len(rows), 'move')} due{_truncation_note(len(rows))}"
-    text = f"Dry run at {format_time(plan.now)}: {due}, {plural(len(plan.stays), 'unit stays', 'units stay')}."
+    text = f"Dry run at {format_time_cell(plan.now)}: {due}, {plural(len(plan.stays), 'unit stays', 'units stay')}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "plan"), text)
     show_stays(flow_name, plan)
 
@@ -46,7 +46,9 @@ def show_stays(flow_name: str, plan: Plan) -> None:
     rows = []
     for stay in sorted(plan.stays, key=_urgency)[:STAYS_MAX]:
         why = "; ".join(f"{reason.code}: {reason.text}" for reason in stay.reasons)
-        rows.append({"unit": str(stay.unit), "tier": stay.tier.value, "why": why, "until": format_time(stay.next_date)})
+        rows.append(
+            {"unit": str(stay.unit), "tier": stay.tier.value, "why": why, "until": format_time_cell(stay.next_date)}
+        )
     counts = Counter(stay.reasons[0].code for stay in plan.stays)
     summary = ", ".join(f"{count} {code}" for code, count in counts.most_common())
     note = "" if len(plan.stays) <= STAYS_MAX else f"; {STAYS_MAX} shown"

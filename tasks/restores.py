@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from prefect import task
 from prefect.events import emit_event
 
-from tasks.artifacts import artifact_key, format_time, publish_table
+from tasks.artifacts import artifact_key, format_time_cell, publish_table
 from tasks.options import EFFECT
 from tasks.stores import open_task_stores
 from tiering.model.text import plural
@@ -59,7 +59,7 @@ def report_changes(changes: Sequence[RestoreChange]) -> None:
     """Emit an event per change, which automations can forward, and publish all changes."""
     for change in changes:
         record = change.record
-        payload = {"dataset": record.dataset, "unit": record.begin.isoformat(), "until": format_time(record.until)}
+        payload = {"dataset": record.dataset, "unit": record.begin.isoformat(), "until": format_time_cell(record.until)}
         event = AVAILABLE_EVENT if record.restore_state.value == "AVAILABLE" else GONE_EVENT
         emit_event(event, {"prefect.resource.id": f"tiering.object.{record.location}"}, payload=payload)
     if changes:
@@ -80,8 +80,8 @@ def _show_restores(key: str, records: Sequence[ObjectRecord], text: str) -> None
             "object": record.location,
             "dataset": record.dataset,
             "state": record.restore_state.value or "archived",
-            "ready about": format_time(record.ready_at),
-            "until": format_time(record.until),
+            "ready about": format_time_cell(record.ready_at),
+            "until": format_time_cell(record.until),
         }
         for record in records
     ]

@@ -170,7 +170,7 @@ EXCEPTIONS = {
         "start_fork_server",
     ): "standard library only, as engine.py: where the socket is",
     ("environment", "deployments/runtime/forks.py", "_run_request"): "becomes what the worker gave the run",
-    ("destroys", "tiering/query/export/files.py", "write_file"): "its own half-written file",
+    ("destroys", "tiering/process/files.py", "replace_file"): "its own half-written file",
     ("swallows", "deployments/runtime/forks.py", "preload"): "logged; each run tells by itself what is wrong",
     ("swallows", "deployments/runtime/forks.py", "fork"): "logged; the fork ends with exit code 1",
     ("swallows", "deployments/runtime/services.py", "_run_once"): "written to the service's log; it is started again",

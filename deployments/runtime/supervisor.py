@@ -37,6 +37,7 @@ from tiering.embedded.errors import StackError
 from tiering.embedded.expected_processes import open_expected_stack, read_status
 from tiering.embedded.processes import ProcessIdentity, read_start_token
 from tiering.launch import command_of
+from tiering.process.waiting import wait_while
 
 POLL_SECONDS = 2.0
 SIGNAL_POLL_SECONDS = 0.2
@@ -80,9 +81,7 @@ class Supervisor:
 
     def _wait(self, seconds: float) -> bool:
         """Sleep, and return whether a stop was requested. Reaps orphans, whose parent this process becomes."""
-        deadline = time.monotonic() + seconds
-        while not self._is_stopping and time.monotonic() < deadline:
-            time.sleep(SIGNAL_POLL_SECONDS)
+        wait_while(lambda: not self._is_stopping, seconds, SIGNAL_POLL_SECONDS)
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass

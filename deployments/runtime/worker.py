@@ -23,6 +23,7 @@ from deployments.runtime import backup_queue
 from deployments.runtime.engine import SOCKET, exit_like_child, has_fork_server
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from tiering.launch import command_of
+from tiering.process.waiting import wait_while
 
 HANDLED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
 FORK_SERVER = "fork server"
@@ -46,12 +47,13 @@ def start_fork_server() -> int:
     prefect_home = Path(os.environ["PREFECT_HOME"])
     (prefect_home / SOCKET).unlink(missing_ok=True)
     pid = spawn("deployments.resident", "--home", str(prefect_home))
-    deadline = time.monotonic() + SOCKET_SECONDS_MAX
-    while not (prefect_home / SOCKET).exists() and not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-        if time.monotonic() > deadline:
-            log_to_stderr(f"the fork server has no socket after {SOCKET_SECONDS_MAX:.0f} s: continuing without it")
-            break
-        time.sleep(0.02)
+
+    def is_starting() -> bool:
+        has_exited = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        return not has_exited and not (prefect_home / SOCKET).exists()
+
+    if wait_while(is_starting, SOCKET_SECONDS_MAX, 0.02):
+        log_to_stderr(f"the fork server has no socket after {SOCKET_SECONDS_MAX:.0f} s: continuing without it")
     return pid
 
 
@@ -94,13 +96,9 @@ def supervise(pids: dict[str, int]) -> str:
 def stop(pid: int) -> None:
     """Terminate a child, and kill it if it does not exit in time."""
     os.kill(pid, signal.SIGTERM)
-    deadline = time.monotonic() + STOP_SECONDS_MAX
-    while not os.waitpid(pid, os.WNOHANG)[0]:
-        if time.monotonic() > deadline:
-            log_to_stderr(f"process {pid} has not exited after {STOP_SECONDS_MAX:.0f} s: killing it")
-            os.kill(pid, signal.SIGKILL)
-            return
-        time.sleep(0.02)
+    if wait_while(lambda: not os.waitpid(pid, os.WNOHANG)[0], STOP_SECONDS_MAX, 0.02):
+        log_to_stderr(f"process {pid} has not exited after {STOP_SECONDS_MAX:.0f} s: killing it")
+        os.kill(pid, signal.SIGKILL)
 
 
 def find_pool() -> str:

@@ -39,7 +39,6 @@ EXCUSED = {
         },
         "typed, for this system's own readers": {
             "tiering/access/read/arrow_results.py": ("to_ipc_stream",),
-            "tiering/access/stores/journal/notes.py": ("add",),
             "tiering/query/staging.py": ("_write_file",),
             "tiering/cli/embedded.py": ("lock",),
             "tiering/access/preload/reads.py": ("_store_entries",),

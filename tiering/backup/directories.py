@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tiering.backup.interface import with_outcome
 from tiering.errors import HeldError, PermanentError, TieringError
+from tiering.model.text import TimeStyle, format_time
 from tiering.stores.temporary import temporary_directory
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,6 @@ def move_aside(path: Path) -> Path:
 
 
 def _name_aside(path: Path) -> Path:
-    name = f"{path}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    name = f"{path}.before-{format_time(datetime.now(UTC), TimeStyle.ID_SECOND)}"
     names = (f"{name}-{number}" if number else name for number in count())
     return Path(next(name for name in names if not os.path.lexists(name)))

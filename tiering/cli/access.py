@@ -13,7 +13,7 @@ from tiering.access.plan.warming import Mode, mode_at
 from tiering.cli import output
 from tiering.cli.common import At, Json, parse_time_option
 from tiering.context import open_current_stores
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 
 if TYPE_CHECKING:
     from pydantic import SecretStr
@@ -132,7 +132,7 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
         training = preload_model.latest_training(stores)
         predictions = preload_model.predict(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in predictions]
-    title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
+    title = f"keys expected at {format_time(now)}"
     output.emit(
         {"training": training, "expected": predictions}, as_json, output.Table(title, ["key", "probability"], rows)
     )

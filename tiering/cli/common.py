@@ -16,7 +16,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.model import Unit
-from tiering.model.text import one_line
+from tiering.model.text import format_time, one_line
 from tiering.policy.instants import parse_instant
 from tiering.policy.spans import unit_bounds
 
@@ -115,7 +115,7 @@ def confirm_future(now: datetime, yes: bool, verb: str, preview: Callable[[], ou
         return
     with redirect_stdout(sys.stderr):  # stdout is for the result
         output.emit(None, False, table)
-    confirm_deletion(f"--at {now:%Y-%m-%d %H:%M}Z is in the future. {verb} these now?")
+    confirm_deletion(f"--at {format_time(now)} is in the future. {verb} these now?")
 
 
 def run_in_foreground(service: Service) -> dict[str, object]:

@@ -12,7 +12,7 @@ from tiering.cli import output
 from tiering.cli.common import At, Json, actor, confirm_deletion, is_interactive, parse_time_option
 from tiering.context import open_current_stores
 from tiering.deletion.plan import Deleted, span_of
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 
 if TYPE_CHECKING:
     from tiering.deletion.api import SelectedRows
@@ -78,7 +78,7 @@ def delete(
     output.emit(_result_document(result, dry_run=False), as_json, _units_table("deleted", result))
     if result.undo_until:
         output.note(
-            f"Until {result.undo_until:%Y-%m-%d %H:%M}Z, `tiering undo --delete {result.number}` brings them back."
+            f"Until {format_time(result.undo_until)}, `tiering undo --delete {result.number}` brings them back."
         )
 
 

@@ -12,7 +12,7 @@ import typer
 from tiering.cli import output
 from tiering.cli.common import Json, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 
 if TYPE_CHECKING:
     from pydantic import SecretStr
@@ -177,7 +177,7 @@ def _copy_fields(copy: Copy) -> dict[str, object]:
 
 def _complete_until_rows(reached: Sequence[tuple[str, datetime | None]]) -> list[tuple[str, str]]:
     """Format times to the second, because everything written after them is lost."""
-    return [(store, f"{at:%Y-%m-%d %H:%M:%S}Z" if at else "no data yet") for store, at in reached]
+    return [(store, format_time(at, TimeStyle.SECOND) if at else "no data yet") for store, at in reached]
 
 
 def _format_lag(copy: Copy) -> str:

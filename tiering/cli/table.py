@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from tiering.model.text import lines
+from tiering.model.text import format_time, lines
 
 GAP = 2
 UNWRAPPED = 24
@@ -46,7 +46,7 @@ def format_value(value: Any) -> str:
     if isinstance(value, int | float):
         return f"{value:,}" if isinstance(value, int) else f"{value:z,.3f}"
     if isinstance(value, datetime):
-        return f"{value.astimezone(UTC):%Y-%m-%d %H:%M}Z" if value.tzinfo else f"{value:%Y-%m-%d %H:%M}"
+        return format_time(value.astimezone(UTC)) if value.tzinfo else f"{value:%Y-%m-%d %H:%M}"
     return "" if value is None else lines(str(value))
 
 

@@ -28,7 +28,7 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Dataset, Tier, Unit
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 from tiering.policy.spans import EARLIEST, LATEST, add_span
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UnitRecord
@@ -124,7 +124,7 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
         locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}
         if locked_units := {unit: until for unit, until in locks.items() if until and until > now}:
             until = max(locked_units.values())
-            cause = f"{_describe_units(sorted(locked_units))} under object lock until {until:%Y-%m-%d %H:%M}Z"
+            cause = f"{_describe_units(sorted(locked_units))} under object lock until {format_time(until)}"
             hint = "Nothing was deleted. Leave those rows out of the condition, or delete them when the lock has ended."
             raise errors.ObjectLocked("delete from", name, cause, hint, until=until)
 

@@ -6,12 +6,11 @@ import base64
 import contextlib
 import fcntl
 import json
+import locale
 import logging
-import os
 import re
 import secrets
 import threading
-import time
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -23,6 +22,8 @@ from tiering.compat.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ProcessIdentity, is_running
+from tiering.process.files import replace_file
+from tiering.process.waiting import wait_while
 
 log = logging.getLogger(__name__)
 
@@ -68,18 +69,13 @@ class StackState:
             StackError: another process has held the lock for LOCK_SECONDS_MAX.
         """
         path = self.directory / name
-        started_at = time.monotonic()
-        is_reported = False
         with path.open("w") as file:
-            while not _try_lock(file):
-                seconds = time.monotonic() - started_at
-                if seconds > LOCK_SECONDS_MAX:
-                    cause = f"another command has been starting or stopping servers for {seconds / 60:.0f} minutes"
+            if wait_while(lambda: not _try_lock(file), LOCK_QUIET_SECONDS, LOCK_POLL_SECONDS):
+                log.warning("waiting for another command that is starting or stopping servers in %s", path.parent)
+                if wait_while(lambda: not _try_lock(file), LOCK_SECONDS_MAX - LOCK_QUIET_SECONDS, LOCK_POLL_SECONDS):
+                    minutes = LOCK_SECONDS_MAX / 60
+                    cause = f"another command has been starting or stopping servers for {minutes:.0f} minutes"
                     raise StackError("lock", str(path), cause, "Wait for that command, or end it.")
-                if seconds > LOCK_QUIET_SECONDS and not is_reported:
-                    log.warning("waiting for another command that is starting or stopping servers in %s", path.parent)
-                    is_reported = True
-                time.sleep(LOCK_POLL_SECONDS)
             yield
 
     def is_locked(self) -> bool:
@@ -293,13 +289,8 @@ def generate_key() -> str:
 
 def write_private(path: Path, text: str) -> None:
     """Replace a file atomically. The new file is never readable by other users."""
-    new_file = path.with_name(f"{path.name}.new")
-    new_file.unlink(missing_ok=True)
-    with open(new_file, "w", opener=lambda name, flags: os.open(name, flags | os.O_EXCL, 0o600)) as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    new_file.replace(path)
+    with replace_file(path) as file:
+        file.write(text.encode(locale.getpreferredencoding(False)))
 
 
 def env_line(name: str, value: str) -> str:

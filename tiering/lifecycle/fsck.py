@@ -29,7 +29,7 @@ from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
 from tiering.model import Dataset, Form, State, Tier
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 from tiering.policy.spans import subtract_span
 from tiering.stores.ledger.compacted import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
@@ -310,7 +310,7 @@ class _DatasetCheck:
         with self.stores.warm.transaction("check moves of", self.dataset.name, read_only=True) as connection:
             rows = list_stale_moves(connection, self.dataset.name, self.now - STALE_AFTER)
         for move_id, transition, begin, state, changed_at in rows:
-            text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {changed_at:%Y-%m-%d %H:%M}Z"
+            text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {format_time(changed_at)}"
             yield FsckFinding(FindingCode.STALE_MOVE, f"move {move_id}", text)
 
     def _check_trash(self, items: list[TrashRecord], listing: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
@@ -325,7 +325,7 @@ class _DatasetCheck:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
             is_kept = item in needed_by_dumps or kept_until > subtract_span(self.now, stores.policies.grace)
             if item.trashed_at < cutoff and not is_kept and not self._is_object_locked(item):
-                text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and not swept yet, {item.size_bytes} bytes"
+                text = f"superseded at {format_time(item.trashed_at)} and not swept yet, {item.size_bytes} bytes"
                 yield FsckFinding(FindingCode.OVERDUE_TRASH, item.location, text)
             if item.move_id not in unretired_ids and not self._trash_exists(item, listing):
                 yield FsckFinding(FindingCode.MISSING_TRASH, item.location, "deleted before its undo window ended")

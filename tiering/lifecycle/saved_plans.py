@@ -38,6 +38,8 @@ from tiering.lifecycle.space.estimate import estimate_children, estimate_costs
 from tiering.model import Dataset, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
 from tiering.model.results import MoveResult
 from tiering.model.space import BudgetWait, ChildEstimate, SpaceCost
+from tiering.model.text import format_time
+from tiering.process.files import replace_file
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
 
@@ -198,8 +200,8 @@ def to_document(plans: EstimatedPlans, policy_version: str) -> dict[str, Any]:
         "kind": "tiering-plan",
         "format": FORMAT,
         "policy_version": policy_version,
-        "now": _format_time(plans.now),
-        "valid_until": _format_time(plans.now + VALID_FOR),
+        "now": _to_iso_time(plans.now),
+        "valid_until": _to_iso_time(plans.now + VALID_FOR),
         "datasets": [entry.dataset.name for entry in plans.surveyed],
         "ledger_position": plans.position,
         "totals": asdict(plans.totals),
@@ -214,11 +216,11 @@ def _move_row(estimate: MoveEstimate, residence: Residence) -> dict[str, Any]:
     costs = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
     return {
         "dataset": unit.dataset,
-        "begin": _format_time(unit.begin),
-        "end": _format_time(unit.end),
+        "begin": _to_iso_time(unit.begin),
+        "end": _to_iso_time(unit.end),
         "generation": unit.generation,
         "transition": str(move.transition),
-        "due_at": _format_time(move.due_at) if move.due_at else None,
+        "due_at": _to_iso_time(move.due_at) if move.due_at else None,
         "tier": str(residence.tier),
         "storage_class": str(residence.storage_class),
         "location": residence.location,
@@ -231,7 +233,7 @@ def _move_row(estimate: MoveEstimate, residence: Residence) -> dict[str, Any]:
     }
 
 
-def _format_time(instant: datetime) -> str:
+def _to_iso_time(instant: datetime) -> str:
     return instant.astimezone(UTC).isoformat()
 
 
@@ -248,10 +250,8 @@ def write_plan(document: Mapping[str, Any], path: Path) -> None:
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
-            json.dump(document, file, indent=1)
-            file.write("\n")
-        os.replace(temporary, path)
+        with replace_file(path, temporary) as file:
+            file.write(json.dumps(document, indent=1).encode() + b"\n")
     except OSError as exc:
         raise errors.PermanentError("write plan", str(path), exc.strerror or "failed", "Choose another path.") from exc
 
@@ -402,9 +402,9 @@ def _require_fresh_plan(
         cause = f"the policy file has changed: version {stores.policies.version}, not {document['policy_version']}"
         raise _stale_plan_error(document, cause)
     if now < made_at:
-        raise _stale_plan_error(document, f"it is for {made_at:%Y-%m-%d %H:%M}Z, which is after {now:%Y-%m-%d %H:%M}Z")
+        raise _stale_plan_error(document, f"it is for {format_time(made_at)}, which is after {format_time(now)}")
     if now - made_at > VALID_FOR:
-        cause = f"it was made for {made_at:%Y-%m-%d %H:%M}Z and is more than {VALID_FOR // timedelta(hours=1)} h old"
+        cause = f"it was made for {format_time(made_at)} and is more than {VALID_FOR // timedelta(hours=1)} h old"
         raise _stale_plan_error(document, cause)
     changes = [
         change
@@ -444,7 +444,7 @@ def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdic
         "tier": (row["tier"], str(residence.tier)),
         "generation": (row["source_generation"], residence.unit.generation),
         "storage class": (row["storage_class"], str(residence.storage_class)),
-        "end": (row["end"], _format_time(residence.unit.end)),
+        "end": (row["end"], _to_iso_time(residence.unit.end)),
     }
     for label, (before, after) in comparisons.items():
         if before != after:

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 
 from tiering.model.reconcile import Reconciled
-from tiering.model.text import markdown
+from tiering.model.text import TimeStyle, format_time, markdown
 
 FENCED = "it is fenced"
 """`Copy.why_not` of a PostgreSQL primary that is read-only."""
@@ -215,7 +215,7 @@ class SwitchPlan:
             lines += ["", f"**{self.old} has no guard: make sure that its servers are off and stay off.**"]
         lines += ["", "| store | replicated up to |", "|---|---|"]
         lines += [
-            f"| {markdown(store)} | {f'{at:%Y-%m-%d %H:%M:%S}Z' if at else 'nothing has arrived'} |"
+            f"| {markdown(store)} | {format_time(at, TimeStyle.SECOND) if at else 'nothing has arrived'} |"
             for store, at in self.reached
         ]
         return "\n".join([*lines, "", f"To approve, write: `{self.phrase}`"])

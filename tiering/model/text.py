@@ -1,4 +1,4 @@
-"""Format text for output: escape untrusted text (a symbol, a reason, a headline), and write numbers.
+"""Format text for output: escape untrusted text (a symbol, a reason, a headline), and write numbers and times.
 
 Escaping leaves the text as it is, except for characters that would have an effect where it is shown.
 """
@@ -10,7 +10,9 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Decimal
+from enum import StrEnum
 from typing import Any
 
 PROGRESS_LOGGER = "tiering.progress"
@@ -26,6 +28,17 @@ _JOINERS = "\u200c\u200d"
 _MARKUP = re.compile(
     r"[\\`*\[\]<&|~$]|(?<!\w)_|_(?!\w)|(?<=[a-zA-Z]):(?=//)|(?<=www)\.|@|^\s*[#+=>-]|^\s*\d+(?=[.)](?:\s|$))", re.I
 )
+
+
+class TimeStyle(StrEnum):
+    """The formats of `format_time`. Those for IDs are part of stored names, and must not change."""
+
+    MINUTE = "%Y-%m-%d %H:%MZ"
+    SECOND = "%Y-%m-%d %H:%M:%SZ"
+    SECOND_UTC = "%Y-%m-%d %H:%M:%S UTC"
+    MICROSECOND = "%Y-%m-%d %H:%M:%S.%fZ"
+    ID_SECOND = "%Y%m%dT%H%M%SZ"
+    ID_MICROSECOND = "%Y%m%dT%H%M%S%fZ"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +71,11 @@ def significant(value: float) -> str:
 def positional(value: float) -> str:
     """Write a float with every digit, and without an exponent unless it is extreme: `0.00001234`, `1e+30`."""
     return f"{Decimal(repr(value)):f}" if 1e-15 <= abs(value) < 1e16 else repr(value)
+
+
+def format_time(at: datetime, style: TimeStyle = TimeStyle.MINUTE) -> str:
+    """Write a time that is already in UTC: `2026-01-31 09:30Z`."""
+    return at.strftime(style)
 
 
 def format_bytes(count: int) -> str:

@@ -11,6 +11,8 @@ from urllib.error import HTTPError
 
 from pydantic import SecretStr
 
+from tiering.process.waiting import wait_while
+
 LATE_SECONDS = 120.0
 ANSWER_SECONDS = 30.0
 START_SECONDS = 60.0
@@ -19,10 +21,7 @@ _POLLED_AT = re.compile(r"^tiering_looked_at_seconds (\S+)$", re.MULTILINE)
 
 def wait_for_monitor(url: str, login: SecretStr | None, seconds: float = START_SECONDS) -> str:
     """Like `check_monitor`, but give a monitor that is starting some time: late runs start with it."""
-    deadline = time.monotonic() + seconds
-    while (problem := check_monitor(url, login)) and time.monotonic() < deadline:
-        time.sleep(1.0)
-    return problem
+    return wait_while(lambda: check_monitor(url, login), seconds, 1.0)
 
 
 def check_monitor(url: str, login: SecretStr | None) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
+from tiering.process.files import replace_file
 from tiering.recovery.notify import Notice, send_to_url
 
 VERSION = 1
@@ -110,10 +110,5 @@ class Outbox:
         if self._file is None:
             return
         messages = [asdict(message) for queue in self._queues.values() for message in queue]
-        temp_path = self._file.with_name(f"{self._file.name}.new")
-        with suppress(OSError):
-            with open(temp_path, "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as handle:
-                json.dump({"version": VERSION, "messages": messages}, handle)
-                handle.flush()
-                os.fsync(handle.fileno())
-            temp_path.replace(self._file)
+        with suppress(OSError), replace_file(self._file) as handle:
+            handle.write(json.dumps({"version": VERSION, "messages": messages}).encode())

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from zipfile import BadZipFile
 
@@ -16,6 +14,7 @@ import numpy as np
 from tiering.monitor.plan.alerts import BY_NAME, GAP_SECONDS, AlertState, AlertStates
 from tiering.monitor.plan.history import PollHistory
 from tiering.monitor.plan.notices import SentNotifications
+from tiering.process.files import replace_file
 
 VERSION = 1
 
@@ -29,13 +28,8 @@ def save_state(file: Path, history: PollHistory, states: AlertStates, sent: Sent
         ],
         "told": [[*key, at] for key, at in sent.at.items()],
     }
-    temp_path = file.with_name(f"{file.name}.new")
-    with suppress(OSError):
-        with open(temp_path, "wb", opener=partial(os.open, mode=0o600)) as handle:
-            np.savez(handle, allow_pickle=False, words=np.array(json.dumps(saved)), **history.columns())
-            handle.flush()
-            os.fsync(handle.fileno())
-        temp_path.replace(file)
+    with suppress(OSError), replace_file(file) as handle:
+        np.savez(handle, allow_pickle=False, words=np.array(json.dumps(saved)), **history.columns())
 
 
 def load_state(file: Path, history: PollHistory, now: float) -> tuple[AlertStates, SentNotifications]:

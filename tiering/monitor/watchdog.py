@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from tiering.errors import NoProgress
+from tiering.process.waiting import wait_while
 from tiering.stores import activity, stalls
 from tiering.stores.postgres import sessions
 
@@ -130,11 +131,12 @@ class ProgressWatchdog:
 
     def _stop(self) -> None:
         """End the run's sessions until its steps have ended, or else give up."""
-        sessions.end_sessions(self._activity)
-        deadline = time.monotonic() + min(self._limit_seconds, GRACE_SECONDS_MAX)
-        while self._steps and time.monotonic() < deadline:
-            time.sleep(min(self._poll_seconds, 1.0))
-            sessions.end_sessions(self._activity)  # the threads that a step has started can still connect
+
+        def end_sessions() -> bool:
+            sessions.end_sessions(self._activity)  # each time: the threads that a step has started can still connect
+            return bool(self._steps)
+
+        wait_while(end_sessions, min(self._limit_seconds, GRACE_SECONDS_MAX), min(self._poll_seconds, 1.0))
         if steps := dict(self._steps):
             self._give_up(self._error(), steps)
 

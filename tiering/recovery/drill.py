@@ -34,7 +34,7 @@ from tiering.model.recovery import (
     StageOutcome,
     Window,
 )
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill
@@ -206,7 +206,7 @@ class RecoveryDrill:
         }
         others = [pair for pair in self._windows if pair[0].store in needed_stores - {StoreName.LAKE}]
         windows = [window for _, window in others]
-        note = f"the lake has changed since its backup of {lake.at:%Y-%m-%d %H:%M:%S}Z"
+        note = f"the lake has changed since its backup of {format_time(lake.at, TimeStyle.SECOND)}"
         if lake.at < drill.earliest_common_time(windows) or drill.find_hole(windows, lake.at):
             run.notes.append(f"{note}, which the other stores cannot reach: run `tiering backup lake`")
             return latest
@@ -219,7 +219,7 @@ class RecoveryDrill:
 
     def _build_plan(self, defects: Sequence[Defect]) -> DrillPlan:
         sources = tuple(backups.subject for backups, _ in self._windows)
-        times = ", ".join(f"{point.pick} {point.at:%Y-%m-%d %H:%M:%S}Z" for point in self._points)
+        times = ", ".join(f"{point.pick} {format_time(point.at, TimeStyle.SECOND)}" for point in self._points)
         outcome = StageOutcome(f"{plural(len(self._points), 'recovery point')}: {times}", tuple(defects))
         return DrillPlan(sources, self._points, self._run.scope.components, outcome)
 
@@ -304,7 +304,7 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
         interval = run.kit.cadence.get(backups.store)
         overdue_by = drill.overdue_duration(newest_at, interval, run.began_at, GRACE) if interval else None
         if overdue_by is not None:
-            text = f"the newest backup is from {newest_at:%Y-%m-%d %H:%M}Z; the next one is overdue by {overdue_by}"
+            text = f"the newest backup is from {format_time(newest_at)}; the next one is overdue by {overdue_by}"
             run.add_defect("stale_backup", subject, text)
     for store in run.scope.stores:
         if not any(backups.store is store for backups in run.kit.sources):
@@ -351,7 +351,7 @@ def _build_report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat |
         measured.append(Measured(component, is_recovered, rto, rpo, run.objective.rto, run.objective.rpo, text))
     _note_snapshots(run)
     return DrillReport(
-        drill_id=f"{run.began_at:%Y%m%dT%H%M%S%f}Z-tier{run.objective.tier}-{run.incident}",
+        drill_id=f"{format_time(run.began_at, TimeStyle.ID_MICROSECOND)}-tier{run.objective.tier}-{run.incident}",
         tier=run.objective.tier,
         incident=run.incident,
         recovery=run.scope.recovery,

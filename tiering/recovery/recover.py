@@ -22,7 +22,7 @@ from tiering.hooks.registry import before_postgres_recovery
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
-from tiering.model.text import markdown
+from tiering.model.text import TimeStyle, format_time, markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.recovery import return_to_service
 from tiering.recovery.plan.drill import choose_points, find_hole
@@ -67,7 +67,7 @@ class RecoveryPlan:
     @property
     def moment(self) -> str:
         """The recovery target as text."""
-        return f"{self.at:%Y-%m-%d %H:%M:%S}Z"
+        return format_time(self.at, TimeStyle.SECOND)
 
     @property
     def needs_approval(self) -> bool:
@@ -169,7 +169,7 @@ def _warn_of_windows(windows: Sequence[Window], at: datetime) -> Iterator[str]:
     for window in windows:
         if window.moments and window.store is StoreName.MONGODB:
             dump_at = max(moment for moment in window.moments if moment <= at)
-            yield f"MongoDB has no oplog, and returns to its backup of {dump_at:%Y-%m-%d %H:%M:%S}Z."
+            yield f"MongoDB has no oplog, and returns to its backup of {format_time(dump_at, TimeStyle.SECOND)}."
         if window.gap:
             yield f"{window.store}/{window.source}: {window.gap}."
 
@@ -184,8 +184,9 @@ def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[Recovery
     newest = max((time for time in times if time <= at or StoreName.LAKE not in stores), default=None)
     if newest is None or (newest >= at and StoreName.POSTGRESQL in stores):
         return ()
+    backup_time = format_time(newest, TimeStyle.SECOND)
     return (
-        f"the ledger will be ahead of the lake inventory of {newest:%Y-%m-%d %H:%M:%S}Z. Later objects are in no "
+        f"the ledger will be ahead of the lake inventory of {backup_time}. Later objects are in no "
         "backup. If the lake bucket has lost them, the reconcile returns their units to the superseded copies.",
     )
 

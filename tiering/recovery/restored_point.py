@@ -14,7 +14,7 @@ from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, validate_chain
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.recovery import baseline
 from tiering.recovery.baseline import PrimaryBaseline
 from tiering.recovery.plan.drill import key_of_query, rows_expected
@@ -118,7 +118,7 @@ class RestoredPoint:
             if mismatches := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
                 run.add_defect("other_history", source, f"heartbeat {mismatches[0]} differs from the latest restore")
         name = f"{self._point.pick} point"
-        moment = f"{self._point.at:%Y-%m-%d %H:%M:%S}Z"
+        moment = format_time(self._point.at, TimeStyle.SECOND)
         if len(run.defects) == self._defects_before:
             run.notes.append(f"the {name}, {moment}, was restored and verified")
         run.end_phase(name, moment, self._began)
@@ -158,7 +158,7 @@ class RestoredPoint:
                     run.kit.await_baseline()
                     self._baselines = baseline.read_around(run.kit.vault, at)
                     if self._baselines[0] is None:
-                        moment = f"{at:%Y-%m-%d %H:%M:%S}Z"
+                        moment = format_time(at, TimeStyle.SECOND)
                         run.notes.append(f"there is no baseline from before {moment}, so schemas were not compared")
             return self._baselines
 

@@ -26,7 +26,7 @@ from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident, StageOutcome
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.recovery.run import DrillFindings
 from tiering.regions.buckets import unmirrored_reason
 from tiering.regions.candidate import Candidate
@@ -295,7 +295,7 @@ def _fail_over(
     run: DrillFindings, drill: _RegionDrill, clones: AbstractContextManager[Candidate], now: datetime
 ) -> timedelta:
     """Fail over to the clones; return the duration, including the wait for the old lease to expire."""
-    prefix = f"{PREFIX}{now:%Y%m%dT%H%M%S%fZ}/"
+    prefix = f"{PREFIX}{format_time(now, TimeStyle.ID_MICROSECOND)}/"
     witness = _PrefixedRecords(drill.lease.witness, prefix)
     buckets = {name: _PrefixedRecords(records, prefix) for name, records in drill.lease.buckets.items()}
     lease = RegionLease(witness, buckets, drill.lease.ttl)
@@ -357,7 +357,7 @@ def _build_report(
         for store, lag in sorted(lags.items())
     ]
     return DrillReport(
-        drill_id=f"{began_at:%Y%m%dT%H%M%S%f}Z-{RegionIncident.REGION_OUTAGE}",
+        drill_id=f"{format_time(began_at, TimeStyle.ID_MICROSECOND)}-{RegionIncident.REGION_OUTAGE}",
         tier=0,
         incident=RegionIncident.REGION_OUTAGE,
         recovery=Recovery.FULL,

@@ -30,6 +30,7 @@ from tiering.errors import (
     Unsupported,
     VerificationError,
 )
+from tiering.model.text import format_time
 from tiering.stores.epochs import BEAT, CLOSED, HELD, EpochLog, RecordStore
 
 TTL = timedelta(seconds=45)
@@ -127,9 +128,7 @@ class RegionLease:
                 tenure = self.current_tenure(region) or tenure
             if not tenure.is_over:
                 until = f", expiring in {(self.ttl - tenure.silent_for).total_seconds():.0f} s" * tenure.is_revoked
-                cause = (
-                    f"{tenure.region} has been the primary since {tenure.since:%Y-%m-%d %H:%M}Z, epoch {tenure.epoch}"
-                )
+                cause = f"{tenure.region} has been the primary since {format_time(tenure.since)}, epoch {tenure.epoch}"
                 raise own_epochs.lease_held_error(cause + until)
         epoch = _epoch_log(self.witness).acquire_epoch(epoch or (tenure.epoch if tenure else 0) + 1, region, now, token)
         return Tenure(epoch, region, now, token, is_revoked=False, is_over=False, silent_for=timedelta(0))

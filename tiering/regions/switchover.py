@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import TypeVar
 
 from tiering import errors
 from tiering.model.regions import RegionPolicy
+from tiering.process.waiting import wait_while
 from tiering.regions.config import load_all_region_settings
 from tiering.regions.mirror import BucketMirror, open_mirrors
 from tiering.regions.servers import (
@@ -117,13 +117,11 @@ def _await_replica(name: str, position: Callable[[], At], has_caught_up: Callabl
     Raises:
         StoreUnavailable: it has stalled.
     """
-    last_position = None
-    advanced_at = time.monotonic()
-    while not has_caught_up(new_position := position()):
-        if new_position != last_position:
-            last_position = new_position
-            advanced_at = time.monotonic()
-        elif time.monotonic() - advanced_at > STALL_SECONDS:
-            cause = f"its replica has made no progress for {STALL_SECONDS:.0f} s"
-            raise errors.StoreUnavailable("switch", name, cause, "Check the replica's server log, then run this again.")
-        time.sleep(POLL_SECONDS)
+
+    def describe_lag() -> str:
+        current = position()
+        return "" if has_caught_up(current) else f"at {current!r}"
+
+    if wait_while(describe_lag, STALL_SECONDS, POLL_SECONDS, extends_on_change=True):
+        cause = f"its replica has made no progress for {STALL_SECONDS:.0f} s"
+        raise errors.StoreUnavailable("switch", name, cause, "Check the replica's server log, then run this again.")

@@ -34,7 +34,7 @@ from tiering.errors import HeldError, PolicyError, VerificationError
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import parse_instant
 from tiering.policy.usage import referenced_files
 from tiering.settings import ENV_FILE, Settings, read_policies, read_text
@@ -94,7 +94,8 @@ class FileBackups(StoreBackups):
         at = None if request.to == LATEST else parse_instant(request.to)
         backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest_entry(at)).backup
         result = restore_snapshot(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
-        text = f"{plural(result.files, 'file')} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
+        backup_time = format_time(backup.began_at, TimeStyle.SECOND_UTC)
+        text = f"{plural(result.files, 'file')} as of {backup_time}, from {backup.backup_id}"
         skipped = ", ".join(result.left_out[:5])
         if skipped:
             text += f"; skipped symbolic links that point outside the directory: {skipped}"

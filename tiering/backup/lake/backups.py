@@ -24,7 +24,7 @@ from tiering.embedded.scratch.servers import scratch_objects
 from tiering.errors import BadArgument, HeldError, NotFound, PermanentError
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import parse_instant
 from tiering.settings import Settings, load_settings
 from tiering.stores.ledger.lake_catalog import read_table_pointers
@@ -86,7 +86,7 @@ class LakeBackups(StoreBackups):
         result = upload_inventory(
             self.catalogue.vault, backup, _open_recorded_buckets(backup, endpoint), progress=request.progress
         )
-        return RestoreResult(f"{result}, as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC")
+        return RestoreResult(f"{result}, as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}")
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
@@ -101,7 +101,7 @@ class LakeBackups(StoreBackups):
         result = upload_inventory(vault, backup, lost_buckets)
         text = self._restore_in_place(settings, RestoreRequest(LATEST, place, at, is_approved), allow_missing=True)
         return RestoreResult(
-            f"{result} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC; {text}" if result.objects else text
+            f"{result} as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}; {text}" if result.objects else text
         )
 
     def _restore_in_place(self, settings: Settings, request: RestoreRequest, *, allow_missing: bool = False) -> str:

@@ -34,7 +34,7 @@ from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
 from tiering.hooks.registry import verify_restored_mongo
 from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName
 from tiering.model.recovery import Beat, Defect, Window
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.settings import Settings
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.mongo.documents import MongoDatabase
@@ -289,7 +289,7 @@ class MongoBackups(StoreBackups):
         logs = self.catalogue.poll_covered_ranges(self.store, self.source, newest.incarnation, since, merge_horizon)
         stored_at = max((log.stored_at for log in logs), default=newest.ended_at)
         is_late = now - stored_at > max_lag * LAG_FACTOR
-        problems = [f"nothing has been archived since {stored_at:%Y-%m-%d %H:%M:%S}Z"] if is_late else []
+        problems = [f"nothing has been archived since {format_time(stored_at, TimeStyle.SECOND)}"] if is_late else []
         return _describe_first_gap(newest, logs) + problems
 
 

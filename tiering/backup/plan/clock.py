@@ -9,6 +9,7 @@ from itertools import pairwise
 
 from tiering.backup.plan import wal
 from tiering.model.backup import CLOCK_AHEAD_MAX, CatalogueEntry, LogRange
+from tiering.model.text import format_time
 
 SILENCE_MAX = timedelta(days=3)
 """A policy backs up every store at least daily, so a longer time without a backup may be a jump of the clock."""
@@ -33,19 +34,17 @@ def detect_clock_jump(
         return ""
     times = sorted(stored_times(entries, logs))
     if now - times[-1] > CLOCK_AHEAD_MAX:
-        return (
-            f"the newest backup is from {_format_time(times[-1])}: either none was taken since, or the clock is wrong"
-        )
+        return f"the newest backup is from {format_time(times[-1])}: either none was taken since, or the clock is wrong"
     newest = max((entry.backup for entry in entries), key=lambda backup: backup.ended_at)
     if newest.ended_at - wal.consistent_at(newest) > CLOCK_AHEAD_MAX:
-        database_time = _format_time(wal.consistent_at(newest))
+        database_time = format_time(wal.consistent_at(newest))
         return f"the clock is wrong: the database's was at {database_time} when {newest.backup_id} ended"
     # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
     for before, after in reversed(_irregular_gaps(times)):
         resumes_at = after + min(after - before, max_retention)
         if since < after and now < resumes_at:
-            silence = f"nothing was stored from {_format_time(before)} to {_format_time(after)}"
-            return f"{silence}, so the clock may have jumped; retention resumes on {_format_time(resumes_at)}"
+            silence = f"nothing was stored from {format_time(before)} to {format_time(after)}"
+            return f"{silence}, so the clock may have jumped; retention resumes on {format_time(resumes_at)}"
     return ""
 
 
@@ -83,7 +82,3 @@ def clamp_future_dates(
         [replace(entry, backup=replace(entry.backup, ended_at=clamp(entry.backup.ended_at))) for entry in entries],
         [replace(log, stored_at=clamp(log.stored_at)) for log in logs],
     )
-
-
-def _format_time(at: datetime) -> str:
-    return f"{at:%Y-%m-%d %H:%M}Z"

@@ -19,6 +19,7 @@ from tiering.model.backup import (
     lsn_number,
     lsn_text,
 )
+from tiering.model.text import TimeStyle, format_time
 
 
 def current_cluster(info: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -54,7 +55,7 @@ def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[st
             "has_page_errors": bool(item.get("error")),
             HAS_ALL_BLOCKS: True,
         }
-        backup_id = f"{began_at:%Y%m%dT%H%M%SZ}-{kind}-{digest[:6]}{PGBACKREST_SUFFIX}"
+        backup_id = f"{format_time(began_at, TimeStyle.ID_SECOND)}-{kind}-{digest[:6]}{PGBACKREST_SUFFIX}"
         parent = by_label.get(item["prior"])
         by_label[item["label"]] = Backup(
             backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, "", began_at, ended_at,

@@ -26,6 +26,7 @@ from tiering.model.backup import (
     lsn_number,
     lsn_text,
 )
+from tiering.model.text import TimeStyle, format_time
 from tiering.policy.instants import EXAMPLE, parse_instant
 
 LSN_MAX = 1 << 64
@@ -65,7 +66,7 @@ class RecoveryTarget:
     timeline: int = 0
 
     def __str__(self) -> str:
-        moment = f"{self.at:%Y-%m-%d %H:%M:%S.%f}Z" if self.at else self.value
+        moment = format_time(self.at, TimeStyle.MICROSECOND) if self.at else self.value
         return f"{self.kind} {moment}".strip() + ("" if self.inclusive else " (exclusive)")
 
 
@@ -268,7 +269,7 @@ def bases_before(bases: Sequence[Backup], target: RecoveryTarget) -> list[Backup
 
 def target_too_late_error(target: RecoveryTarget, ends: int, last_commit: datetime | None) -> NotFound:
     """Build the error for a target after the end of the archive."""
-    commit = f", and its last commit is at {last_commit:%Y-%m-%d %H:%M:%S.%f}Z" if last_commit else ""
+    commit = f", and its last commit is at {format_time(last_commit, TimeStyle.MICROSECOND)}" if last_commit else ""
     cause = f"the recoverable WAL ends at {lsn_text(ends)}{commit}"
     return NotFound("restore", str(target), cause, "Choose an earlier target, or `latest` for the end of the archive.")
 

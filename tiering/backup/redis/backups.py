@@ -27,7 +27,7 @@ from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.hash_slots import SLOTS
 from tiering.model.recovery import Beat, Defect, Window
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
 from tiering.stores.redis.slots import read_topology
@@ -77,9 +77,8 @@ class RedisBackups(StoreBackups):
             self.catalogue, backup, SecretStr(request.into), self.scratch_servers, is_approved=request.is_approved,
             scratch=self.scratch_dir, progress=request.progress,
         )  # fmt: skip
-        return RestoreResult(
-            f"{plural(keys, 'key')} as of {snapshot_time(backup):%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
-        )
+        backup_time = format_time(snapshot_time(backup), TimeStyle.SECOND_UTC)
+        return RestoreResult(f"{plural(keys, 'key')} as of {backup_time}, from {backup.backup_id}")
 
     @override
     def describe_contents(self, place: str) -> str:

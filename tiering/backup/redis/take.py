@@ -23,6 +23,7 @@ from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.model.hash_slots import SLOTS, Slots
+from tiering.model.text import TimeStyle, format_time
 from tiering.stores.activity import record_store_call
 from tiering.stores.redis.slots import read_topology
 from tiering.stores.redis.snapshot import open_snapshot
@@ -133,7 +134,7 @@ def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
     """Return the newest usable backup taken at or before `at`; raise NotFound if there is none."""
     candidates = [backup for backup in catalogue.backups(StoreName.REDIS, source) if snapshot_time(backup) <= at]
     if not candidates:
-        cause = f"there is no usable backup from {at:%Y-%m-%d %H:%M:%S} UTC or before"
+        cause = f"there is no usable backup from {format_time(at, TimeStyle.SECOND_UTC)} or before"
         raise NotFound("find", f"redis/{source}", cause, "`tiering backups` lists the backups.")
     return max(candidates, key=snapshot_time)
 

@@ -16,7 +16,7 @@ from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future,
 from tiering.context import choose_datasets, open_current_stores, select_families
 from tiering.model import State, Transition
 from tiering.model.conflicts import CONFLICTS_COMMAND
-from tiering.model.text import format_bytes
+from tiering.model.text import format_bytes, format_time
 
 if TYPE_CHECKING:
     from tiering.lifecycle.runs.due_moves import DueMovesResult
@@ -86,7 +86,7 @@ def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_
         "waiting": report.waits,
         "space": result.usages,
     }
-    table = output.Table(f"{transition} moves at {now:%Y-%m-%d %H:%M}Z", headers, rows, ["seconds", "size"])
+    table = output.Table(f"{transition} moves at {format_time(now)}", headers, rows, ["seconds", "size"])
     output.emit(document, as_json, table, *_space_tables(result.usages))
     output.notes(f"{text}." for text in report.describe_waits())
     for warning in result.expiry_warnings:

@@ -25,7 +25,7 @@ from tiering.cli.common import (
 from tiering.cli.table import format_value
 from tiering.context import choose_datasets, open_current_stores, select_datasets
 from tiering.model import State
-from tiering.model.text import format_bytes, plural
+from tiering.model.text import format_bytes, format_time, plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.explain import DatasetExplanation, UnitExplanation
@@ -142,7 +142,7 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
             row[1] = min(dates, default=None)
     stay_rows = [(*key, *row) for key, row in sorted(counts.items())]
     return [
-        output.Table(f"moves due at {plans.now:%Y-%m-%d %H:%M}Z", headers, moves, optional),
+        output.Table(f"moves due at {format_time(plans.now)}", headers, moves, optional),
         output.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], stay_rows),
         *_total_tables(plans.totals, plans.space, sorted({e.basis for e in plans.estimates})),
     ]
@@ -361,7 +361,7 @@ def placement(
     }
     headers = ["subject", "heat", "age", "importance", "total", "tier", "transition", "action", "reason"]
     rows = [_decision_row(decision) for outcome in outcomes for decision in outcome.decisions]
-    title = f"decisions at {now:%Y-%m-%d %H:%M}Z ({plural(pin_count, 'pin')} written)"
+    title = f"decisions at {format_time(now)} ({plural(pin_count, 'pin')} written)"
     output.emit(document, as_json, output.Table(title, headers, rows, ["importance", "age", "heat", "total", "tier"]))
     for outcome in outcomes:
         hot = ", ".join(score.symbol for score in outcome.hot_symbols)

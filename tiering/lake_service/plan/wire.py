@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 
 from tiering import errors
+from tiering.model.text import format_time
 
 CANCEL_REQUEST = 80877102
 TLS_REQUEST = 80877103
@@ -68,7 +69,7 @@ _SUMMARIES = (
 def refusal_for(error: errors.TieringError) -> Refusal:
     """Return what a reader may know of an error. The text of most kinds can name a host, an object or a path."""
     if isinstance(error, errors.InDeepArchive) and error.ready_about:
-        cause = f"a file is in deep archive: restore requested, ready about {error.ready_about:%Y-%m-%d %H:%M}Z"
+        cause = f"a file is in deep archive: restore requested, ready about {format_time(error.ready_about)}"
         return Refusal(SqlState.NOT_READABLE, cause, "Retry then; `tiering objects status` shows the progress.")
     if isinstance(error, errors.IncompatibleColumns):
         return Refusal(SqlState.NOT_READABLE, error.cause, error.hint)

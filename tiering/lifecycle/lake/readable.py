@@ -9,7 +9,7 @@ from tiering import errors
 from tiering.lifecycle.lake import deep_archive
 from tiering.lifecycle.plan.storage_class import RESTORE_DAYS, nearest_class
 from tiering.model import StorageClass, Tier
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -108,7 +108,7 @@ def _restore_pending_error(subject: str, dataset: str, key: str, ready_at: datet
     return errors.InDeepArchive(
         "read",
         subject,
-        f"cold, restore requested, ready about {ready_at:%Y-%m-%d %H:%M}Z",
+        f"cold, restore requested, ready about {format_time(ready_at)}",
         f"Retry then; `tiering objects status --dataset {dataset}` shows the progress.",
         key=key,
         is_requested=True,

@@ -20,6 +20,7 @@ from tiering.lifecycle.planning.survey import count_late_rows, list_remaining_un
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.dropped_tables import GUIDE, is_dropped
 from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
+from tiering.model.text import format_time
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
@@ -60,7 +61,7 @@ def _require_unprotected(stores: Stores, dataset: Dataset, now: datetime) -> Non
     for record in records:
         until = stores.objects.locked_until(stores.key(record.location))
         if until and until > now:
-            cause = f"{record.unit.name} is under object lock until {until:%Y-%m-%d %H:%M}Z"
+            cause = f"{record.unit.name} is under object lock until {format_time(until)}"
             hint = "Nothing was discarded. Run it again when the lock has ended."
             raise errors.ObjectLocked("discard", dataset.name, cause, hint, until=until)
 

@@ -21,6 +21,7 @@ from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.retries import retry_while_moving, with_attempts
 from tiering.lifecycle.space.budget import require_disk_budget
 from tiering.model import Dataset, Span, Tier, Unit
+from tiering.model.text import format_time
 from tiering.policy.spans import add_span
 from tiering.stores.ledger.read_copies import CopyRecord, extend_copy, list_copies, lock_copy, put_copy
 from tiering.stores.ledger.records import UnitRecord
@@ -120,7 +121,7 @@ def _rehydrate_unit(
         readable.require_readable(stores, record, now, speed=RESTORE_SPEED, days=max(1, (until - now).days))
         copy = _create_read_copy(stores, dataset, record, now, until, actor)
     except errors.InDeepArchive as exc:
-        ready_text = f"{exc.ready_about:%Y-%m-%d %H:%M}Z" if exc.ready_about else "an unknown time"
+        ready_text = format_time(exc.ready_about) if exc.ready_about else "an unknown time"
         text = f"cold, restore requested, ready about {ready_text}"
         return RehydrationResult(record.unit, "waiting", text, ready_about=exc.ready_about)
     return RehydrationResult(copy.unit, "copied", "", copy.row_count, copy.size_bytes, copy.until)

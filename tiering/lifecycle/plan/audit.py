@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
+from tiering.model.text import format_time
+
 ANCHOR_PREFIX = "audit/head/"
 
 _ANCHOR = re.compile(re.escape(ANCHOR_PREFIX) + r"(\d{20})-([0-9a-f]{64})\.json")
@@ -60,7 +62,7 @@ class AnchorAcceptance:
             max((other.position for other in others if other.position < self.anchors[0].position), default=0) + 1
         )
         return (
-            f"{self.actor} accepted a restore at {self.at:%Y-%m-%d %H:%M}Z: "
+            f"{self.actor} accepted a restore at {format_time(self.at)}: "
             f"links {first_position} to {self.anchors[-1].position} may differ from those of the abandoned history"
         )
 

@@ -12,6 +12,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.plan.moves import RESUMABLE_STATES
 from tiering.model import Dataset, Form, Move, Plan, Residence, Tier, Transition, Unit
+from tiering.model.text import format_time
 from tiering.policy.spans import due_time
 
 
@@ -30,9 +31,7 @@ def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetim
         raise errors.PermanentError("write", dataset.name, cause, f"{hint} The schedules take them to the lake.")
     young_units = [unit for unit in sorted(units) if due_time(unit.end, span) > now]
     if young_units:
-        cause = (
-            f"{young_units[0].name} is not due for the lake until {due_time(young_units[0].end, span):%Y-%m-%d %H:%M}Z"
-        )
+        cause = f"{young_units[0].name} is not due for the lake until {format_time(due_time(young_units[0].end, span))}"
         raise errors.PermanentError("write", dataset.name, cause, hint)
 
 

@@ -13,6 +13,7 @@ from tiering.model.marks import (
     Mark,
     MarkState,
 )
+from tiering.model.text import format_time
 
 LAKE = "lake"
 HOT_POSTGRES = "hot PostgreSQL"
@@ -93,7 +94,7 @@ def require_unaffected(
         (horizons[dataset] for horizons in (own_horizons, *other_horizons) if dataset in horizons), default=None
     )
     if horizon and begin < horizon:
-        raise divergence_error("read", f"{dataset} before {horizon:%Y-%m-%d %H:%M}Z", divergences)
+        raise divergence_error("read", f"{dataset} before {format_time(horizon)}", divergences)
 
 
 def require_lake_known(dataset: str, state: MarkState) -> None:

@@ -32,7 +32,7 @@ from tiering.model import (
 )
 from tiering.model.backup import StoreName
 from tiering.model.table_time import off_clock, on_clock
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 from tiering.policy.spans import due_time, in_utc, subtract_span
 
 RESUMABLE_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
@@ -251,11 +251,9 @@ def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:
     written_at = residence.written_at or max(residence.unit.end, off_clock(case.dataset, residence.unit.end))
     if residence.backed_up_at and residence.backed_up_at >= written_at:
         return None
-    newest = f"the newest began {residence.backed_up_at:%Y-%m-%d %H:%M}Z" if residence.backed_up_at else "there is none"
+    newest = f"the newest began {format_time(residence.backed_up_at)}" if residence.backed_up_at else "there is none"
     store = store_to_back_up(case.dataset, residence.tier)
-    text = (
-        f"{step} is due; it waits for a backup of {store} that began after {written_at:%Y-%m-%d %H:%M}Z, and {newest}"
-    )
+    text = f"{step} is due; it waits for a backup of {store} that began after {format_time(written_at)}, and {newest}"
     return Reason("waiting_for_backup", f"{text}: tiering backup {store}")
 
 
@@ -467,13 +465,13 @@ def _waiting_reason(at: datetime, step: Transition, case: _UnitCase) -> Reason:
     clock = case.clock
     at = off_clock(case.dataset, at)
     if clock.reference is None:
-        return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {at:%Y-%m-%d %H:%M}Z", at)
+        return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {format_time(at)}", at)
     if case.home.unit.begin > on_clock(case.dataset, clock.now):
-        return Reason("future", f"its rows are dated after now and do not age; {step} at {at:%Y-%m-%d %H:%M}Z", at)
+        return Reason("future", f"its rows are dated after now and do not age; {step} at {format_time(at)}", at)
     if at <= clock.now:
-        text = f"the newest row is from {clock.reference:%Y-%m-%d %H:%M}Z; {step} once rows reach {at:%Y-%m-%d %H:%M}Z"
+        text = f"the newest row is from {format_time(clock.reference)}; {step} once rows reach {format_time(at)}"
         return Reason("newest", text, at)
-    return Reason("young", f"{step} at {at:%Y-%m-%d %H:%M}Z", at)
+    return Reason("young", f"{step} at {format_time(at)}", at)
 
 
 def _additional_reasons(case: _UnitCase) -> list[Reason]:
@@ -487,7 +485,7 @@ def _additional_reasons(case: _UnitCase) -> list[Reason]:
             # The reason ends when the transition is due or the pin expires, whichever is earlier.
             reasons.append(replace(reason, until=min(reason.until, pin.until)))
     if residence.rehydrated_until and residence.rehydrated_until > case.clock.now:
-        text = f"a read copy is in the warm tier until {residence.rehydrated_until:%Y-%m-%d %H:%M}Z"
+        text = f"a read copy is in the warm tier until {format_time(residence.rehydrated_until)}"
         reasons.append(Reason("rehydrated", text, residence.rehydrated_until))
     if residence.storage_class is StorageClass.DEEP_ARCHIVE and not residence.late_count:
         reasons.append(Reason("deep_archive", "reading it needs a restore, which takes hours: tiering rehydrate"))

@@ -9,7 +9,7 @@ from datetime import datetime
 from tiering.lifecycle.plan.expiry import arrived_overdue
 from tiering.model import Dataset, Form, Residence, Tier, Unit
 from tiering.model.table_time import on_clock
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 from tiering.policy.spans import subtract_span, unit_bounds
 
 
@@ -34,7 +34,7 @@ class PastRetention:
 
     def __str__(self) -> str:
         rows = plural(self.row_count, "row is", "rows are")
-        when = f"next run: {self.expires_at:%Y-%m-%d %H:%M}Z" if self.expires_at else "no run is scheduled now"
+        when = f"next run: {format_time(self.expires_at)}" if self.expires_at else "no run is scheduled now"
         delay = "two weeks later" if self.has_long_trash else "after the undo window"
         return (
             f"{self.dataset}: {rows} past the retention of {self.retention} (before {self.before:%Y-%m-%d}). "

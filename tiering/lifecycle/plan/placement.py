@@ -36,7 +36,7 @@ from tiering.model import (
     Unit,
 )
 from tiering.model.table_time import off_clock
-from tiering.model.text import plural
+from tiering.model.text import format_time, plural
 from tiering.policy.spans import LATEST, add_span, due_time, subtract_span, unit_bounds
 
 HOT_ABOVE = 100.0
@@ -267,9 +267,9 @@ def pin_reason(policy: Policy, pins: ActivePins, unit: Unit, transition: Transit
     shifted_due = due_time(unit.end, shifted_age)
     direction = "later" if shifted_due > base_due else "earlier"
     text = (
-        f"{transition} at {shifted_due:%Y-%m-%d %H:%M}Z, {direction} than the policy's {base_due:%Y-%m-%d %H:%M}Z: "
-        f"{'; '.join(map(str, pin.terms))}; decided {pin.decided_at:%Y-%m-%d %H:%M}Z, "
-        f"expires {pin.until:%Y-%m-%d %H:%M}Z unless renewed"
+        f"{transition} at {format_time(shifted_due)}, {direction} than the policy's {format_time(base_due)}: "
+        f"{'; '.join(map(str, pin.terms))}; decided {format_time(pin.decided_at)}, "
+        f"expires {format_time(pin.until)} unless renewed"
     )
     return Reason("pinned", text, shifted_due)
 
@@ -292,7 +292,7 @@ def heat_term(per_day: float, since: datetime | None, now: datetime, current_ban
     if per_day >= cold_below:
         return Term("heat", value, f"{cold_below:g} to {hot_above:g}/day", Tier.WARM, weight, 0)
     if now - since < OBSERVED_MIN:
-        threshold = f"watched since {since:%Y-%m-%d %H:%M}Z, shorter than {OBSERVED_MIN.days} d"
+        threshold = f"watched since {format_time(since)}, shorter than {OBSERVED_MIN.days} d"
         return Term("heat", f"unknown ({value} so far)", threshold, "", weight, 0)
     return Term("heat", value, f"< {cold_below:g}/day", Tier.COLD, weight, -1)
 
@@ -354,7 +354,7 @@ def plan_placement(
 def _describe_heat(heat: Heat) -> str:
     if heat.since is None:
         return "no heat known: nothing is changed"
-    summary = f"{heat.dataset:.1f} accesses a day, counted since {heat.since:%Y-%m-%d %H:%M}Z"
+    summary = f"{heat.dataset:.1f} accesses a day, counted since {format_time(heat.since)}"
     return f"{summary}, with counters for {plural(len(heat.units), 'unit')} and {plural(len(heat.symbols), 'symbol')}"
 
 
@@ -438,14 +438,14 @@ class _Scorer:
                 return PlacementDecision(score, step, "none", reason or "as the policy says")
             if until - last_pin.until < timedelta(hours=12):
                 return PlacementDecision(
-                    score, step, "keep", f"{describe_shift(shift)}, pinned until {_format_time(last_pin.until)}"
+                    score, step, "keep", f"{describe_shift(shift)}, pinned until {format_time(last_pin.until)}"
                 )
             renewed_pin = replace(last_pin, until=until, terms=score.terms)
             return PlacementDecision(
                 score,
                 step,
                 "renew",
-                f"{describe_shift(shift)}, pinned until {_format_time(until)}",
+                f"{describe_shift(shift)}, pinned until {format_time(until)}",
                 renewed_pin,
                 last_pin,
             )
@@ -455,7 +455,7 @@ class _Scorer:
                 score,
                 step,
                 "wait",
-                f"{describe_shift(shift)} from {_format_time(free_at)} on; {describe_shift(current_shift)} now",
+                f"{describe_shift(shift)} from {format_time(free_at)} on; {describe_shift(current_shift)} now",
             )
         pin = Pin(self.dataset.name, score.begin, step, shift, score.terms, self.now, until)
         if not current_shift:
@@ -468,7 +468,7 @@ class _Scorer:
             score,
             step,
             verb,
-            reason or f"{describe_shift(shift)}, until {_format_time(until)} unless renewed",
+            reason or f"{describe_shift(shift)}, until {format_time(until)} unless renewed",
             pin,
             last_pin,
         )
@@ -486,7 +486,3 @@ def describe_shift(shift_seconds: int) -> str:
     days, hours = divmod(abs(shift_seconds) // 3600, 24)
     length = " ".join(f"{count}{letter}" for count, letter in ((days, "d"), (hours, "h")) if count) or "under 1h"
     return f"{length} {'later' if shift_seconds > 0 else 'earlier'}"
-
-
-def _format_time(at: datetime) -> str:
-    return f"{at:%Y-%m-%d %H:%M}Z"

@@ -27,6 +27,7 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Column, Dataset, LakeColumn
+from tiering.model.text import format_time
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.types import arrow_schema
@@ -72,7 +73,7 @@ def resolve_initial_defaults(
 def describe_unknown_default(dataset: str, column: Column) -> str:
     """Describe a column that has an `unknown_until`, for a warning."""
     return (
-        f"column {column.name} of {dataset} may be NULL in rows before {column.unknown_until:%Y-%m-%d %H:%M}Z, "
+        f"column {column.name} of {dataset} may be NULL in rows before {format_time(column.unknown_until)}, "
         "which had left the hot table when the column was added and given its values"
     )
 

@@ -18,7 +18,7 @@ from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.space.kinds import space_of
 from tiering.model import Move, Plan, Tier, Transition
 from tiering.model.space import BudgetWait, SpaceCost
-from tiering.model.text import format_bytes, plural
+from tiering.model.text import format_bytes, format_time, plural
 from tiering.policy.spans import subtract_span
 from tiering.stores.ledger import space as ledger
 from tiering.stores.ledger.records import UnitRecord
@@ -62,7 +62,7 @@ def record_wait(stores: Stores, plan: Plan) -> BudgetWait:
         since = ledger.record_wait(connection, plan)
     is_overdue = since + STALLED_AFTER < subtract_span(plan.now, stores.policies.undo_window)
     units = plural(len(plan.moves), "unit waits", "units wait")
-    duration = f", without progress since {since:%Y-%m-%d %H:%M}Z" if is_overdue else ""
+    duration = f", without progress since {format_time(since)}" if is_overdue else ""
     text = f"{units}{duration}: {admission.reason or 'a budget was used up, and the next run continues'}"
     return BudgetWait(plan.dataset, len(plan.moves), text, is_overdue or admission.is_oversized)
 

@@ -19,6 +19,7 @@ from tiering.lifecycle.sweep.successors import check_successors
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import time_field
+from tiering.model.text import format_time
 from tiering.policy.spans import subtract_span, unit_bounds
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
@@ -71,7 +72,7 @@ def _find_retained_items(
     has_backups = bool(restorable and policies.backup_window) and has_database_backups(run.stores)
     for item in restorable:
         if (until := restorable_until(policies, item, has_backups=has_backups)) > run.now:
-            retained_items[item] = f"until {until:%Y-%m-%d %H:%M}Z, because a restored database may need it"
+            retained_items[item] = f"until {format_time(until)}, because a restored database may need it"
     unprotected = [item for item in items if item.location not in in_use and item not in retained_items]
     retained_items |= find_needed_by_dumps(run.stores, unprotected)
     for item in items:
@@ -79,7 +80,7 @@ def _find_retained_items(
             cause = "an unusual expiry" if item.move_id else "a restore or failover"
             if not item.move_id and has_deleted_rows(item.location):
                 cause += ", or an untier"
-            retained_items[item] = f"until {item.keep_until:%Y-%m-%d %H:%M}Z, after {cause}"
+            retained_items[item] = f"until {format_time(item.keep_until)}, after {cause}"
     return retained_items
 
 
@@ -89,7 +90,7 @@ def _incomplete_copy_reason(run: SweepRun, dataset: Dataset, item: TrashRecord, 
     if not item.location.startswith("hot:") or record is None or record.tier is not Tier.WARM or until <= run.now:
         return ""
     count = locations.warm_collection(run.stores, dataset).count(record.unit)
-    text = f"until {until:%Y-%m-%d %H:%M}Z, because {record.unit.name} has {count:,} of {record.row_count:,} documents"
+    text = f"until {format_time(until)}, because {record.unit.name} has {count:,} of {record.row_count:,} documents"
     return text if count < record.row_count else ""
 
 

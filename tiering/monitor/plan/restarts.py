@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
+from tiering.model.text import TimeStyle, format_time
 from tiering.model.watched import Sample, Series, ServerStart
 from tiering.monitor.plan.alerts import Key, series_of
 
@@ -51,4 +52,4 @@ class RestartTracker:
 
 
 def _format_time(at: datetime) -> str:
-    return f"{at.astimezone(UTC):%F %T} UTC"
+    return format_time(at.astimezone(UTC), TimeStyle.SECOND_UTC)

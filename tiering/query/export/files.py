@@ -20,6 +20,7 @@ from pyarrow import compute, csv, parquet
 
 from tiering.errors import BadArgument, PermanentError
 from tiering.model.plain import plain
+from tiering.process.files import replace_file
 from tiering.query.export import xlsx
 from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT, exact_text, python_values
@@ -89,16 +90,10 @@ def write_file(result: pa.Table | ResultSpool, path: Path, form: ExportFormat) -
     target = Path(os.path.realpath(path))
     temporary = target.with_name(f".{target.name[:50]}.{os.getpid()}")
     try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            escaped_count = write_stream(result, file, form, str(path))
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, target)
+        with replace_file(target, temporary) as file:
+            return write_stream(result, file, form, str(path))
     except OSError as exc:
         raise PermanentError("write", str(path), exc.strerror or "failed", "Choose another path.") from exc
-    finally:
-        temporary.unlink(missing_ok=True)
-    return escaped_count
 
 
 def write_stream(result: pa.Table | ResultSpool, file: IO[bytes], form: ExportFormat, subject: str) -> int:

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any
 
 from tiering.model.recovery import DrillReport, Measured
-from tiering.model.text import markdown
+from tiering.model.text import TimeStyle, format_time, markdown
 
 BAD_PROBE = "bad_probe"
 ACTIONS = {
@@ -84,7 +84,7 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
     lines = [f"# {title_of(report)}", ""]
     warning = "**Do not rely on this recovery until the problems below are fixed.**"
     lines += ["Every component was recovered within its objectives." if report.passed else warning, ""]
-    start_time = _format_time(report.began_at)
+    start_time = format_time(report.began_at, TimeStyle.SECOND)
     lines += [
         f"{report.recovery.capitalize()} recovery: {report.scope}. Started {start_time}, took {seconds:.0f} s.",
         "",
@@ -101,7 +101,7 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
     lines += [f"- **{defect.code}** ({markdown(defect.subject)}): {markdown(defect.text)}" for defect in report.defects]
     lines += ["", "## Next actions", "", *(f"1. {action}" for action in actions_of(report)), ""]
     lines += ["## Recovery points", ""]
-    lines += [f"- {point.pick}: {_format_time(point.at)}" for point in report.points]
+    lines += [f"- {point.pick}: {format_time(point.at, TimeStyle.SECOND)}" for point in report.points]
     if report.common_seq:
         lines.append(f"- all stores agree up to heartbeat {report.common_seq:,}")
     lines += [f"- {markdown(note)}" for note in report.notes]
@@ -185,7 +185,3 @@ def _format_duration(length: timedelta | None) -> str:
         return f"{seconds:.1f} s" if seconds % 1 else f"{seconds:.0f} s"
     minutes = seconds / 60
     return f"{minutes:.1f} min".replace(".0 ", " ") if minutes < 120 else f"{minutes / 60:.1f} h".replace(".0 ", " ")
-
-
-def _format_time(instant: datetime) -> str:
-    return f"{instant:%Y-%m-%d %H:%M:%S}Z"

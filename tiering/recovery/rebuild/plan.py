@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from tiering import errors
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Window
+from tiering.model.text import TimeStyle, format_time
 from tiering.recovery.plan.drill import find_hole
 
 RESTORE_ORDER = (
@@ -141,7 +142,7 @@ def find_logins(variables: Mapping[str, str]) -> list[ServerLogin]:
 
 def format_point(at: datetime) -> str:
     """Format a recovery point."""
-    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
+    return format_time(at.astimezone(UTC), TimeStyle.SECOND)
 
 
 def sort_steps(steps: Sequence[RebuildStep]) -> tuple[RebuildStep, ...]:

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 
 from tiering.model.recovery import Beat
 from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
+from tiering.model.text import TimeStyle, format_time
 
 HEARTBEAT_AGE_MAX = timedelta(seconds=60)
 """If the primary's newest heartbeat is older than this, lag cannot be measured."""
@@ -135,7 +136,7 @@ def _heartbeat_problems(primary: str, primary_stores: Mapping[str, StoreObservat
         store.beats[-1].at for store in primary_stores.values() if store.beats and store.every <= timedelta(seconds=1)
     ]
     if primary and (not beat_times or clock - max(beat_times) > HEARTBEAT_AGE_MAX):
-        since = f" since {max(beat_times):%Y-%m-%d %H:%M:%S}Z" if beat_times else ""
+        since = f" since {format_time(max(beat_times), TimeStyle.SECOND)}" if beat_times else ""
         return [f"{primary}: no heartbeat{since}, so lag cannot be measured: run `tiering heartbeat` there"]
     return []
 

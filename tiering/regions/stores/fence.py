@@ -5,7 +5,6 @@ Fenced servers stay readable. The guard (`regions/guard.py`) decides when to fen
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Protocol
@@ -15,6 +14,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.errors import HeldError, StoreUnavailable, TieringError, Unsupported
+from tiering.process.waiting import wait_while
 from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.operators.port import PostgresOperator
 from tiering.stores.postgres.connection import execute, fetch, map_errors
@@ -196,11 +196,8 @@ def _await_read_only(connection: Connection, name: str, seconds: float) -> None:
 
     The postmaster reloads the setting before it signals this session, so seeing it here is enough.
     """
-    started_at = time.monotonic()
-    while not _is_read_only(connection):
-        if time.monotonic() - started_at > seconds:
-            raise StoreUnavailable("fence", name, "sessions can still write", "Fencing will be retried.")
-        time.sleep(POLL_SECONDS)
+    if wait_while(lambda: not _is_read_only(connection), seconds, POLL_SECONDS):
+        raise StoreUnavailable("fence", name, "sessions can still write", "Fencing will be retried.")
 
 
 _MAY_ALTER = "SELECT current_setting('allow_alter_system', true), current_setting('is_superuser')::boolean"

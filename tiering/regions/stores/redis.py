@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.model.regions import Role
+from tiering.process.waiting import wait_while
 from tiering.stores.redis.errors import connect_node, map_redis_errors
 from tiering.stores.redis.topology import ClusterNode, cluster_nodes, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
@@ -127,11 +128,8 @@ class RegionRedis:
         with map_redis_errors("promote", f"{node.host}:{node.port}"):
             for _ in range(ATTEMPTS):
                 self._client(node).execute_command("CLUSTER", "FAILOVER", *([] if is_planned else ["TAKEOVER"]))
-                started_at = time.monotonic()
-                while time.monotonic() - started_at < FAILOVER_SECONDS:
-                    if self._client(node).info("replication")["role"] == "master":
-                        return
-                    time.sleep(POLL_SECONDS)
+                if not wait_while(lambda: self._role_of(node) != "master", FAILOVER_SECONDS, POLL_SECONDS):
+                    return
         cause = "the other masters did not authorize the failover"
         raise errors.StoreUnavailable("promote", f"{node.host}:{node.port}", cause, "Run this again.")
 
@@ -156,6 +154,9 @@ class RegionRedis:
         """Close the connections."""
         while self._clients:
             self._clients.popitem()[1].close()
+
+    def _role_of(self, node: ClusterNode) -> str:
+        return str(self._client(node).info("replication")["role"])
 
     def _node_for_slot(self, slot: int) -> ClusterNode:
         owner = next((o for o in self._owners if any(first <= slot <= last for first, last in o.slots)), None)

@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from tiering.errors import AccessDenied, NotFound, ObjectLocked, PermanentError, Unsupported
 from tiering.model.buckets import IF_NONE_MATCH, REFERENCE
+from tiering.model.text import format_time
 from tiering.stores.objects.client import S3Bucket, is_listed, stat_from_head
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import ObjectStore, ObjectVersion
@@ -234,7 +235,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
             hint = "Lift the hold in the object store first."
             return ObjectLocked(operation, subject, "under a legal hold of the object store", hint, until=until)
         hint = "A COMPLIANCE lock cannot be shortened; run this again after that date."
-        return ObjectLocked(operation, subject, f"under object lock until {until:%Y-%m-%d %H:%M}Z", hint, until=until)
+        return ObjectLocked(operation, subject, f"under object lock until {format_time(until)}", hint, until=until)
 
 
 def lock_expiry(head: Any) -> datetime | None:

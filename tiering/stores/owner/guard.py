@@ -20,6 +20,7 @@ from functools import cache
 from pathlib import Path
 
 from tiering import errors
+from tiering.model.text import TimeStyle, format_time
 from tiering.settings import RecoverySettings, Settings, load_settings
 from tiering.stores.mongo.opening import open_documents
 from tiering.stores.objects.backups import is_same_location, open_backup_location
@@ -206,7 +207,7 @@ class Ownership:
 
     def _new_claim(self, facts: LedgerFacts, installation_id: str, epoch: int, actor: str) -> OwnerClaim:
         locations = {plan.store_label(name, holder.location): str(Path.cwd()) for name, holder in self.holders.items()}
-        now = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}Z"
+        now = format_time(datetime.now(UTC), TimeStyle.SECOND)
         return OwnerClaim(installation_id, epoch, secrets.token_hex(16), facts.database, locations, actor, now)
 
 

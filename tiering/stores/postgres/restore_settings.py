@@ -12,6 +12,8 @@ import secrets
 from functools import partial
 from pathlib import Path
 
+from tiering.process.files import replace_file
+
 SIDE_COPY = "tiering.side_copy"
 """A custom setting that is `on` in a side copy: a server that was restored to run beside the primary."""
 
@@ -188,9 +190,7 @@ def _read_lines(file: Path) -> list[str]:
 
 def _write_lines(file: Path, lines: list[str]) -> None:
     """Replace a file atomically, keeping its owner."""
-    new_file = file.with_suffix(".new")
     stat = file.stat()
-    new_file.touch(mode=0o600)
-    new_file.write_text("".join(f"{line}\n" for line in lines), "utf-8", "surrogateescape")
-    os.chown(new_file, stat.st_uid, stat.st_gid if os.geteuid() == 0 else -1)
-    new_file.replace(file)
+    with replace_file(file) as new_file:
+        new_file.write("".join(f"{line}\n" for line in lines).encode(errors="surrogateescape"))
+        os.fchown(new_file.fileno(), stat.st_uid, stat.st_gid if os.geteuid() == 0 else -1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -13,6 +12,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.model.regions import FENCED, Role
+from tiering.process.waiting import wait_while
 from tiering.stores.operators.port import Promoter, not_promoted_on
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
@@ -134,17 +134,13 @@ def promote(database: Postgres, promoter: Promoter | None = None, *, is_planned:
     elif is_due:
         with not_promoted_on(errors.AccessDenied), database.transaction("promote", database.name) as connection:
             fetch(connection, "SELECT pg_promote(false)")
-    last_reason = ""
-    changed_at = time.monotonic()
-    while reason := _not_ready_reason(database, bool(promoter and promoter.restarts)):
-        if reason != last_reason:
-            last_reason = reason
-            changed_at = time.monotonic()
-        elif time.monotonic() - changed_at > PROMOTE_SECONDS:
-            if reason == _NOT_RESTARTED:
-                return  # it accepts writes, and the operator may be waiting for a person to restart it
-            raise errors.StoreUnavailable("promote", database.name, reason, "Check its log, then retry.")
-        time.sleep(POLL_SECONDS)
+    restarts = bool(promoter and promoter.restarts)
+    reason = wait_while(
+        lambda: _not_ready_reason(database, restarts), PROMOTE_SECONDS, POLL_SECONDS, extends_on_change=True
+    )
+    # Without its restart it still accepts writes, and the operator may be waiting for a person to restart it.
+    if reason and reason != _NOT_RESTARTED:
+        raise errors.StoreUnavailable("promote", database.name, reason, "Check its log, then retry.")
 
 
 def _not_ready_reason(database: Postgres, restarts: bool) -> str:

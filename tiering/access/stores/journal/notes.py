@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
+from tiering.process.files import replace_file
+
 NOTES_MAX = 4096
 
 NoteKind = Literal["flush", "transaction", "documents", "horizon"]
@@ -44,8 +46,8 @@ class FlushNotes:
                 with self._path.open("a") as file:
                     file.write(self._lines[-1])
             else:
-                self._path.with_suffix(".new").write_text("".join(self._lines))
-                self._path.with_suffix(".new").replace(self._path)
+                with replace_file(self._path, mode=0o666, syncs=False) as new_file:
+                    new_file.write("".join(self._lines).encode())
 
     def clear(self) -> None:
         """Delete the notes, once every record is flushed."""

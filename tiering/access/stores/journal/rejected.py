@@ -15,6 +15,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.stores.journal.appending import lock_directory
+from tiering.process.files import replace_file
 
 FILE_NAME = "rejected.jsonl"
 
@@ -49,14 +50,10 @@ def rewrite_entries(path: Path, change: Callable[[Entry], Entry]) -> None:
     with _lock_directory(path.parent):
         if all(change(entry) == entry for entry in read_entries(path)):
             return
-        new_path = path.with_suffix(".new")
         old_file = path.stat()
-        with open(new_path, "wb", opener=_open_private) as file:
+        with replace_file(path, path.with_suffix(".new")) as file:
             os.fchown(file.fileno(), old_file.st_uid, -1)  # `tiering erase` may run as root
             file.writelines(_encode_entry(change(entry)) for entry in read_entries(path))
-            file.flush()
-            os.fsync(file.fileno())
-        new_path.replace(path)
 
 
 def _encode_entry(entry: Entry) -> bytes:

@@ -17,6 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from tiering.process.files import replace_file
+
 FORMAT = b"tiering journal 3\n"
 EARLIER_FORMAT = b"tiering journal 2\n"
 """It differs only in its payloads (write/records.py)."""
@@ -128,13 +130,10 @@ def _is_torn(data: bytes, offset: int) -> bool:
 def repair(path: Path, records: Sequence[tuple[int, bytes]]) -> Path:
     """Replace a damaged segment with its intact records, and return the path where the original is kept."""
     backup_path = path.with_suffix(f".{zlib.crc32(path.read_bytes()):08x}.damaged")
-    repaired_path = path.with_suffix(".mended")
-    with repaired_path.open("wb") as file:
+    with replace_file(path, path.with_suffix(".mended")) as file:
         file.write(FORMAT + b"".join(pack_record(*record) for record in records))
-        file.flush()
-        os.fsync(file.fileno())
-    with suppress(FileExistsError):  # from an interrupted repair; the name includes the content's checksum
-        os.link(path, backup_path)
-    shutil.copystat(path, repaired_path)  # the modification time dates the records of the earlier format
-    os.replace(repaired_path, path)
+        file.flush()  # a later write would change the modification time again
+        with suppress(FileExistsError):  # from an interrupted repair; the name includes the content's checksum
+            os.link(path, backup_path)
+        shutil.copystat(path, file.name)  # the modification time dates the records of the earlier format
     return backup_path

@@ -25,7 +25,7 @@ from tiering.embedded.errors import StackError
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.model.recovery import Defect
-from tiering.model.text import plural
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.settings import Settings, load_recovery_settings, load_settings
 from tiering.stores.postgres.urls import parse_url
@@ -69,7 +69,7 @@ class LogicalBackups(StoreBackups):
         remarks = self._restore_databases(backup, manifest, urls, use)
         row_counts = _row_counts(manifest)
         summary = f"{plural(sum(row_counts), 'row')} in {plural(len(row_counts), 'table')}, verified"
-        summary += f", as of {backup.began_at:%Y-%m-%d %H:%M:%S}Z, from backup {backup.backup_id}"
+        summary += f", as of {format_time(backup.began_at, TimeStyle.SECOND)}, from backup {backup.backup_id}"
         omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
         return RestoreResult("; ".join(filter(None, [summary, omissions, *remarks])))
 
@@ -83,7 +83,8 @@ class LogicalBackups(StoreBackups):
     def check_recovery(self, at: datetime, place: str) -> list[str]:
         """Warn of the writes that are lost."""
         backup = self.newest_entry(at).backup
-        return [f"{self.subject} returns to {backup.began_at:%Y-%m-%d %H:%M:%S}Z: {backup.facts['consistency']}."]
+        backup_time = format_time(backup.began_at, TimeStyle.SECOND)
+        return [f"{self.subject} returns to {backup_time}: {backup.facts['consistency']}."]
 
     @override
     def redact(self, place: str) -> str:

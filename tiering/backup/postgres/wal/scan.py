@@ -27,6 +27,7 @@ from tiering.backup.postgres.wal.archive import LogArchive, write_private_file
 from tiering.backup.stores.postgres.programs import PgTools, WalRecord
 from tiering.backup.stores.postgres.wal import segment_name
 from tiering.model.backup import lsn_number, lsn_text
+from tiering.model.text import TimeStyle, format_time
 
 _CHUNK_SEGMENTS = 16
 _READERS = 4
@@ -42,7 +43,7 @@ class CommitRecord:
     ended_at: datetime
 
     def __str__(self) -> str:
-        return f"xid {self.xid} of {self.ended_at:%Y-%m-%d %H:%M:%S.%f}Z at {lsn_text(self.lsn)}"
+        return f"xid {self.xid} of {format_time(self.ended_at, TimeStyle.MICROSECOND)} at {lsn_text(self.lsn)}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -12,6 +11,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.wal.archive import STORE
 from tiering.backup.postgres.wal.stream import APPLICATION_NAME, SLOT
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
+from tiering.process.waiting import wait_while
 from tiering.stores.operators.patroni import Patroni
 
 DROP = f"SELECT pg_drop_replication_slot('{SLOT}')"
@@ -26,9 +26,13 @@ def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Pat
         StoreUnavailable: the server or the backup location is unreachable.
     """
     server = WalServer(url)
-    deadline = time.monotonic() + RELEASE_SECONDS
-    while (slot := server.slot(SLOT)) and slot.is_active and time.monotonic() < deadline:
-        time.sleep(0.1)
+
+    def is_slot_active() -> bool:
+        slot = server.slot(SLOT)
+        return slot is not None and slot.is_active
+
+    wait_while(is_slot_active, RELEASE_SECONDS, 0.1)
+    slot = server.slot(SLOT)
     if slot is None:
         return
     if slot.is_active:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from tiering.errors import AlreadyExists, PermanentError, StoreUnavailable
+from tiering.process.waiting import wait_while
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import (
@@ -82,12 +82,10 @@ def await_renames(server: MongoServer, name_part: str) -> None:
     """Wait for the renames from or to a name with this part: the server finishes those of a client that was killed."""
     pattern = {"$regex": re.escape(name_part)}
     is_rename = {"$or": [{"command.renameCollection": pattern}, {"command.to": pattern}]}
-    deadline = time.monotonic() + _RENAME_SECONDS
+    pipeline: list[dict[str, object]] = [{"$currentOp": {}}, {"$match": is_rename}]
     with map_errors("list operations of", server.name):
-        while list(server.client.admin.aggregate([{"$currentOp": {}}, {"$match": is_rename}])):
-            if time.monotonic() > deadline:
-                raise StoreUnavailable("wait for", server.name, "it is still renaming a collection", "Retry.")
-            time.sleep(_POLL_SECONDS)
+        if wait_while(lambda: list(server.client.admin.aggregate(pipeline)), _RENAME_SECONDS, _POLL_SECONDS):
+            raise StoreUnavailable("wait for", server.name, "it is still renaming a collection", "Retry.")
 
 
 def read_free_bytes(server: MongoServer) -> int | None:

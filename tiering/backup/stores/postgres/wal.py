@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import select
 import struct
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from pydantic import SecretStr
 from tiering.errors import AccessDenied, CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.model.text import abbreviate
+from tiering.process.waiting import wait_while
 from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, map_errors, translate_error
 from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track_session
@@ -227,9 +227,7 @@ class WalServer:
                     former = _quote_setting(name, values[-2]) if len(values) > 1 else sql.SQL("DEFAULT")
                     execute(connection, sql.SQL("ALTER SYSTEM SET {} TO {}").format(sql.Identifier(name), former))
             execute(connection, "SELECT pg_reload_conf()")
-        deadline = time.monotonic() + _RELOAD_SECONDS
-        while self.is_side_copy() and time.monotonic() < deadline:
-            time.sleep(0.05)
+        wait_while(self.is_side_copy, _RELOAD_SECONDS, 0.05)
 
     def flush_lsn(self) -> int:
         """Return the server's flush LSN."""

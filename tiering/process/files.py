@@ -1,0 +1,40 @@
+"""Replace a local file atomically."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+
+@contextmanager
+def replace_file(
+    path: Path, temporary: Path | None = None, *, mode: int = 0o600, syncs: bool = True
+) -> Iterator[BinaryIO]:
+    """Yield a new file, which replaces `path` if the block succeeds. Readers see all of it, or the old file.
+
+    Args:
+        path: the file to create or replace.
+        temporary: its name until then, by default with `.new` appended. Concurrent writers each need their own.
+        mode: its permissions, before the umask.
+        syncs: fsync it first, so that a power failure cannot leave a partial file at `path`.
+
+    Raises:
+        OSError: the file cannot be written. `path` is unchanged.
+    """
+    temporary = temporary or path.with_name(f"{path.name}.new")
+    # An existing file is never reused: it may be a symbolic link, or have wider permissions.
+    temporary.unlink(missing_ok=True)
+    try:
+        with open(temporary, "xb", opener=partial(os.open, mode=mode)) as file:
+            yield file
+            if syncs:
+                file.flush()
+                os.fsync(file.fileno())
+        temporary.replace(path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
