@@ -363,12 +363,11 @@ def find_log_gaps(
         if archive.timelines.current
     }
     newest = {(entry.backup.store, entry.backup.source): entry.backup for entry in entries if not entry.is_key_missing}
-    return [
-        LogGap(store, source, text)
-        for (store, source), backup in sorted(newest.items(), key=lambda item: item[0])
-        for backups in [replace(backups_of(catalogue, store, source), timeline=current.get((store, source), ""))]
-        for text in backups.find_gaps(backup)
-    ]
+    gaps: list[LogGap] = []
+    for store, source in sorted(newest):
+        backups = replace(backups_of(catalogue, store, source), timeline=current.get((store, source), ""))
+        gaps += [LogGap(store, source, text) for text in backups.find_gaps(newest[store, source])]
+    return gaps
 
 
 def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_lag: timedelta) -> list[LogGap]:
@@ -385,12 +384,11 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
             return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began_at:%F %TZ}"]
         return []
 
-    return [
-        LogGap(store, source, text)
-        for store in read_strategy(settings).archived
-        for source, url in sources_of(settings, store).items()
-        for text in problems(store, source, url)
-    ]
+    gaps: list[LogGap] = []
+    for store in read_strategy(settings).archived:
+        for source, url in sources_of(settings, store).items():
+            gaps += [LogGap(store, source, text) for text in problems(store, source, url)]
+    return gaps
 
 
 def check_configured_archives(now: datetime, max_lag: timedelta) -> list[LogGap]:

@@ -79,7 +79,8 @@ class ArchiverSupervisor(Service):
         return is_archiving
 
     def _archive(self, stop: threading.Event) -> None:
-        self._running, stop_archiver = self._make(), threading.Event()
+        self._running = self._make()
+        stop_archiver = threading.Event()
         with ThreadPoolExecutor(1, "archive") as pool:
             future = pool.submit(self._running.run, stop_archiver)
             try:

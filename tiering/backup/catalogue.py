@@ -290,13 +290,16 @@ class Catalogue:
         entries = [entry for entry in self.entries(store, source) if at is None or entry.backup.began_at <= at]
         usable = [entry for entry in entries if entry.state is not BackupState.FAILED]
         if not usable:
-            cause = entries[-1].problem if entries else "there is no backup" + (f" from {at} or before" if at else "")
+            period = f" from {at} or before" if at else ""
+            cause = entries[-1].problem if entries else f"there is no backup{period}"
             raise NotFound("find", f"{store}/{source}", cause, _HINT)
         return usable
 
     def list_backups(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
         """List backups by the names of their records, including expired and unreadable ones."""
-        prefix = RECORDS_PREFIX + (f"{store}/" + (f"{source}/" if source else "") if store else "")
+        prefix = RECORDS_PREFIX
+        if store:
+            prefix += f"{store}/{source}/" if source else f"{store}/"
         sizes_by_backup: dict[tuple[str, str, str], dict[str, int]] = {}
         for stat in self.vault.list_objects(prefix):
             _, store_name, source_name, backup_id, name = stat.key.split("/")

@@ -59,8 +59,11 @@ class ClockRecords:
 
     def _read(self, kind: str) -> dict[str, list[datetime]]:
         prefix = self._prefix(kind)
-        texts = {stat.key: stat.key.removeprefix(prefix).split("-") for stat in self.vault.list_objects(prefix)}
-        return {name: [datetime.strptime(at, _NAME_TIME).replace(tzinfo=UTC) for at in texts[name]] for name in texts}
+        times = {}
+        for stat in self.vault.list_objects(prefix):
+            texts = stat.key.removeprefix(prefix).split("-")
+            times[stat.key] = [datetime.strptime(text, _NAME_TIME).replace(tzinfo=UTC) for text in texts]
+        return times
 
     def _write(self, kind: str, *times: datetime) -> None:
         with suppress(AlreadyExists):

@@ -50,7 +50,8 @@ def parse_backup(data: bytes, name: str) -> Backup:
     hint = "It was written by another version of this program. Use that version."
     record = parse_json(data, "read", name, hint)
     try:
-        record["store"], record["kind"] = StoreName(record["store"]), BackupKind(record["kind"])
+        record["store"] = StoreName(record["store"])
+        record["kind"] = BackupKind(record["kind"])
         for key in ("began_at", "ended_at"):
             record[key] = datetime.fromisoformat(record[key])
         record["objects"] = tuple(_parse_stored_object(stored, name) for stored in record["objects"])

@@ -280,7 +280,8 @@ def _compare_mirror(run: DrillFindings, drill: _RegionDrill, mirror: BucketMirro
         if difference and difference.is_archived:
             archived_count += 1
             continue
-        count += difference is not None
+        if difference is not None:
+            count += 1
         if difference and count <= DEFECTS_SHOWN_MAX:
             run.add_defect(f"object_{difference.kind}", f"{drill.to}, {pair.name}", difference.key)
     if archived_count:

@@ -194,9 +194,10 @@ class FailoverRun:
             failover.approval(tenure) if failover.is_lease_taken(tenure) else tenure.region == old_region
         ):
             raise errors.HeldError("fail over to", self._to, "the lease has changed since the plan", "Run this again.")
-        self._journal = FailoverJournal(
-            self._lease.witness, (tenure.epoch if tenure else 0) + (not failover.is_lease_taken(tenure))
-        )
+        epoch = tenure.epoch if tenure else 0
+        if not failover.is_lease_taken(tenure):
+            epoch += 1  # the journal belongs to the epoch that this failover will acquire
+        self._journal = FailoverJournal(self._lease.witness, epoch)
         approval = {"by": self._approved_by, "to": self._to, "old": old_region, "at": self._now.isoformat()}
         if (record := self._journal.record_once("approved", lambda: approval | {"has_entries": True}))[
             "to"
@@ -294,7 +295,10 @@ class FailoverRun:
         """Return the tenure that this failover ends or has begun; raise HeldError if it was aborted or overtaken."""
         tenure = self._lease.current_tenure(self._to)
         self._journal.require_active()
-        if tenure and tenure.epoch != self._journal.epoch - (not self._failover.is_lease_taken(tenure)):
+        expected_epoch = self._journal.epoch
+        if not self._failover.is_lease_taken(tenure):
+            expected_epoch -= 1
+        if tenure and tenure.epoch != expected_epoch:
             raise errors.HeldError("fail over to", self._to, "the lease has changed since the plan", "Run this again.")
         return tenure
 

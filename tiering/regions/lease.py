@@ -127,9 +127,10 @@ class RegionLease:
                 own_epochs.close(tenure.epoch, token)  # before reading, so that no later renewal in this bucket counts
                 tenure = self.current_tenure(region) or tenure
             if not tenure.is_over:
-                until = f", expiring in {(self.ttl - tenure.silent_for).total_seconds():.0f} s" * tenure.is_revoked
                 cause = f"{tenure.region} has been the primary since {format_time(tenure.since)}, epoch {tenure.epoch}"
-                raise own_epochs.lease_held_error(cause + until)
+                if tenure.is_revoked:
+                    cause += f", expiring in {(self.ttl - tenure.silent_for).total_seconds():.0f} s"
+                raise own_epochs.lease_held_error(cause)
         epoch = _epoch_log(self.witness).acquire_epoch(epoch or (tenure.epoch if tenure else 0) + 1, region, now, token)
         return Tenure(epoch, region, now, token, is_revoked=False, is_over=False, silent_for=timedelta(0))
 

@@ -86,7 +86,8 @@ class _FolderTail:
 
     def add(self, key: str, at: float) -> None:
         if key not in self.keys and (len(self.keys) < _TAIL_KEYS or key > self.keys[0]):
-            self.keys, self.active_at = sorted([*self.keys, key])[-_TAIL_KEYS:], max(self.active_at, at)
+            self.keys = sorted([*self.keys, key])[-_TAIL_KEYS:]
+            self.active_at = max(self.active_at, at)
 
 
 @dataclass
@@ -105,10 +106,12 @@ class MirrorCounters:
     def add(self, *, copied_bytes: int | None = None, deleted: int = 0, problem: str = "") -> None:
         """Count a copy, deletions or a failure."""
         with self._lock:
-            self.copied += copied_bytes is not None
-            self.copied_bytes += copied_bytes or 0
+            if copied_bytes is not None:
+                self.copied += 1
+                self.copied_bytes += copied_bytes
             self.deleted += deleted
-            self.failed += bool(problem)
+            if problem:
+                self.failed += 1
         if problem:
             self.record_problem(problem)
 
@@ -223,10 +226,14 @@ class BucketMirror:
         archived_keys = set(self._archived)
         self._erased = self._erasures.erased_objects()
         for origin, copy in self._copy_marks_last(stop):
-            object_count += bool(origin) + bool(copy)
+            if copy:
+                object_count += 1
             if origin:
-                count += not origin.key.startswith(_BOOKKEEPING)
-                missing_keys |= set() if copy else {origin.key} & archived_keys
+                object_count += 1
+                if not origin.key.startswith(_BOOKKEEPING):
+                    count += 1
+                if not copy and origin.key in archived_keys:
+                    missing_keys.add(origin.key)
                 if folder := _growing_folder(self.pair.name, origin.key):
                     self._tails.setdefault(folder, _FolderTail()).add(
                         origin.key, min(now, origin.modified_at.timestamp())

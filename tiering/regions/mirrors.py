@@ -141,12 +141,14 @@ class MirrorService(Service):
     def counter_rows(self) -> list[dict[str, object]]:
         """Return the counters of each mirror."""
         names = ("copied", "copied_bytes", "deleted", "failed", "archived")
-        return [
-            {"region": mirror.pair.region, "holds": mirror.pair.name, "bucket": mirror.pair.target.bucket}
-            | {name: getattr(mirror.done, name) for name in names}
-            | {"problem": mirror.done.problems[-1] if mirror.done.problems else ""}
-            for mirror in self.mirrors
-        ]
+        rows = []
+        for mirror in self.mirrors:
+            pair = mirror.pair
+            row: dict[str, object] = {"region": pair.region, "holds": pair.name, "bucket": pair.target.bucket}
+            row |= {name: getattr(mirror.done, name) for name in names}
+            row["problem"] = mirror.done.problems[-1] if mirror.done.problems else ""
+            rows.append(row)
+        return rows
 
     def _reopen(self) -> None:
         try:

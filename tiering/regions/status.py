@@ -59,8 +59,12 @@ def open_probes(settings: Settings, policy: RegionPolicy) -> Iterator[dict[str, 
 
 def poll_regions(policy: RegionPolicy, probes: Mapping[str, Probes], now: datetime) -> Picture:
     """Run all probes in parallel and evaluate the results. A store that times out counts as unreachable."""
-    polls = {region: [_Poll(store, probe) for store, probe in stores.items()] for region, stores in probes.items()}
-    observations = {region: [result for poll in polls[region] if (result := poll.result())] for region in polls}
+    polls = {}
+    for region, stores in probes.items():
+        polls[region] = [_Poll(store, probe) for store, probe in stores.items()]
+    observations = {}
+    for region, region_polls in polls.items():
+        observations[region] = [result for poll in region_polls if (result := poll.result())]
     return evaluate_regions(policy, observations, now)
 
 

@@ -113,7 +113,8 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
         @cache
         def open_guarded_documents() -> tuple[MongoDatabase, MongoDatabase]:
             hot_documents, warm_documents = open_documents(settings, exit_stack)
-            hot_documents.guard, warm_documents.guard = ownership.guard(HOT_MONGO), ownership.guard(WARM_MONGO)
+            hot_documents.guard = ownership.guard(HOT_MONGO)
+            warm_documents.guard = ownership.guard(WARM_MONGO)
             return hot_documents, warm_documents
 
         ownership = Ownership(warm, hot, open_claim_holders(settings, open_guarded_documents))

@@ -71,7 +71,7 @@ def take_snapshot(
         writer.put(stream.blocks())
         node_pieces = writer.locate([(begin, node.size) for begin, node in stream.nodes])
         lines = (
-            [asdict(node), [astuple(piece) for piece in pieces]]
+            [asdict(node), list(map(astuple, pieces))]
             for (_, node), pieces in zip(stream.nodes, node_pieces, strict=True)
         )
         parts = put_listing(catalogue.vault, f"{prefix}{LIST}", writer.table, lines)
@@ -195,8 +195,10 @@ def read_snapshot_listing(vault: Vault, backup: Backup) -> tuple[list[StoredObje
     """Read a snapshot's chunk table and file list; raise CorruptCopy if they are damaged."""
     table, lines = read_listing(vault, backup)
     try:
-        return table, [
-            SnapshotEntry(TreeNode(**node), tuple(ChunkRange(*piece) for piece in pieces)) for node, pieces in lines
-        ]
+        entries = []
+        for node, pieces in lines:
+            ranges = tuple(ChunkRange(*piece) for piece in pieces)
+            entries.append(SnapshotEntry(TreeNode(**node), ranges))
+        return table, entries
     except (ValueError, TypeError) as exc:
         raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc

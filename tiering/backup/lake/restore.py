@@ -11,6 +11,7 @@ import hashlib
 import io
 import logging
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -120,7 +121,7 @@ def restore_in_place(
         for copy in copies:
             if copy.where in ("version", "vault"):
                 progress(search.put(copy), copy.reference.location)
-    counts = {where: sum(copy.where == where for copy in copies) for where in ("present", "version", "vault", "")}
+    counts = Counter(copy.where for copy in copies)
     # Superseded copies that no longer exist hold no live data, and are not counted.
     objects = len(copies) - counts[""]
     return RestoredLake(

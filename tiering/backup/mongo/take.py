@@ -122,16 +122,14 @@ def collections_of(backup: Backup) -> list[DumpedCollection]:
     """Parse the collections from a backup's facts."""
     by_name = {stored.name: stored for stored in backup.objects}
     collections = cast("list[dict[str, Any]]", backup.facts["collections"])
-    return [
-        DumpedCollection(
-            str(collection["namespace"]),
-            int(collection["count"]),
-            int(collection["hash_sum"], 16),
-            int(collection["size_bytes"]),
-            tuple(by_name[backup.prefix + name] for name in collection["objects"]),
-        )
-        for collection in collections
-    ]
+    dumped = []
+    for collection in collections:
+        namespace = str(collection["namespace"])
+        count = int(collection["count"])
+        hash_sum = int(collection["hash_sum"], 16)
+        objects = tuple(by_name[backup.prefix + name] for name in collection["objects"])
+        dumped.append(DumpedCollection(namespace, count, hash_sum, int(collection["size_bytes"]), objects))
+    return dumped
 
 
 def time_series_of(backup: Backup) -> tuple[str, ...]:

@@ -56,7 +56,9 @@ def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]
     """Return the newest beat that all stores have, or None and the reason why they share no history."""
     if not chains or not all(chains.values()):
         return None, "a store has no heartbeat"
-    by_store = {store: {(beat.chain, beat.seq): beat for beat in beats} for store, beats in chains.items()}
+    by_store = {}
+    for store, beats in chains.items():
+        by_store[store] = {(beat.chain, beat.seq): beat for beat in beats}
     stores = list(by_store)
     shared_keys = set.intersection(*(set(beats) for beats in by_store.values()))
     for key in sorted(shared_keys):

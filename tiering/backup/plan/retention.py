@@ -299,7 +299,8 @@ class _WindowBases:
         logs = self.logs.get(incarnation, [])
         old = [entry for entry in usable_entries if entry.backup.ended_at < self.opens]
         proven = [entry for entry in old if entry.state is BackupState.PROVEN]
-        whole, sound = ([entry for entry in group if not entry.backup.may_lack_blocks] for group in (old, proven))
+        whole = [entry for entry in old if not entry.backup.may_lack_blocks]
+        sound = [entry for entry in proven if not entry.backup.may_lack_blocks]
         starts = {branch: position for (name, branch), position in self._forks.items() if name == incarnation}
         for span in logs:
             starts[span.log.timeline] = min(span.begins, starts.get(span.log.timeline, span.begins))

@@ -96,7 +96,9 @@ class PostgresBackups(StoreBackups):
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation."""
-        tools, scratch = _pg_tools(), self._scratch_postgres()  # missing programs must not mark the backup FAILED
+        # These come first, because missing programs must not mark the backup FAILED.
+        tools = _pg_tools()
+        scratch = self._scratch_postgres()
         timeline = int(str(backup.facts["timeline"]))
         target = RecoveryTarget(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, scratch.directory() as temp_dir:

@@ -87,7 +87,10 @@ def check_slot_map(backup: Backup, parts: Sequence[MasterNodeBackup]) -> None:
     """Raise VerificationError unless every slot of a cluster backup belongs to exactly one master."""
     if not backup.facts["is_cluster"]:
         return
-    slots = [slot for part in parts for begin, end in part.slots for slot in range(begin, end + 1)]
+    slots: list[int] = []
+    for part in parts:
+        for begin, end in part.slots:
+            slots.extend(range(begin, end + 1))
     if sorted(slots) != list(range(SLOTS)):
         cause = f"its slot map has {len(set(slots))} of {SLOTS} slots, {len(slots) - len(set(slots))} of them twice"
         raise VerificationError("load", backup.backup_id, cause, "Choose another backup: `tiering backups`.")
@@ -120,7 +123,8 @@ def restore_keys(
         sources = _choose_sources(copy, into)
         for number, url in enumerate(sources):
             progress(copy_keys(url, into, before_write=undo_log.record), f"master {number}")
-        keys_after, source_keys = count_keys(into), count_keys(sources[0])  # each counts all masters
+        keys_after = count_keys(into)
+        source_keys = count_keys(sources[0])  # any node counts the keys of all masters
         # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
         is_short = keys_after < source_keys - sum(part.expiring for part in master_parts(backup))
         if is_short or (not keys_before and keys_after > copy.keys):

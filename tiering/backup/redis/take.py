@@ -112,15 +112,23 @@ def check_slots_stable(topology: ClusterTopology, source: str) -> None:
 def master_parts(backup: Backup) -> list[MasterNodeBackup]:
     """Parse the masters' parts from a backup's facts; raise PermanentError if it is not a Redis backup."""
     objects = {stored.name: stored for stored in backup.objects}
+
+    def parse_master(part: dict[str, Any]) -> MasterNodeBackup:
+        files = []
+        for file, names in part.get("files", []):
+            files.append((str(file), tuple(objects[name] for name in names)))
+        return MasterNodeBackup(
+            node_id=str(part["node_id"]),
+            slots=tuple((int(begin), int(end)) for begin, end in part["slots"]),
+            keys=int(part["keys"]),
+            expiring=int(part["expiring"]),
+            offset=int(part["offset"]),
+            objects=tuple(objects[name] for name in part["objects"]),
+            files=tuple(files),
+        )
+
     try:
-        return [
-            MasterNodeBackup(
-                str(part["node_id"]), tuple((int(begin), int(end)) for begin, end in part["slots"]), int(part["keys"]),
-                int(part["expiring"]), int(part["offset"]), tuple(objects[name] for name in part["objects"]),
-                tuple((str(file), tuple(objects[name] for name in names)) for file, names in part.get("files", [])),
-            )
-            for part in cast("list[dict[str, Any]]", backup.facts["masters"])
-        ]  # fmt: skip
+        return [parse_master(part) for part in cast("list[dict[str, Any]]", backup.facts["masters"])]
     except (KeyError, TypeError, ValueError) as exc:
         raise PermanentError("read", backup.backup_id, f"its facts are not those of a Redis backup: {exc}") from exc
 
@@ -178,20 +186,24 @@ def _take_aof(
     return MasterNodeBackup(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
 
 
+def _master_facts(part: MasterNodeBackup, config_epoch: int) -> dict[str, object]:
+    files = []
+    for name, file_parts in part.files:
+        files.append([name, [stored.name for stored in file_parts]])
+    return {
+        "node_id": part.node_id,
+        "config_epoch": config_epoch,
+        "slots": [list(span) for span in part.slots],
+        "keys": part.keys,
+        "expiring": part.expiring,
+        "offset": part.offset,
+        "objects": [stored.name for stored in part.objects],
+        "files": files,
+    }
+
+
 def _backup_facts(topology: ClusterTopology, parts: list[MasterNodeBackup], moment: datetime) -> Mapping[str, object]:
-    masters = [
-        {
-            "node_id": part.node_id,
-            "config_epoch": master.config_epoch,
-            "slots": [list(span) for span in part.slots],
-            "keys": part.keys,
-            "expiring": part.expiring,
-            "offset": part.offset,
-            "objects": [stored.name for stored in part.objects],
-            "files": [[name, [stored.name for stored in file_parts]] for name, file_parts in part.files],
-        }
-        for part, master in zip(parts, topology.masters, strict=True)
-    ]
+    masters = [_master_facts(part, master.config_epoch) for part, master in zip(parts, topology.masters, strict=True)]
     return {
         "version": topology.version,
         "is_cluster": topology.is_cluster,

@@ -127,7 +127,8 @@ class RetryingReader:
             if descriptor is None:
                 self.is_gone = True
                 return
-            self.begin, digest = offset, hashlib.sha256()
+            self.begin = offset
+            digest = hashlib.sha256()
             with os.fdopen(descriptor, "rb", buffering=0) as file:
                 before = os.fstat(descriptor)
                 if time.time_ns() - before.st_ctime_ns < _TICK_NS:

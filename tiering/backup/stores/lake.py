@@ -60,7 +60,8 @@ def table_references(metadata_location: str, read: Read) -> list[ObjectReference
         metadata = FromInputFile.table_metadata(files.new_input(metadata_location))
         for entry in metadata.metadata_log:
             references[entry.metadata_file] = ObjectReference(entry.metadata_file, is_needed=False)
-        manifests, current = dict[str, ManifestFile](), set[str]()  # snapshots share most of them: each is read once
+        manifests: dict[str, ManifestFile] = {}  # snapshots share most of them: each is read once
+        current: set[str] = set()
         for snapshot in metadata.snapshots:
             references[snapshot.manifest_list] = ObjectReference(snapshot.manifest_list)
             by_path = {manifest.manifest_path: manifest for manifest in snapshot.manifests(files)}

@@ -61,5 +61,7 @@ def plan_abort(entries: Sequence[JournalEntry], status: Picture, to: str, old: s
         elif copy.region == to and copy.store in requested_stores and copy.role is not Role.SILENT:
             refusals.append(f"{subject} may still be promoted by an earlier request: stop that server first")
     stores = tuple(dict.fromkeys(entry.store for entry in open_requests))
-    phrase = f"{old} stays primary" + f" and {to} will not accept writes" * bool(open_requests)
+    phrase = f"{old} stays primary"
+    if open_requests:
+        phrase += f" and {to} will not accept writes"
     return AbortPlan(to, old, epoch, tuple(dict.fromkeys(refusals)), stores, phrase)

@@ -65,7 +65,9 @@ def choose_successor(policy: RegionPolicy, old: str) -> str:
 
 def automatic_refusals(policy: RegionPolicy, plan: SwitchPlan, silent_since: datetime) -> list[str]:
     """List the reasons against an automatic failover: the plan's refusals, or a loss beyond the policy's lag."""
-    tasks = [f"promote {store}" for store in plan.manual] + [f"stop {plan.old}"] * (not plan.is_sure)
+    tasks = [f"promote {store}" for store in plan.manual]
+    if not plan.is_sure:
+        tasks.append(f"stop {plan.old}")
     return [*plan.refusals, *(f"a person has to {task}" for task in tasks)] or [
         f"{store} was behind by more than {policy.lag.total_seconds():.0f} s when {plan.old} last renewed its lease"
         for store, reached in plan.reached

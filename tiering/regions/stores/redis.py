@@ -159,7 +159,11 @@ class RegionRedis:
         return str(self._client(node).info("replication")["role"])
 
     def _node_for_slot(self, slot: int) -> ClusterNode:
-        owner = next((o for o in self._owners if any(first <= slot <= last for first, last in o.slots)), None)
+        owner = None
+        for candidate in self._owners:
+            if any(first <= slot <= last for first, last in candidate.slots):
+                owner = candidate
+                break
         nodes = [node for node in self._nodes if owner and owner.node_id in (node.node_id, node.master_id)]
         if not nodes:
             raise errors.StoreUnavailable("read", "Redis", f"slot {slot} is on no node of this region")

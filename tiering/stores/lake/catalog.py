@@ -186,10 +186,9 @@ def expire_old_snapshots(table: Table, older_than: datetime) -> None:
         snapshot.parent_snapshot_id for snapshot in metadata.snapshots if snapshot.snapshot_id not in expired_ids
     }
     expired_ids -= {file.snapshot_id for file in metadata.statistics}
-    kept_entries = {
-        name: [entry for entry in getattr(metadata, name) if entry.snapshot_id not in expired_ids]
-        for name in _SNAPSHOT_FIELDS
-    }
+    kept_entries = {}
+    for name in _SNAPSHOT_FIELDS:
+        kept_entries[name] = [entry for entry in getattr(metadata, name) if entry.snapshot_id not in expired_ids]
     table.metadata = metadata.model_copy(update=kept_entries)
     table.maintenance.expire_snapshots().older_than(older_than).commit()
 

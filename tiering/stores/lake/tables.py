@@ -194,7 +194,8 @@ class IcebergLake:
             SchemaMismatch: a file to add has different columns than the table, or spans partitions.
         """
         table = self._load_table(dataset)
-        added = [self._build_data_file(table, file) for file in {file.location: file for file in add}.values()]
+        distinct_files = {file.location: file for file in add}
+        added = [self._build_data_file(table, file) for file in distinct_files.values()]
         removed = self._find_data_files(table, list(remove))
         # A name identifies its content, and so one partition. Manifests of other partitions are not read.
         live_files = self._live_data_files(

@@ -26,7 +26,11 @@ def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
     """
     on_aws = is_aws(bucket.endpoint_url)
     owner = "TIERING_BACKUP_S3_OWNER" if setting == "backup_bucket" else "TIERING_S3_OWNER"
-    missing_settings = [f"TIERING_{setting.upper()}"] * (not is_named) + [owner] * (on_aws and not bucket.owner)
+    missing_settings = []
+    if not is_named:
+        missing_settings.append(f"TIERING_{setting.upper()}")
+    if on_aws and not bucket.owner:
+        missing_settings.append(owner)
     hint = f"Set {' and '.join(missing_settings)} in the region's file."
     is_own = bucket.is_in_account() if missing_settings else True
     if cause := refusal_reason(is_own, is_named=is_named, on_aws=on_aws):

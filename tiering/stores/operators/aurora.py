@@ -65,7 +65,7 @@ class Aurora(PostgresOperator):
         """Promote the cluster, and wait until Aurora reports it as the writer."""
 
         def plan_request() -> AwsRequest | None:
-            self._rds.wait(lambda: "a switchover is being cancelled" * _is_cancelling(self._global_database()))
+            self._rds.wait(lambda: "a switchover is being cancelled" if _is_cancelling(self._global_database()) else "")
             return plan_promotion(self._global_database(), self._name.text, is_planned)
 
         def pending_reason() -> str:

@@ -63,12 +63,11 @@ class CustomResource:
             cause = "its cluster has no pod metrics"
             hint = "Install metrics-server."
             raise errors.Unsupported("measure", self._name.text, cause, hint) from None
-        return {
-            pod["metadata"]["name"]: float(
-                sum(parse_quantity(container["usage"]["cpu"]) for container in pod["containers"]) / parse_quantity(cpus)
-            )
-            for pod in pods
-        }
+        loads = {}
+        for pod in pods:
+            used_cpus = sum(parse_quantity(container["usage"]["cpu"]) for container in pod["containers"])
+            loads[pod["metadata"]["name"]] = float(used_cpus / parse_quantity(cpus))
+        return loads
 
     def _call(
         self, operation: str, request: Callable[..., Any], *arguments: object, **options: object

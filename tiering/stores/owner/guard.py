@@ -134,7 +134,7 @@ class Ownership:
 
         The first store decides a race. If this is killed after that, or a store is unreachable, `require` finishes it.
         """
-        claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
+        claims = plan.list_claims(survey.ledger, survey.stores)
         epoch = 1 + max((claim.epoch for claim in claims), default=0)
         claim = replace(self._new_claim(survey.ledger, installation_id, epoch, actor), is_ended=is_ended)
         # A store without a claim may be an empty server that awaits its restore.

@@ -222,6 +222,12 @@ def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerCl
     return own_claim
 
 
+def list_claims(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> list[OwnerClaim]:
+    """List the claims that the ledger and the stores hold, the ledger's first."""
+    claims = [ledger.claim, *(store.claim for store in stores)]
+    return [claim for claim in claims if claim]
+
+
 def find_refusal(
     ledger: LedgerFacts, own_claim: OwnerClaim | None, stores: Sequence[StoreFacts]
 ) -> OwnerRefusal | None:
@@ -242,7 +248,7 @@ def find_recovered_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> O
     A recovery counts once: the ledger then records its ID, so a later snapshot of that server is a copy.
     """
     database = ledger.database
-    claims = [claim for claim in (ledger.claim, *(store.claim for store in stores)) if claim]
+    claims = list_claims(ledger, stores)
     source = ledger.claim or next((claim for claim in claims if claim.names_lineage_of(database)), None)
     if source is None or database.is_side_copy or ledger.is_standby or not source.names_lineage_of(database):
         return None

@@ -96,7 +96,7 @@ def take_over_for_rebuild(ownership: Ownership) -> None:
     survey = ownership.survey(ownership.holders, [plan.VAULT])
     if survey.refusal is None:
         return
-    claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
+    claims = plan.list_claims(survey.ledger, survey.stores)
     if any(map(ownership.shares_a_store, claims)) and not is_owner_gone(ownership, survey):
         hint = "That server still answers. Stop it and run again, or rebuild from a copy of the backups."
         raise errors.NotOwner("rebuild", "refused", survey.refusal.cause, hint)
@@ -106,7 +106,7 @@ def take_over_for_rebuild(ownership: Ownership) -> None:
 
 def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
     """Return whether no database that the claims name can be in use: not on this server, nor on one that answers."""
-    claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
+    claims = plan.list_claims(survey.ledger, survey.stores)
     epoch = max((claim.epoch for claim in claims), default=0)
     this_database = survey.ledger.database
     for owner in {claim.database for claim in claims if claim.epoch == epoch}:

@@ -168,7 +168,8 @@ class SortedRows:
     def _close_run(self) -> None:
         self._spill_buffer()
         while len(self._runs) >= _RUNS_PER_MERGE and self._runs[-_RUNS_PER_MERGE].level == self._runs[-1].level:
-            self._runs, newest = self._runs[:-_RUNS_PER_MERGE], self._runs[-_RUNS_PER_MERGE:]
+            newest = self._runs[-_RUNS_PER_MERGE:]
+            self._runs = self._runs[:-_RUNS_PER_MERGE]
             self._extend_run(self._begin_run(newest[0].level + 1), self._merge_runs(newest))
         self.release_memory()
 

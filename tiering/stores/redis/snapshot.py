@@ -132,7 +132,8 @@ class _Rdb(io.RawIOBase):
             return 0
         block = self._read_until_marker() if self._mark else self._read_by_length(len(buffer))
         if len(block) > len(buffer):
-            block, self._held = block[: len(buffer)], block[len(buffer) :] + self._held
+            self._held = block[len(buffer) :] + self._held
+            block = block[: len(buffer)]
         if len(self._head) < HEAD_BYTES:
             self._head += block[: HEAD_BYTES - len(self._head)]
         if not block:

@@ -171,7 +171,8 @@ class OplogReplay:
             entry = parse_entry(raw)
             self._apply_entry(entry, len(raw))
             self.entries += 1
-            self.at, self.written_at = position, entry.wall or self.written_at
+            self.at = position
+            self.written_at = entry.wall or self.written_at
 
     def flush(self) -> None:
         """Write the buffered changes."""

@@ -114,7 +114,9 @@ class DumpArchive:
         if code and not (is_strict and failures):
             hint = "Check that the server is running, and repeat the restore."
             raise errors.StoreUnavailable("restore", self.name, _summarize(code, messages), hint)
-        return failures[-1:] if code else [] if is_strict else failures
+        if code:
+            return failures[-1:]
+        return [] if is_strict else failures
 
     def _send_script(self, numbers: Sequence[int], options: Sequence[str], psql: _Child, server_version: int) -> None:
         """pg_restore does not connect itself: from version 17 on, it begins with a setting that older servers lack."""

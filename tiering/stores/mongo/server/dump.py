@@ -159,7 +159,9 @@ def create_indexes(
     """Build indexes, given as the server lists them, on a collection with these options."""
     if indexes:
         database, name = split_namespace(namespace)
-        specs = [{k: v for k, v in index.items() if k not in _READ_ONLY_INDEX_FIELDS} for index in indexes]
+        specs = []
+        for index in indexes:
+            specs.append({key: value for key, value in index.items() if key not in _READ_ONLY_INDEX_FIELDS})
         if "collation" in options:  # listed without one, an index is binary; created without, it inherits one
             specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
         with map_errors("build indexes", namespace):
