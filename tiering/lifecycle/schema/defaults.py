@@ -72,6 +72,7 @@ def resolve_initial_defaults(
 
 def describe_unknown_default(dataset: str, column: Column) -> str:
     """Describe a column that has an `unknown_until`, for a warning."""
+    assert column.unknown_until is not None
     return (
         f"column {column.name} of {dataset} may be NULL in rows before {format_time(column.unknown_until)}, "
         "which had left the hot table when the column was added and given its values"
