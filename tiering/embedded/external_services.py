@@ -27,11 +27,10 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
     """
     environment = inherited_environment()
     lines = read_variables(env_file)[0] if env_file else {}
-    external = {
-        service
-        for service, variables in (URL_VARIABLES | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()
-        if any(is_reference(lines.get(name, "")) for name in variables)
-    }
+    external = set()
+    for service, names in (URL_VARIABLES | {"s3": ("TIERING_S3_SECRET_KEY",)}).items():
+        if any(is_reference(lines.get(name, "")) for name in names):
+            external.add(service)
     for service, variables in URL_VARIABLES.items():
         port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
         if any(not is_embedded_url(environment[v], port) for v in variables if v in environment):

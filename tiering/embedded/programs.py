@@ -138,5 +138,7 @@ def _require_compatible(
         return program
     cause = f"its data was written by {writer}, and {program} at {program.path} cannot open it"
     location = f"at {writer.path}" if writer.path else "on PATH"
-    record = f", or correct programs.{service}.path in {state.directory / 'stack.json'}" * bool(state.program(service))
-    raise StackError("start", service, cause, f"Put {writer} back {location}{record}.")
+    hint = f"Put {writer} back {location}"
+    if state.program(service):
+        hint += f", or correct programs.{service}.path in {state.directory / 'stack.json'}"
+    raise StackError("start", service, cause, f"{hint}.")

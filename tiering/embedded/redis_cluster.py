@@ -156,7 +156,9 @@ class RedisCluster:
             directory.mkdir(parents=True, exist_ok=True)
             ports = {"port": self._state.port(node), "bus": self._state.port(f"{node}.bus")}
             text = CONFIGURATION.format(**ports, directory=directory, password=password, settings=settings)
-            write_private(directory / "redis.conf", text + PASSIVE * self.is_passive)
+            if self.is_passive:
+                text += PASSIVE
+            write_private(directory / "redis.conf", text)
 
     def commands(self) -> Sequence[ServerCommand]:
         """Return the commands that start the nodes."""

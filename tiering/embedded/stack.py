@@ -331,9 +331,9 @@ class Stack:
             given: external services, whose URLs the user sets in the file or elsewhere.
         """
         variables = self.variables() | self.state.initial_variables() | dict(more or {})
-        variables = {
-            name: value for name, value in variables.items() if not any(name in URL_VARIABLES[g] for g in given)
-        }
+        for service in given:
+            for name in URL_VARIABLES[service]:
+                variables.pop(name, None)
         stale_ports = {
             name: self.state.known_port(PORT_NAMES.get(service, service))
             for service in self.unused

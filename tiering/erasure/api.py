@@ -266,11 +266,11 @@ def _datasets_with_manifest_hits(stores: Stores, proofs: Sequence[ErasureProof])
     """List the datasets with a trace in their Iceberg metadata: manifests keep the bounds of deleted files."""
     hits = chain.from_iterable(proof.hits for proof in proofs)
     places = [hit.place for hit in hits if ".avro" in hit.place]
-    return [
-        dataset
-        for dataset in subject_datasets(stores)
-        if any(stores.lake.metadata_prefix(dataset.name) in place for place in places)
-    ]
+    datasets = []
+    for dataset in subject_datasets(stores):
+        if any(stores.lake.metadata_prefix(dataset.name) in place for place in places):
+            datasets.append(dataset)
+    return datasets
 
 
 def _purge_regions(

@@ -48,11 +48,12 @@ class ErasurePlan:
     def erasable(self) -> list[PersonRows]:
         """The rows to erase: everything found, except units that an obstacle blocks."""
         blocked_units = {(o.place, o.begin) for o in self.obstacles}
-        remaining_places = (
-            replace(f, counts={b: n for b, n in f.counts.items() if (f.place, b) not in blocked_units})
-            for f in self.found
-        )
-        return [item for item in remaining_places if item.counts]
+        places = []
+        for rows in self.found:
+            counts = {begin: count for begin, count in rows.counts.items() if (rows.place, begin) not in blocked_units}
+            if counts:
+                places.append(replace(rows, counts=counts))
+        return places
 
     def blocked_units(self, dataset: Dataset) -> frozenset[datetime]:
         """Return the starts of a dataset's units that an obstacle blocks."""
@@ -131,9 +132,10 @@ def times_after(
     for dataset in subject_datasets(stores):
         dataset_places = [item for item in all_places(plans) if item.dataset == dataset.name]
         current_begin = read_grid(stores, dataset).unit_at(on_clock(dataset, until))[0] if dataset_places else until
-        places = [
-            item for item in dataset_places if any(begin is None or begin >= current_begin for begin in item.counts)
-        ]
+        places = []
+        for item in dataset_places:
+            if any(begin is None or begin >= current_begin for begin in item.counts):
+                places.append(item)
         if places:
             in_databases = effects_of(dataset).times_after(stores, dataset, places, locator, until)
             for person, at in chain(in_databases, lake.times_after(stores, dataset, places, locator, until)):

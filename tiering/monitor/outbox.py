@@ -59,7 +59,9 @@ class Outbox:
         self._report = report
         self._lock = threading.Lock()
         saved = self._load()
-        self._queues = {channel: [item for item in saved if item.channel == channel] for channel in self._urls}
+        self._queues: dict[str, list[PendingMessage]] = {}
+        for channel in self._urls:
+            self._queues[channel] = [message for message in saved if message.channel == channel]
 
     def add(self, notice: Notice, now: float) -> None:
         """Queue a notice for every channel."""

@@ -39,9 +39,8 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         security = read_row_security(connection, dataset)
         refused_policies = live_policies.find_refused_policies(stores, connection, dataset, security)
     with stores.warm.transaction("inspect", name, read_only=True) as connection:
-        if not partitions.relation_exists(connection, partitions.warm_parent(name)) or not is_ledger_installed(
-            connection
-        ):
+        has_warm_table = partitions.relation_exists(connection, partitions.warm_parent(name))
+        if not has_warm_table or not is_ledger_installed(connection):
             return
     yield from _check_databases(stores, dataset)
     if dropped := find_dropped_relative(stores, dataset):

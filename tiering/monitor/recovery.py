@@ -36,9 +36,10 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
     """
     objectives = recovery.find_objectives(read_policies(settings.policies), str(settings.policies))
     for tier in objectives.tiers if objectives else ():
-        probes = [
-            probe for probe in tier.probes if probe.query and all(sources_of(settings, store) for store in probe.stores)
-        ]
+        probes = []
+        for probe in tier.probes:
+            if probe.query and all(sources_of(settings, store) for store in probe.stores):
+                probes.append(probe)
         name = f"recovery tier {tier.tier}"
         verdict = DoctorVerdict.PROBLEM if is_installed else DoctorVerdict.LIMIT
         remarks: list[DoctorRemark] = []

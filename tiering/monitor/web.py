@@ -113,10 +113,12 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     def _answer_page(self, pages: MonitorSite | DataDocs, target: str, policy: str) -> None:
         try:
-            status, (kind, content) = HTTPStatus.OK, pages.get(target)
+            kind, content = pages.get(target)
+            status = HTTPStatus.OK
         except errors.TieringError as exc:
             status = HTTPStatus.NOT_FOUND if isinstance(exc, errors.NotFound) else HTTPStatus.SERVICE_UNAVAILABLE
-            kind, content = "text/plain; charset=utf-8", f"{one_line(str(exc))}\n".encode()
+            kind = "text/plain; charset=utf-8"
+            content = f"{one_line(str(exc))}\n".encode()
         self._answer(status, kind, content, {"Content-Security-Policy": policy})
 
     def _is_host_allowed(self) -> bool:

@@ -57,11 +57,12 @@ def find_last_good(
         if not in_window:
             cause = "there is no heartbeat in the recovery window"
             raise errors.NotFound("search", "last good point", cause, "Is `tiering heartbeat` running?")
-        first_bad = (
-            None
-            if check
-            else in_window[seeded_index(seed, "corruption", len(in_window) - 1) + 1 if len(in_window) > 1 else 0]
-        )
+        if check:
+            first_bad = None
+        elif len(in_window) == 1:
+            first_bad = in_window[0]
+        else:  # never the oldest beat, so that there is a good point to find
+            first_bad = in_window[1 + seeded_index(seed, "corruption", len(in_window) - 1)]
         verdicts = {len(in_window) - 1: _is_data_good(backups, restored, site, check, first_bad)}
     while (index := next_candidate(len(in_window), verdicts)) is not None:
         with backups.restore_to_scratch(_time_before_next_beat(in_window, index)) as restored:

@@ -77,7 +77,9 @@ class RecoveryPlan:
     @property
     def phrase(self) -> str:
         """The confirmation phrase that approves overwriting; empty if nothing is overwritten."""
-        return self._phrase_for(LATEST if self.is_latest else self.moment) if self.needs_approval else ""
+        if not self.needs_approval:
+            return ""
+        return self._phrase_for(LATEST if self.is_latest else self.moment)
 
     def is_confirmed_by(self, phrase: str) -> bool:
         """Return whether a phrase approves the plan. For `latest`, it may also name the time."""
@@ -125,7 +127,8 @@ def plan_recovery(
         for backups, place in _pair_with_destinations(sources, into, timeline)
     ]
     # A lake that is restored in place follows the catalog, whenever its inventories were taken.
-    windows = [backups.window() for backups, _ in [pair for pair in pairs if pair[1] != IN_PLACE] or pairs]
+    limiting_pairs = [(backups, place) for backups, place in pairs if place != IN_PLACE] or pairs
+    windows = [backups.window() for backups, _ in limiting_pairs]
     points = choose_points(windows, 0)
     if not points:
         raise errors.BadArgument("recover to", to, "these stores have no common recoverable time")
@@ -303,10 +306,9 @@ def _finish_recovery(
     if live is None or not live_stores or live.is_waiting or not all(result.is_good for result in results):
         if is_braked:
             return RecoveryOutcome(results, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
-        is_relevant = any(result.is_good and result.store in return_to_service.RECONCILED_STORES for result in results)
-        return RecoveryOutcome(
-            results, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",) * is_relevant
-        )
+        if any(result.is_good and result.store in return_to_service.RECONCILED_STORES for result in results):
+            return RecoveryOutcome(results, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",))
+        return RecoveryOutcome(results)
     try:
         with return_to_service.open_configured_stores(live.settings) as stores:
             if live.has_dump:

@@ -69,7 +69,8 @@ class RestoredPoint:
             copy = stack.enter_context(backups.restore_to_scratch(at))
             with self._lock:
                 self._servers.push(stack.pop_all())
-                self.copies[backups.subject], self._backups[backups.subject] = copy, backups
+                self.copies[backups.subject] = copy
+                self._backups[backups.subject] = backups
         return self.copies.get(backups.subject)
 
     def verify(self, source: str) -> None:

@@ -146,4 +146,6 @@ def fingerprint(path: Path, flush: bool = False) -> str:
     with path.open("rb") as file:
         if flush:
             os.fsync(file.fileno())
-        return hashlib.file_digest(file, "sha256").hexdigest() + "*" * bool(path.stat().st_mode & 0o100)
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    is_executable = path.stat().st_mode & 0o100
+    return f"{digest}*" if is_executable else digest

@@ -55,7 +55,8 @@ def solve(settings: ServerSettings, platform: str) -> PackageLock:
     Raises:
         Unavailable: the channel cannot be reached, or has no such packages.
     """
-    url, timeout = channel_url(settings), 10 * settings.servers_timeout_seconds  # here it limits a whole request
+    url = channel_url(settings)
+    timeout = 10 * settings.servers_timeout_seconds  # here it limits a whole request
     with tempfile.TemporaryDirectory(prefix="tiering-solve-") as cache:
         request = {"platform": platform, "specs": SPECS, "optional": OPTIONAL_SPECS, "cache": cache, "timeout": timeout}
         try:

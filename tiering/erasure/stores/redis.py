@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 from urllib.parse import unquote
@@ -125,10 +125,19 @@ def _read_values(client: Any, key: Any) -> Iterator[bytes]:
         "list": lambda: client.lrange(key, 0, -1),
         "set": lambda: client.smembers(key),
         "zset": lambda: client.zrange(key, 0, -1),
-        "stream": lambda: [part for _, pairs in client.xrange(key) for pair in pairs.items() for part in pair],
+        "stream": lambda: _stream_parts(client.xrange(key)),
     }
     if kind in readers:
         yield from (_to_bytes(value) for value in readers[kind]() if value is not None)
+
+
+def _stream_parts(entries: Iterable[tuple[bytes, Mapping[bytes, bytes]]]) -> list[bytes]:
+    """List the field names and values of a stream's entries."""
+    parts = []
+    for _, fields in entries:
+        for name, value in fields.items():
+            parts += [name, value]
+    return parts
 
 
 def _to_bytes(value: Any) -> bytes:

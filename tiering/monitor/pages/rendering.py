@@ -50,6 +50,12 @@ def _format_duration(length: timedelta | float) -> str:
     return format_seconds(max(0.0, length.total_seconds() if isinstance(length, timedelta) else length))
 
 
+def _format_money(amount: float) -> str:
+    if 0 < amount < 0.005:
+        return "< 0.01"
+    return f"{amount:,.0f}" if amount >= 1000 else f"{amount:,.2f}"
+
+
 def _format_age(length: timedelta) -> str:
     for name, seconds in (("days", 86_400), ("h", 3600), ("min", 60)):
         if length.total_seconds() >= 2 * seconds:
@@ -87,7 +93,7 @@ _ENVIRONMENT.filters.update(
     flow_run=_parse_flow_run,
     number="{:,}".format,
     percent="{:.2%}".format,
-    money=lambda amount: "< 0.01" if 0 < amount < 0.005 else f"{amount:,.{0 if amount >= 1000 else 2}f}",
+    money=_format_money,
     day=lambda at: at.astimezone(UTC).date().isoformat(),
     last_day=lambda end: (end.astimezone(UTC) - timedelta(seconds=1)).date().isoformat(),
     minute=lambda at: f"{at.astimezone(UTC):%Y-%m-%d %H:%M}",

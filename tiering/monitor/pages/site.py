@@ -120,6 +120,9 @@ class MonitorSite:
             remedy = "They are retried for three days. Check `TIERING_NOTIFY_URLS` with `tiering alerts test`."
             issues.append(AttentionItem(CRITICAL, "Notifications are not delivered", "; ".join(problems), remedy))
         months = forecast_costs(maps, data.value.prices, data.at) if data.value and data.at else []
+        stored_bytes = {}
+        for tier in TIERS:
+            stored_bytes[tier] = sum(data_map.totals[tier].size_bytes for data_map in maps)
         return {
             "data": data,
             "coverage": coverage,
@@ -127,7 +130,7 @@ class MonitorSite:
             "issues": attention.merge_issues([*issues, *attention.data_issues(maps), *risks], alerts),
             "is_coverage_old": bool(coverage.at and time.time() - coverage.at.timestamp() > FRESH_SECONDS),
             "risks": sorted(risks, key=lambda issue: issue.severity is not CRITICAL),
-            "stored": {tier: sum(data_map.totals[tier].size_bytes for data_map in maps) for tier in TIERS},
+            "stored": stored_bytes,
             "months": months,
             "chart": cost_chart(months) if months and months[0].total else None,
         }

@@ -76,7 +76,8 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
     by_end = np.argsort(units["end"], kind="stable")
     sorted_ends = units["end"][by_end]
     is_new = np.arange(len(units)) >= len(data_map.units)
-    stages[is_new], sizes[is_new] = hottest, rows[is_new] * row_bytes[hottest]
+    stages[is_new] = hottest
+    sizes[is_new] = rows[is_new] * row_bytes[hottest]
     may_move = ~np.r_[data_map.is_quarantined, np.full(len(arrivals), False)]
     for begin, end in data_map.kept:
         may_move &= (
@@ -86,7 +87,9 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
     has_hot_size = (stages == hottest) | (hottest >= LifecycleStage.STANDARD)  # an object keeps its size
     hot_sizes = np.where(has_hot_size, sizes, np.maximum(sizes, rows * row_bytes[LifecycleStage.HOT]))
     per_byte = np.array([_stage_price(prices, stage) for stage in LifecycleStage]) / GIB
-    in_tier = np.array([[stage.tier(dataset) is tier for stage in LifecycleStage] for tier in TIERS])
+    in_tier = np.empty((len(TIERS), len(LifecycleStage)), bool)
+    for index, tier in enumerate(TIERS):
+        in_tier[index] = [stage.tier(dataset) is tier for stage in LifecycleStage]
     assert data_map.span
     keeps_size = stages >= LifecycleStage.STANDARD
     ages = _stage_ages(dataset)
@@ -102,7 +105,8 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
             ]
             due_before[stage] += len(due)
             due = due[(reached[due] < stage.value) & (may_expire if stage is LifecycleStage.EXPIRED else may_move)[due]]
-            reached[due], sizes[due] = stage.value, np.where(keeps_size[due], sizes[due], rows[due] * row_bytes[stage])
+            reached[due] = stage.value
+            sizes[due] = np.where(keeps_size[due], sizes[due], rows[due] * row_bytes[stage])
         count = len(data_map.units) + arrivals["begin"].searchsorted(unix_time(at))
         stage_bytes = np.bincount(reached[:count], sizes[:count], len(LifecycleStage))
         all_hot = hot_sizes[:count].sum(where=reached[:count] != LifecycleStage.EXPIRED.value)

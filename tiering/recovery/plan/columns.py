@@ -45,10 +45,14 @@ def columns_from_footers(
             by_id[field_id] = LakeColumn(field_id, name, pg_type, attnum)
     columns = []
     for field_id, column in sorted(by_id.items()):
-        unit_ends = [o.unit.end for o in objects if all(number != field_id for number, _, _ in o.columns)]
+        unit_ends = [lake_object.unit.end for lake_object in objects if not _has_field(lake_object, field_id)]
         until = max(unit_ends, default=None) if column.name in defaulted else None
         columns.append(replace(column, unknown_until=until, is_examined=True))
     return columns
+
+
+def _has_field(lake_object: LakeObject, field_id: int) -> bool:
+    return any(number == field_id for number, _, _ in lake_object.columns)
 
 
 def _require_new_column(dataset: str, name: str, candidates: Sequence[str]) -> None:

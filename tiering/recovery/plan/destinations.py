@@ -65,11 +65,12 @@ def choose_destinations(
     Raises:
         BadArgument: one of `stores` has no backups or no usable destination, or no failed store has one.
     """
-    if unknown := [store for store in stores if not any(status.store is store for status in statuses)]:
+    backed_up_stores = {status.store for status in statuses}
+    if unknown := [store for store in stores if store not in backed_up_stores]:
         raise errors.BadArgument("recover", unknown[0], "it has no backups", "`tiering backups` lists the backups.")
     is_side_copy = incident is Incident.PERFORMANCE_DEGRADATION and recovery is Recovery.PARTIAL
     if is_side_copy and not stores and not into:
-        stores = {status.store for status in statuses} & {StoreName.POSTGRESQL}
+        stores = backed_up_stores & {StoreName.POSTGRESQL}
     is_full = recovery is Recovery.FULL
     destinations = dict(into)
     warnings = list[str]()

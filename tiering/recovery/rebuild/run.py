@@ -171,8 +171,9 @@ class _RebuildRun:
         steps = self.journal.plan.steps
         if not (machine.directory / "postgres").exists():
             self._restore_configuration()
-            has_backups = {name for name, store in OPTIONAL_SERVICES.items() if any(s.store == store for s in steps)}
-            self.stack = _open_stack(machine, find_unused_services(machine.directory) - has_backups)
+            backed_up_stores = {step.store for step in steps}
+            needed_services = {name for name, store in OPTIONAL_SERVICES.items() if store in backed_up_stores}
+            self.stack = _open_stack(machine, find_unused_services(machine.directory) - needed_services)
             self.stack.prepare_programs()
             if not self.journal.plan.is_logical:
                 self._restore_postgres(next(step for step in steps if step.store is StoreName.POSTGRESQL))

@@ -362,7 +362,9 @@ class _UnitRepair:
             with self.run.transaction() as connection:
                 forget_trash(connection, "documents", self.warm_range)
         size = warm.documents.size_bytes(warm.collection, count)
-        unit = replace(self.unit, generation=self.unit.generation + bool(self.record))
+        unit = self.unit
+        if self.record:
+            unit = replace(unit, generation=unit.generation + 1)
         record = UnitRecord(unit, Tier.WARM, warm.collection, False, count, size)
         self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}")
 

@@ -118,11 +118,11 @@ class TableReconcileRun(ReconcileRun):
         ids = {column.name: column.field_id for column in self.stored_columns()}
         with self.stores.warm.transaction("read columns of", self.dataset.name, read_only=True) as connection:
             history = column_history(connection, self.dataset.name)
-        unrecorded_names = {  # a file keeps the name from before a rename, which a later column may have
-            number: field.name
-            for number, field in read_file_fields(file).items()
-            if not any(number == field_id and text.startswith(f"{field.name} ") for field_id, text in history)
-        }
+        # A file keeps the name from before a rename, which a later column may have.
+        unrecorded_names = {}
+        for number, field in read_file_fields(file).items():
+            if not any(number == field_id and text.startswith(f"{field.name} ") for field_id, text in history):
+                unrecorded_names[number] = field.name
         if moved := find_renumbered_column(unrecorded_names, ids):
             raise errors.SchemaMismatch(
                 "read", lake_object.location, f"the table has column {moved} under another field id"

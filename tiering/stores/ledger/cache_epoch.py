@@ -15,13 +15,13 @@ _EPOCH = """epoch + CASE WHEN to_regproc('aurora_version') IS NULL
 # Up to PostgreSQL 16, infinite timestamps cannot be subtracted, but their numeric values can.
 _DISTRUST = "(extract(epoch FROM distrust_until) - extract(epoch FROM clock_timestamp()))::float8"
 
-POLL_EPOCH = f"""SELECT {_EPOCH}, {_DISTRUST}
-          FROM tiering.access_epoch"""
+POLL_EPOCH = f"SELECT {_EPOCH}, {_DISTRUST} FROM tiering.access_epoch"
 """Returns the epoch, and for how many more seconds the cache is disabled."""
 
-BEGIN_EPOCH = f"""UPDATE tiering.access_epoch
-            SET epoch = epoch + 1, distrust_until = greatest(distrust_until, clock_timestamp() + $1 * interval '1 s')
-            RETURNING {_EPOCH}, {_DISTRUST}"""
+BEGIN_EPOCH = f"""
+    UPDATE tiering.access_epoch
+    SET epoch = epoch + 1, distrust_until = greatest(distrust_until, clock_timestamp() + $1 * interval '1 s')
+    RETURNING {_EPOCH}, {_DISTRUST}"""
 """Starts the next epoch and disables the cache for $1 seconds. Returns the same as `POLL_EPOCH`."""
 
 

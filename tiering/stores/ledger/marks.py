@@ -56,7 +56,10 @@ def is_ledger_unused(ledger: Postgres) -> bool:
 def known_tokens(ledger: Postgres, marks: Collection[Mark]) -> set[str]:
     """Return the tokens of those marks that the ledger has."""
     statement = "SELECT token FROM tiering.mark WHERE number = ANY(%s)"
-    return {token for (token,) in _fetch_rows(ledger, statement, [mark.number for mark in marks])} if marks else set()
+    if not marks:
+        return set()
+    numbers = [mark.number for mark in marks]
+    return {token for (token,) in _fetch_rows(ledger, statement, numbers)}
 
 
 def read_horizons(ledger: Postgres, datasets: Iterable[str]) -> Horizons:

@@ -86,6 +86,9 @@ def list_objects(
 
 def put_objects(connection: Connection, records: Sequence[ObjectRecord]) -> None:
     """Insert or update object records. The restore state of an existing record is kept."""
+    columns = []
+    for name in ("bucket", "key", "dataset", "begin", "etag", "size", "created_at", "storage_class"):
+        columns.append([getattr(record, name) for record in records])
     execute(
         connection,
         """INSERT INTO tiering.object (bucket, object_key, dataset, begin_at, etag, size_bytes, created_at,
@@ -96,10 +99,7 @@ def put_objects(connection: Connection, records: Sequence[ObjectRecord]) -> None
                dataset = excluded.dataset, begin_at = excluded.begin_at, etag = excluded.etag,
                size_bytes = excluded.size_bytes, created_at = excluded.created_at,
                storage_class = excluded.storage_class, changed_at = clock_timestamp()""",
-        tuple(
-            [getattr(record, name) for record in records]
-            for name in ("bucket", "key", "dataset", "begin", "etag", "size", "created_at", "storage_class")
-        ),
+        columns,
     )
 
 

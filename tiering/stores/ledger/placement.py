@@ -25,10 +25,11 @@ def list_pins(database: Postgres, dataset: str | None = None) -> list[Pin]:
                ORDER BY dataset, begin_at NULLS FIRST, symbol, transition""",
             {"dataset": dataset},
         )
-    return [
-        Pin(name, begin, Transition(step), shift, tuple(Term(**term) for term in terms), decided, until, symbol)
-        for name, begin, step, shift, terms, decided, until, symbol in rows
-    ]
+    pins = []
+    for name, begin, step, shift, stored_terms, decided, until, symbol in rows:
+        terms = tuple(Term(**term) for term in stored_terms)
+        pins.append(Pin(name, begin, Transition(step), shift, terms, decided, until, symbol))
+    return pins
 
 
 def put_pin(connection: Connection, pin: Pin, expected: Pin | None) -> bool:

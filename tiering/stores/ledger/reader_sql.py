@@ -12,13 +12,13 @@ GIVEN_BACK = f"EXISTS (SELECT FROM tiering.audit WHERE audit_id > {{}} AND actio
 """Whether an undo has returned rows to the hot tier since an audit position. A reader may have missed them."""
 
 STORED_UNITS = """SELECT dataset, begin_at, end_at, tier, generation, storage_class FROM tiering.unit
-            WHERE tier <> 'expired' ORDER BY dataset, begin_at"""
+                  WHERE tier <> 'expired' ORDER BY dataset, begin_at"""
 """The warm and cold units of all datasets."""
 
 UNITS_OF_RANGE = f"""SELECT {GIVEN_BACK.format("$4", "$1")}, ARRAY(
-                          SELECT ROW(begin_at, end_at, tier::text, generation) FROM tiering.unit
-                          WHERE dataset = $1 AND tier <> 'expired' AND begin_at < $3 AND end_at > $2
-                          ORDER BY begin_at)"""
+                         SELECT ROW(begin_at, end_at, tier::text, generation) FROM tiering.unit
+                         WHERE dataset = $1 AND tier <> 'expired' AND begin_at < $3 AND end_at > $2
+                         ORDER BY begin_at)"""
 """For dataset $1: `GIVEN_BACK` since position $4, and the warm and cold units that overlap [$2, $3)."""
 
 HAS_UNIT = """EXISTS (SELECT FROM tiering.unit WHERE dataset = {dataset}
