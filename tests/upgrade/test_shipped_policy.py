@@ -99,7 +99,7 @@ def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
     for name in (
         "tiering/__init__.py",
         "tiering/launch.py",
-        "tiering/config/__init__.py",
+        "tiering/compat/__init__.py",
         "tiering/compat/shipped_policy.py",
     ):
         (tmp_path / name).parent.mkdir(exist_ok=True)
