@@ -16,8 +16,7 @@ from typing_extensions import override
 from tiering.deletion.plan import SelectedKeys, Span, table_time
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import EXACT_COLUMN, Dataset, Kind
-from tiering.model.document_time import MICROS_PER
-from tiering.model.table_time import is_epoch, time_literal
+from tiering.model.table_time import time_axis, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.query.api import query
 from tiering.query.engine import quote_identifier
@@ -97,14 +96,7 @@ class TableCondition(DeleteCondition):
 
     def _query(self, expressions: Sequence[str], span: Span | None, order: str = "") -> list[pa.Table]:
         """Select each row's time in microseconds, and some expressions."""
-        if is_epoch(self.dataset):
-            number = self._time_column
-            factor = MICROS_PER[self.dataset.time_format]
-        else:
-            number = f"extract(epoch FROM {self._time_column})"
-            factor = 10**6
-        limit = _DATED_MICROS.stop // factor
-        micros = f"CASE WHEN {number} BETWEEN -{limit} AND {limit} THEN floor({number} * {factor}::numeric)::bigint END"
+        micros = time_axis(self.dataset).micros_sql(self._time_column)
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         checked_micros = f"CASE WHEN true THEN {micros} WHEN\n{self.text}\nTHEN NULL END"
         rows = f"{CHUNK_TABLE} AS {self._from_clause(span)}"

@@ -16,7 +16,7 @@ from typing import Any
 from tiering.errors import PolicyError
 from tiering.hooks.registry import trading_names
 from tiering.model import Dataset, Unit
-from tiering.model.table_time import epoch_number, is_epoch
+from tiering.model.table_time import time_axis
 from tiering.policy.reader import PolicyKey
 
 SHIPPED_SUITES = ("default", *trading_names.TRADING_SUITES)
@@ -245,7 +245,7 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
     unique_key = f"no two rows share a key ({', '.join(key)})"
     if dataset.table:
         unique_key += "; a table that may have such rows needs `append_only: true` instead of `key`"
-    begin, end = (epoch_number(dataset, at) if is_epoch(dataset) else at.isoformat() for at in (unit.begin, unit.end))
+    begin, end = time_axis(dataset).checkpoint_bounds(unit)
     unit_range = {"min_value": begin, "max_value": end, "strict_max": True}
     expectations = [
         expect("table_row_count_to_be_between", ROW_COUNT, has_rows, min_value=floor),

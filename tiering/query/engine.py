@@ -16,7 +16,7 @@ from psycopg2 import sql
 
 from tiering.hooks.registry import trading_names
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
-from tiering.model.table_time import epoch_number, is_epoch, time_of
+from tiering.model.table_time import time_axis, time_of
 from tiering.policy.spans import EARLIEST
 from tiering.query import memory
 from tiering.query.plan.aggregates import AggregateSummary
@@ -103,7 +103,7 @@ class DatasetScan(ABC):
 
     def without_rows(self) -> DatasetScan:
         """Return a scan of the same columns that no row matches, and that counts as no access."""
-        earliest_time = epoch_number(self.dataset, _BEFORE_ANY_ROW) if is_epoch(self.dataset) else _BEFORE_ANY_ROW
+        earliest_time = time_axis(self.dataset).filter_value(_BEFORE_ANY_ROW)
         return replace(self, bounds=(BoundFilter(self.dataset.time_column, "<", (earliest_time,)),), now=None)
 
     @property

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 
 import pyarrow as pa
 
@@ -20,8 +20,7 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.value_changes import require_not_replaced
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
-from tiering.model.table_time import epoch_number, is_epoch, time_literal
-from tiering.policy.spans import EARLIEST
+from tiering.model.table_time import time_axis, time_literal
 from tiering.query.api import open_stored_view
 from tiering.query.document_versions import hide_other_spellings
 from tiering.query.engine import (
@@ -48,7 +47,6 @@ VALUES_AT_ONCE = 20_000
 
 Span = tuple[datetime, datetime]
 
-_TICK = timedelta(microseconds=1)
 _PUSHDOWN_KINDS = (Kind.TEXT, Kind.INT2, Kind.INT4, Kind.INT8, Kind.UUID)
 _LONG_KINDS = (Kind.TEXT, Kind.EXACT_TEXT, Kind.BYTES)
 _PLAIN_LITERAL = re.compile(r"-?\d+(\.\d+)?(e[+-]\d+)?|\d{4}-\d\d-\d\d( [\d:.]+(\+00)?)?")
@@ -125,13 +123,9 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
         return engine.execute(statement + (f" LIMIT {selection.limit}" if selection.limit else "")).to_arrow_table()
 
 
-def _range_bounds(dataset: Dataset, span: Span) -> tuple[BoundFilter, BoundFilter]:
-    last = max(span[1], EARLIEST + _TICK) - _TICK  # so that the unit that starts at the end is not read
-    if is_epoch(dataset):
-        first = epoch_number(dataset, span[0] + _TICK) - 1
-        end = epoch_number(dataset, span[1])
-        return BoundFilter(dataset.time_column, ">=", (first,)), BoundFilter(dataset.time_column, "<", (end,))
-    return BoundFilter(dataset.time_column, ">=", (span[0],)), BoundFilter(dataset.time_column, "<=", (last,))
+def _range_bounds(dataset: Dataset, span: Span) -> tuple[BoundFilter, ...]:
+    filters = time_axis(dataset).range_filters(*span)
+    return tuple(BoundFilter(dataset.time_column, operator, values) for operator, values in filters)
 
 
 def _range_condition(dataset: Dataset, span: Span) -> str:

@@ -13,7 +13,7 @@ from tiering.access.directory import SIGNATURE, TableShape, hot_table
 from tiering.access.read.ranges import RangeQuery
 from tiering.access.stores.postgres import quote_name
 from tiering.model import Dataset
-from tiering.model.table_time import between_parameters
+from tiering.model.table_time import time_axis
 from tiering.stores.ledger.reader_sql import GIVEN_BACK, HAS_UNIT
 
 
@@ -65,7 +65,7 @@ class SelectBuilder(StatementParameters):
         self._shape = shape
         self._request = request
         (time,) = shape.column_types([dataset.time_column])
-        self._within = between_parameters(dataset, quote_name(time.name), time.base)
+        self._within = time_axis(dataset).between_parameters_sql(quote_name(time.name), time.base)
 
     def condition(self, where: Sequence[tuple[str, tuple[Any, ...]]]) -> str:
         """Return the condition of some of the request's filters."""

@@ -6,7 +6,6 @@ import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from decimal import Decimal
 
 from tiering import errors
 from tiering.access.invalidation import Row
@@ -17,7 +16,7 @@ from tiering.access.write.records import JournalRecord
 from tiering.access.write.versions import RowVersions
 from tiering.model import Dataset
 from tiering.model.document_time import instant_of, time_field
-from tiering.model.table_time import is_epoch, time_of
+from tiering.model.table_time import time_axis, time_of
 
 log = logging.getLogger(__name__)
 
@@ -117,6 +116,6 @@ def _row_times(dataset: Dataset, record: JournalRecord) -> Iterator[datetime | N
 def _table_time(dataset: Dataset, row: Row) -> datetime | None:
     text = row.get(dataset.time_column) or ""
     try:
-        return time_of(dataset, Decimal(text) if is_epoch(dataset) else datetime.fromisoformat(text))
+        return time_of(dataset, time_axis(dataset).parse(text))
     except (ValueError, ArithmeticError):
         return None

@@ -18,10 +18,9 @@ import pyarrow.parquet as pq
 from tiering.erasure.plan import DataSubject
 from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
-from tiering.model.table_time import on_clock
+from tiering.model.table_time import on_clock, time_axis
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.sizes import decode_dictionary
-from tiering.stores.arrow.times import row_times
 from tiering.stores.parquet.row_groups import read_row_group
 
 _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
@@ -201,7 +200,7 @@ def _row_times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
     """Return the rows' times in UTC; null for a row without a time within the calendar."""
     if dataset.time_column not in batch.schema.names:
         return pa.nulls(batch.num_rows, _TIME)
-    times = row_times(batch, dataset)
+    times = time_axis(dataset).arrow_times(batch.column(dataset.time_column))
     is_dated = pc.and_(pc.greater_equal(times, pa.scalar(_FIRST, _TIME)), pc.less(times, pa.scalar(_LAST, _TIME)))
     return pc.if_else(is_dated, times, pa.scalar(None, _TIME))
 

@@ -20,7 +20,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.erasure.plan import DataSubject, SparedRanges
 from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Heap, describe_heap
 from tiering.model import Column, Dataset, Unit
-from tiering.model.table_time import is_epoch, on_clock
+from tiering.model.table_time import on_clock, time_axis
 from tiering.stores.postgres.connection import (
     Postgres,
     column_list,
@@ -163,7 +163,7 @@ def bind_people(connection: Connection, people: Sequence[DataSubject]) -> None:
 def erasure_condition(dataset: Dataset, time_type: str, people: Sequence[DataSubject]) -> sql.Composed:
     """Return the SQL condition that a row which is not compressed is to be erased."""
     is_named = _is_named(sql.Identifier(dataset.subject))
-    if not _is_time_type(dataset, time_type):
+    if not time_axis(dataset).can_read(time_type):
         return is_named
     at = _time_or_null(dataset, sql.Identifier(dataset.time_column))
     return sql.SQL("{} AND {}").format(is_named, _covered_condition(dataset, at, people[0]))
@@ -211,10 +211,6 @@ def _position_condition(rows: Sequence[tuple[str, ...]]) -> sql.Composed:
     return sql.SQL("ctid = ANY({}::tid[])").format(sql.Literal(f"{{{positions}}}"))
 
 
-def _is_time_type(dataset: Dataset, kind: str) -> bool:
-    return bool(kind) if is_epoch(dataset) else kind.startswith(("timestamp", "date"))
-
-
 def _time_or_null(dataset: Dataset, ts: sql.Composable) -> sql.Composed:
     """Return a time as timestamptz, or null if it is outside the calendar."""
     return sql.SQL("(CASE WHEN {0} >= '0001-01-02' AND {0} < '9999-01-01' THEN {0} END)").format(
@@ -240,7 +236,7 @@ def _subject_relation(dataset: Dataset, table: PersonTable, where: sql.Composabl
         ts = sql.SQL("unnest({})").format(ts)
     at = (
         _time_or_null(dataset, sql.SQL("ts"))
-        if _is_time_type(dataset, table.time_type)
+        if time_axis(dataset).can_read(table.time_type)
         else sql.SQL("NULL::timestamptz")
     )
     template = "(SELECT subject, ts, {} AS at FROM (SELECT {} AS subject, {} AS ts FROM {} WHERE {}) AS plain) AS dated"
@@ -267,7 +263,7 @@ def count_by_day(
         """SELECT array_position({}, subject), CASE WHEN at IS NOT NULL THEN {} END, count(*)
            FROM {} AND {} GROUP BY subject, 2"""
     )
-    period = period_start(sql.SQL("ts" if _is_time_type(dataset, table.time_type) else "NULL"), dataset, edges)
+    period = period_start(sql.SQL("ts" if time_axis(dataset).can_read(table.time_type) else "NULL"), dataset, edges)
     is_covered = _covered_condition(dataset, sql.SQL("at"), people[0])
     rows = fetch(connection, statement.format(NAMES, period, _peoples_rows(dataset, table, scope), is_covered))
     return [(people[number - 1], instant, count) for number, instant, count in rows]

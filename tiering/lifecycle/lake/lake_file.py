@@ -37,7 +37,7 @@ from tiering.lifecycle.move_context import (
 )
 from tiering.lifecycle.plan.storage_class import first_class, nearest_class
 from tiering.model import Column, Dataset, Fingerprint, Form, Span, State, StorageClass, Tier, Unit
-from tiering.model.table_time import is_epoch
+from tiering.model.table_time import time_axis
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
@@ -190,7 +190,7 @@ def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], 
     then skip files by their statistics.
     """
     is_aligned = all(unit.end <= unit_bounds(unit.begin, dataset.unit)[1] for unit in units)
-    length = dataset.unit if is_aligned and not dataset.table and not is_epoch(dataset) else Span()
+    length = dataset.unit if is_aligned and not dataset.table and time_axis(dataset).is_native else Span()
     stores.lake.ensure_table(dataset.name, columns, length, dataset.time_column)
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from statistics import mode
 
 from tiering.model import Column, Dataset
-from tiering.model.document_time import MICROS_PER
 from tiering.model.migration import (
     REPLACED,
     TRUNCATED,
@@ -21,7 +19,7 @@ from tiering.model.migration import (
     TypeFacts,
     ValueChange,
 )
-from tiering.model.table_time import is_epoch
+from tiering.model.table_time import time_axis
 
 GROUP_ROWS_MIN = 3
 BULK_ROWS_MIN = 8
@@ -250,10 +248,8 @@ class TableComparison:
 
 def spans_days(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
     """Return whether a sample is of several days. An update of one day's rows says nothing about the others."""
-    with suppress(ValueError):  # the time column's type has changed
-        if is_epoch(dataset):
-            return len({float(row.time) * MICROS_PER[dataset.time_format] // 86_400e6 for row in sample}) > 1
-    return len({row.time[:10] for row in sample}) > 1
+    axis = time_axis(dataset)
+    return len({axis.day_of(row.time) for row in sample}) > 1
 
 
 def find_repeated_expressions(state: MigrationState, expressions: Mapping[int, str]) -> set[int]:

@@ -13,14 +13,12 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.context.schemas import is_shipped_table
 from tiering.lifecycle.schema.table_layout import table_layout_of
-from tiering.model import ColdRows, Column, Dataset, Kind
-from tiering.model.document_time import MICROS_PER
-from tiering.model.table_time import is_epoch
+from tiering.model import ColdRows, Column, Dataset
+from tiering.model.table_time import time_axis
+from tiering.model.time_axis import NUMBER_KINDS
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.history_views import view_name
-
-_NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
 
 
 def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
@@ -82,41 +80,18 @@ def find_problems(connection: Connection, dataset: Dataset, columns: Sequence[Co
         cause = f"the policy names columns that the table lacks: {', '.join(sorted(missing))}"
         yield cause, "Correct the dataset's entry in the policy file, or add the columns."
         return
-    if is_epoch(dataset) and not dataset.parent and kinds[dataset.time_column] in _NUMBER_KINDS:
+    axis = time_axis(dataset)
+    if axis.rival_formats and not dataset.parent and kinds[dataset.time_column] in NUMBER_KINDS:
         yield from _epoch_problems(connection, dataset)
     time_column = next(column for column in columns if column.name == dataset.time_column)
-    yield from table_layout_of(connection, dataset).find_problems(connection, _time_problems(dataset, time_column))
+    yield from table_layout_of(connection, dataset).find_problems(connection, axis.find_problems(dataset, time_column))
 
 
 def _epoch_problems(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
     """Refuse a `time_format` by which typical values are in 1970 or the far future, while another format fits them."""
     median = sql.SQL("SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY {0}) FROM (SELECT {0} FROM {1} LIMIT 1000) t")
     value = fetch_value(connection, median.format(sql.Identifier(dataset.time_column), identifier(dataset.hot_table)))
-    for time_format, micros in MICROS_PER.items():
-        if value and time_format is not dataset.time_format and 3e14 <= value * micros < 9e15:  # the years 1979 to 2255
+    for time_format, micros in time_axis(dataset).rival_formats.items():
+        if value and 3e14 <= value * micros < 9e15:  # the years 1979 to 2255
             cause = f"values of {dataset.time_column} such as {value} are not {dataset.time_format}"
             yield cause, f"Write time_format: {time_format}."
-
-
-def _time_problems(dataset: Dataset, column: Column) -> Iterator[tuple[str, str]]:
-    type_text = f"{column.name} has the type {column.pg_type}"
-    if column.kind in _NUMBER_KINDS:
-        if not is_epoch(dataset):
-            yield (
-                f"{type_text}, and its unit is unknown",
-                "Write time_format: epoch_seconds, epoch_millis or epoch_micros.",
-            )
-    elif column.kind not in (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE):
-        yield (
-            type_text,
-            "Choose a time_column of type timestamptz, timestamp, date, integer, bigint or double precision.",
-        )
-    elif is_epoch(dataset):
-        yield f"{type_text}, but the policy has time_format: {dataset.time_format}", "Remove time_format."
-    elif column.kind is Kind.TIMESTAMPTZ and dataset.time_zone:
-        yield f"{type_text}, whose values need no time_zone", "Remove time_zone."
-    elif column.kind is Kind.TIMESTAMP and not dataset.time_zone:
-        cause = f"{column.name} is not a timestamp with time zone, so the age of its rows would be ambiguous"
-        yield cause, "Declare the zone of its values in the policy, for example `time_zone: UTC`."
-    elif column.kind is Kind.DATE and dataset.unit.hours:
-        yield f"{type_text}, which cannot be divided into units of {dataset.unit}", "Write unit: 1d or longer."

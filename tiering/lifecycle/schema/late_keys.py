@@ -12,8 +12,7 @@ from psycopg2 import sql
 
 from tiering.lifecycle.schema.live_policies import ViewFunctions, column_definitions
 from tiering.model import Column, Dataset
-from tiering.model.document_time import MICROS_PER
-from tiering.model.table_time import is_epoch
+from tiering.model.table_time import time_axis
 from tiering.stores.ledger.reader_sql import COLD_UNIT_BOUNDS, UNIT_AGGREGATE
 from tiering.stores.postgres import partitions, slices
 from tiering.stores.postgres.connection import column_list, identifier
@@ -94,9 +93,8 @@ def _late_relation(helpers: ViewFunctions, security: RowSecurity) -> sql.Composa
 
 def _as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Composable:
     """Convert a unit's bound in the ledger to the type of the time column."""
-    scale = 10**6 // MICROS_PER[dataset.time_format] if is_epoch(dataset) else None
     pg_type = next(column.pg_type for column in columns if column.name == dataset.time_column)
-    return sql.SQL("tiering.marker_bound({}, {})::{}").format(sql.SQL(bound), sql.Literal(scale), sql.SQL(pg_type))
+    return sql.SQL(f"{time_axis(dataset).bound_sql(bound)}::{pg_type}")
 
 
 def _select_keys(

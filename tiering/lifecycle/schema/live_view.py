@@ -36,7 +36,7 @@ from tiering.lifecycle.schema.live_policies import (
     visibility_condition,
 )
 from tiering.model import ColdRows, Column, Dataset
-from tiering.model.table_time import between_parameters
+from tiering.model.table_time import time_axis
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier
@@ -350,7 +350,7 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
         sql.Literal(message),
         sql.Literal(hint),
     )
-    in_range = sql.SQL(f" WHERE {between_parameters(dataset, 'at', _time_type(dataset, columns))}")
+    in_range = sql.SQL(f" WHERE {time_axis(dataset).between_parameters_sql('at', _time_type(dataset, columns))}")
     return rows + in_range if within and is_one_database else rows
 
 

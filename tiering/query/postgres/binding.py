@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import timedelta
-from typing import Any
 
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.model import Dataset
-from tiering.model.table_time import is_epoch
-from tiering.policy.spans import EPOCH
+from tiering.model.table_time import time_axis
 from tiering.query.engine import BoundFilter
 from tiering.query.plan.syntax import BadQuery
-from tiering.query.postgres.plan import Bounds, Comparison, PlannedScan, enclose_bounds, find_scans, narrow_bounds
+from tiering.query.postgres.plan import Bounds, PlannedScan, enclose_bounds, find_scans, narrow_bounds
 from tiering.query.postgres.stores.session import NeedsPrimaryKey, QuerySession, ResultColumn
 from tiering.query.postgres.stores.temp_table import TempColumn, TempTable, describe_columns, resolve_table
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import column_template, sealed_parent
-
-_MICROSECOND = timedelta(microseconds=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,8 +124,10 @@ def _evaluate_bounds(session: QuerySession, table: TempTable, scan: PlannedScan)
     bounds: Bounds = {}
     for comparison in scan.comparisons:
         if comparison.column == table.dataset.time_column:
-            for operator, limit in _evaluate_time_limits(session, table.dataset, comparison):
-                narrow_bounds(bounds, comparison.column, operator, (limit,))
+            axis = time_axis(table.dataset)
+            operands = session.evaluate(comparison.array, axis.operand_sql("element"))
+            for operator, limits in axis.comparison_filters(comparison.operator, operands):
+                narrow_bounds(bounds, comparison.column, operator, limits)
         elif comparison.column in _list_filter_columns(table):
             values = tuple(session.evaluate(comparison.array, "to_json(element)"))
             operator = ">=" if comparison.operator == ">" else comparison.operator
@@ -139,27 +135,3 @@ def _evaluate_bounds(session: QuerySession, table: TempTable, scan: PlannedScan)
             if values and None not in values and (operator == "=" or isinstance(values[0], int)):
                 narrow_bounds(bounds, comparison.column, operator, values)
     return bounds
-
-
-def _evaluate_time_limits(session: QuerySession, dataset: Dataset, comparison: Comparison) -> Iterator[tuple[str, Any]]:
-    """Yield operators and limits. `< end` stays exact, so that the unit that starts at `end` is not read."""
-    number = "element" if is_epoch(dataset) else "extract(epoch FROM element) * 1000000"
-    numbers = session.evaluate(comparison.array, number)
-    if not numbers or not all(number is not None and abs(float(number)) < 2**63 for number in numbers):
-        return
-    low: Any = math.floor(min(numbers))
-    high: Any = math.ceil(max(numbers))
-    upper_operator = "<" if comparison.operator == "<" else "<="
-    if not is_epoch(dataset):
-        if upper_operator == "<":
-            upper_operator = "<="
-            high = high - 1
-        try:
-            low = EPOCH + low * _MICROSECOND
-            high = EPOCH + high * _MICROSECOND
-        except OverflowError:
-            return
-    if comparison.operator in ("=", ">", ">="):
-        yield ">=", low
-    if comparison.operator in ("=", "<", "<="):
-        yield upper_operator, high

@@ -19,10 +19,10 @@ from tiering.lifecycle.lake.contents import fingerprint_file
 from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, write_lake_file
 from tiering.lifecycle.move_context import compared_columns
 from tiering.model import Column, StorageClass, Tier, Unit
+from tiering.model.table_time import time_axis
 from tiering.recovery.plan.columns import columns_from_footers
 from tiering.recovery.plan.reconcile import LakeObject, key_matches_hash
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.stores.arrow.times import row_times
 from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.ledger.columns import replace_columns, table_identity
 from tiering.stores.ledger.compacted import CompactedFile
@@ -102,7 +102,7 @@ def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> Lak
 
     def rows(file: IO[bytes], columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
         for batch in read_parquet_batches(file, columns):
-            times = row_times(batch, dataset)
+            times = time_axis(dataset).arrow_times(batch.column(dataset.time_column))
             begin, end = (pa.scalar(bound).cast(times.type) for bound in (unit.begin, unit.end))
             yield batch.filter(pc.and_(pc.greater_equal(times, begin), pc.less(times, end)))
 

@@ -16,8 +16,7 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering.model import Column, Dataset, Kind, Unit
-from tiering.model.document_time import MICROS_PER
-from tiering.model.table_time import is_epoch
+from tiering.model.table_time import time_axis
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     column_list,
@@ -31,7 +30,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.times import as_timestamptz
+from tiering.stores.postgres.times import trigger_time
 
 TRIGGER_PREFIX = "zz_tiering_"
 """Triggers fire in the order of their names, and ours have to see the row as the user's triggers have left it."""
@@ -70,7 +69,7 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
             regclass(parent),
             *map(json.dumps, (column_names, defaults)),
             parent,
-            MICROS_PER.get(dataset.time_format),
+            time_axis(dataset).tick_micros,
         ),
     )
     _sync_columns(connection, dataset)
@@ -83,14 +82,6 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
 
 def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-
-def _row_time_sql(dataset: Dataset, kind: Kind, row: str) -> sql.Composable:
-    """Return the time of a trigger's row, whatever the writer's time zone."""
-    value = sql.SQL("{}.{}").format(sql.SQL(row), sql.Identifier(dataset.time_column))
-    if is_epoch(dataset):
-        return as_timestamptz(dataset, value)
-    return value if kind is Kind.TIMESTAMPTZ else sql.SQL("timezone('UTC', {}::timestamp)").format(value)
 
 
 def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> None:
@@ -125,7 +116,7 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
             sql.Identifier(name),
             sql.SQL(event),
             identifier(late_table),
-            _row_time_sql(dataset, kind, row),
+            trigger_time(dataset, kind, row),
             moved_ranges,
             condition,
             sql.SQL(function),

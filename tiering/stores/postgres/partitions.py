@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
@@ -17,7 +18,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset, Unit
-from tiering.model.table_time import epoch_number, is_epoch, time_of
+from tiering.model.table_time import time_axis
 from tiering.model.trash_name import trash_name
 from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
@@ -221,12 +222,13 @@ def _parse_bounds(dataset: Dataset, bound: str, name: str) -> tuple[datetime | N
     if bound == "DEFAULT":
         return None, None
     match = re.fullmatch(r"FOR VALUES FROM \('?([^',]+)'?\) TO \('?([^',]+)'?\)", bound)
-    if not match or any(is_epoch(dataset) == ("-" in text[1:]) for text in {*match.groups()} - {*_WITHOUT_BOUND}):
-        hint = "Partition it by range of its time column, and declare `time_format` if that is a number."
-        raise errors.SchemaMismatch("read bounds of", name, f"not a range of one timestamp: {bound}", hint)
-    parse = str if is_epoch(dataset) else datetime.fromisoformat
-    begin, end = (_WITHOUT_BOUND.get(text) or time_of(dataset, parse(text)) for text in match.groups())
-    return begin, end
+    if match:
+        axis = time_axis(dataset)
+        with suppress(ValueError, ArithmeticError):
+            begin, end = (_WITHOUT_BOUND.get(text) or axis.time_of(axis.parse(text)) for text in match.groups())
+            return begin, end
+    hint = "Partition it by range of its time column, and declare `time_format` if that is a number."
+    raise errors.SchemaMismatch("read bounds of", name, f"not a range of one timestamp: {bound}", hint)
 
 
 def create_like(connection: Connection, table: str, like: str, unit: Unit, dataset: Dataset | str) -> None:
@@ -324,15 +326,12 @@ def add_bounds_check(connection: Connection, table: str, unit: Unit, dataset: Da
     Without it, every attach scans the table while blocking all users of the parent. `validate_bounds`, in a separate
     transaction, scans it without blocking them.
     """
-    texts = [
-        rf"\m{epoch_number(dataset, at)}\M" if is_epoch(dataset) else f"{at:%Y-%m-%d( %H:%M:%S|'::date)}"
-        for at in (unit.begin, unit.end)
-    ]
+    patterns = [time_axis(dataset).bound_pattern(at) for at in (unit.begin, unit.end)]
     has_check = fetch_value(
         connection,
         """SELECT bool_or(convalidated AND pg_get_constraintdef(oid) ~ ALL (%s)) FROM pg_constraint
            WHERE conrelid = to_regclass(%s) AND contype = 'c'""",
-        (texts, regclass(table)),
+        (patterns, regclass(table)),
     )
     if has_check:
         return False

@@ -1,4 +1,4 @@
-"""SQL on a dataset's time column, whatever its type (model/table_time.py).
+"""SQL on a dataset's time column, whatever its type (model/time_axis.py).
 
 Conditions convert the bounds and not the column, so they use indexes and prune partitions. They have literals, not
 parameters, as a column name may contain %. Where a name can stand for the dataset, it is that of a timestamptz column.
@@ -7,23 +7,23 @@ parameters, as a column name may contain %. Where a name can stand for the datas
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 
 from psycopg2 import sql
 
-from tiering.model import Dataset, Unit
-from tiering.model.document_time import MICROS_PER
-from tiering.model.table_time import epoch_number, is_epoch
+from tiering.model import Dataset, Kind, Unit
+from tiering.model.table_time import time_axis
+from tiering.model.time_axis import DATED_RANGE as DATED_RANGE
+from tiering.model.time_axis import CalendarAxis, TimeAxis
 
-DATED_RANGE = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
-"""The times that can be in a unit."""
+
+def _axis_of(dataset: Dataset | str) -> TimeAxis:
+    return time_axis(dataset) if isinstance(dataset, Dataset) else CalendarAxis()
 
 
 def bound_literal(dataset: Dataset | str, at: datetime) -> sql.Composable:
     """Return a unit's bound as a value of the time column. Untyped text is valid for every date and time type."""
-    if isinstance(dataset, Dataset) and is_epoch(dataset):
-        return sql.Literal(epoch_number(dataset, at))
-    return sql.Literal(at.astimezone(UTC).isoformat(" "))
+    return sql.Literal(_axis_of(dataset).bound(at))
 
 
 def unit_condition(unit: Unit, dataset: Dataset | str) -> sql.Composed:
@@ -48,13 +48,15 @@ def _range_condition(dataset: Dataset | str, value: sql.Composable, begin: datet
 
 def as_timestamptz(dataset: Dataset, value: sql.Composable) -> sql.Composed:
     """Convert a value of the time column to timestamptz, in a session in UTC. A number out of range gives NULL."""
-    if not is_epoch(dataset):
-        return sql.SQL("({})::timestamptz").format(value)
-    return sql.SQL("CASE WHEN {} THEN timestamptz 'epoch' + {} * {}::interval END").format(
-        _range_condition(dataset, value, *DATED_RANGE),
-        value,
-        sql.Literal(f"{MICROS_PER[dataset.time_format]} microseconds"),
-    )
+    template = sql.SQL(time_axis(dataset).timestamptz_sql("{0}", "{1}"))
+    return template.format(value, _range_condition(dataset, value, *DATED_RANGE))
+
+
+def trigger_time(dataset: Dataset, kind: Kind, row: str) -> sql.Composed:
+    """Return the time of a trigger's `old` or `new` row, whatever the writer's time zone."""
+    value = sql.SQL("{}.{}").format(sql.SQL(row), sql.Identifier(dataset.time_column))
+    template = sql.SQL(time_axis(dataset).trigger_time_sql("{0}", "{1}", kind))
+    return template.format(value, _range_condition(dataset, value, *DATED_RANGE))
 
 
 def period_start(value: sql.Composable, dataset: Dataset, edges: Sequence[datetime] = ()) -> sql.Composed:

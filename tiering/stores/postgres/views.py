@@ -10,8 +10,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Column, Dataset
-from tiering.model.document_time import MICROS_PER
-from tiering.model.table_time import is_epoch
+from tiering.model.table_time import time_axis
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, qualified_names
 from tiering.stores.postgres.locks import block_unit_changes
 from tiering.stores.postgres.partitions import read_comment, regclass, relation_exists, sealed_parent, warm_parent
@@ -145,9 +144,8 @@ def create_marker(connection: Connection, dataset: Dataset, time_type: str, *, b
         # Wait for the moves whose commits would not see the new table.
         block_unit_changes(connection)
     execute_format(connection, create, marker, sql.SQL(time_type if by_range else "timestamptz"))
-    if by_range and is_epoch(dataset):
-        per_second = sql.Literal(str(10**6 // MICROS_PER[dataset.time_format]))
-        execute_format(connection, "COMMENT ON TABLE {} IS {}", marker, per_second)
+    if by_range and (scale := time_axis(dataset).marker_scale):
+        execute_format(connection, "COMMENT ON TABLE {} IS {}", marker, sql.Literal(str(scale)))
     execute_format(connection, "GRANT SELECT ON {} TO PUBLIC", marker)  # for the callers of `live.<dataset>_within`
 
 

@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.model import Column, Dataset, Unit
-from tiering.model.table_time import is_epoch
+from tiering.model.table_time import time_axis
 from tiering.policy.spans import EPOCH
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
@@ -224,7 +224,7 @@ def choose_backend(connection: Connection, dataset: Dataset) -> WarmTables:
     Timescale licence there is no columnstore; and versions before 2.23 cannot attach a table.
     """
     parent = partitions.warm_parent(dataset.name)
-    if partitions.partition_column(connection, parent) is not None or is_epoch(dataset):
+    if partitions.partition_column(connection, parent) is not None or not time_axis(dataset).is_native:
         return NativeWarm()
     is_usable = fetch_value(
         connection,

@@ -1,0 +1,361 @@
+"""How a table's time column encodes times: the interface `TimeAxis`, and its classes for dates and epoch numbers.
+
+A new encoding is a subclass, a value of `TimeFormat`, and an entry in `table_time.py`.
+
+Methods whose names end in `_sql` take and return PostgreSQL expressions. They add no braces and no percent signs, so
+their results can be templates. stores/postgres/times.py builds conditions from them.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from typing_extensions import override
+
+from tiering.model import Column, Dataset, Kind, TimeFormat, Unit
+from tiering.model.document_time import END, FIRST, MICROS_PER
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+DATED_RANGE = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
+"""The times that can be in a unit."""
+
+NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
+_CALENDAR_KINDS = (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE)
+_MICRO = timedelta(microseconds=1)
+_TYPE_HINT = "Choose a time_column of type timestamptz, timestamp, date, integer, bigint or double precision."
+
+TimeFilter = tuple[str, tuple[Any, ...]]
+"""An operator and its operands. Only `=` can have several, and then accepts any of them."""
+
+
+class TimeAxis(ABC):
+    """An encoding of times as the values of a column. Later times have greater values."""
+
+    is_native: ClassVar[bool] = False
+    """Whether Iceberg and TimescaleDB see times in the column, and so can partition by it."""
+
+    @property
+    def tick_micros(self) -> int | None:
+        """The unit of a number since 1970, as late_writes.sql takes it."""
+        return None
+
+    @property
+    def marker_scale(self) -> int | None:
+        """The ticks in a second, as the ledger's function `marker_bound` takes them."""
+        return 10**6 // self.tick_micros if self.tick_micros else None
+
+    @property
+    def rival_formats(self) -> Mapping[TimeFormat, int]:
+        """The formats that a policy may have confused with this one, each with its `tick_micros`."""
+        return {}
+
+    @abstractmethod
+    def find_problems(self, dataset: Dataset, column: Column) -> Iterator[tuple[str, str]]:
+        """Yield each reason why a column cannot be the dataset's time column, with its remedy."""
+
+    def can_read(self, pg_type: str) -> bool:
+        """Return whether `timestamptz_sql` applies to a column of this type, or to its elements. "" is no column."""
+        return bool(pg_type)
+
+    # -- from values to times -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def parse(self, text: str) -> Any:
+        """Convert PostgreSQL's text to a value. Raises ValueError or ArithmeticError."""
+
+    @abstractmethod
+    def time_of(self, value: Any) -> datetime | None:
+        """Return the time of a value, limited to the years 1 to 9999; None if it is not a time."""
+
+    def day_of(self, text: str) -> str:
+        """Return the date of PostgreSQL's text of a value, as YYYY-MM-DD; "" if it has none."""
+        try:
+            at = self.time_of(self.parse(text))
+        except (ValueError, ArithmeticError):  # the column's type has changed
+            return text[:10]
+        return at.date().isoformat() if at else ""
+
+    @abstractmethod
+    def arrow_times(self, values: pa.Array) -> pa.Array:
+        """Return the times of a lake file's values, in microseconds and UTC."""
+
+    @abstractmethod
+    def timestamptz_sql(self, value: str, is_dated: str) -> str:
+        """Convert a value to timestamptz, in a session in UTC. It may be NULL unless the condition `is_dated` holds."""
+
+    def trigger_time_sql(self, value: str, is_dated: str, kind: Kind) -> str:
+        """Like `timestamptz_sql`, in a session with any time zone."""
+        return self.timestamptz_sql(value, is_dated)
+
+    @abstractmethod
+    def micros_sql(self, value: str) -> str:
+        """Convert a value to microseconds since 1970, rounded down; NULL if it is far out of range."""
+
+    # -- from times to values -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def bound(self, at: datetime) -> int | str:
+        """Return the lowest bound of a partition that is not before a time, as a number or as untyped text."""
+
+    def bound_pattern(self, at: datetime) -> str:
+        """Return PostgreSQL's regular expression that finds a `bound` in the definition of a constraint."""
+        return rf"\m{self.bound(at)}\M"
+
+    def bound_sql(self, at: str) -> str:
+        """Convert a timestamptz to a `bound` that can be cast to the column's type, in the ledger's database."""
+        return f"tiering.marker_bound({at}, {self.marker_scale or 'NULL'})"
+
+    @abstractmethod
+    def literal(self, at: datetime) -> str:
+        """Return SQL for exactly this time, which DuckDB or PostgreSQL in UTC can compare with the column."""
+
+    @abstractmethod
+    def between_parameters_sql(self, column: str, pg_type: str) -> str:
+        """Return the condition that a column is in `[$1, $2)`, two timestamptz, in a session with any time zone."""
+
+    def checkpoint_bounds(self, unit: Unit) -> tuple[int | str, int | str]:
+        """Return a unit's bounds as Great Expectations takes them."""
+        return self.bound(unit.begin), self.bound(unit.end)
+
+    # -- the filters that a query pushes down -------------------------------------------------------------------
+
+    def filter_value(self, at: datetime) -> Any:
+        """Return a `bound` as the operand of a filter."""
+        return self.bound(at)
+
+    @abstractmethod
+    def range_filters(self, begin: datetime, end: datetime) -> list[TimeFilter]:
+        """Return filters that all rows of `[begin, end)` pass, and none of the unit that starts at `end`."""
+
+    def operand_sql(self, operand: str) -> str:
+        """Convert what a statement compares the column with to the form that `comparison_filters` takes."""
+        return operand
+
+    @abstractmethod
+    def comparison_filters(self, operator: str, operands: Sequence[Any]) -> list[TimeFilter]:
+        """Return filters that all rows pass for which PostgreSQL finds `column operator ANY (operands)` true."""
+
+
+class CalendarAxis(TimeAxis):
+    """A column of type timestamptz, timestamp or date."""
+
+    is_native = True
+
+    @override
+    def find_problems(self, dataset: Dataset, column: Column) -> Iterator[tuple[str, str]]:
+        type_text = describe_type(column)
+        if column.kind in NUMBER_KINDS:
+            hint = "Write time_format: epoch_seconds, epoch_millis or epoch_micros."
+            yield f"{type_text}, and its unit is unknown", hint
+        elif column.kind not in _CALENDAR_KINDS:
+            yield type_text, _TYPE_HINT
+        elif column.kind is Kind.TIMESTAMPTZ and dataset.time_zone:
+            yield f"{type_text}, whose values need no time_zone", "Remove time_zone."
+        elif column.kind is Kind.TIMESTAMP and not dataset.time_zone:
+            cause = f"{column.name} is not a timestamp with time zone, so the age of its rows would be ambiguous"
+            yield cause, "Declare the zone of its values in the policy, for example `time_zone: UTC`."
+        elif column.kind is Kind.DATE and dataset.unit.hours:
+            yield f"{type_text}, which cannot be divided into units of {dataset.unit}", "Write unit: 1d or longer."
+
+    @override
+    def can_read(self, pg_type: str) -> bool:
+        return pg_type.startswith(("timestamp", "date"))
+
+    @override
+    def parse(self, text: str) -> datetime:
+        if "-" not in text[1:]:  # Python would read the number 20240105 as a date
+            raise ValueError(f"not a date: {text}")
+        return datetime.fromisoformat(text)
+
+    @override
+    def time_of(self, value: Any) -> datetime | None:
+        return _calendar_time(value)
+
+    @override
+    def arrow_times(self, values: pa.Array) -> pa.Array:
+        import pyarrow as pa  # optional for the client
+
+        return values.cast(pa.timestamp("us", "UTC"))
+
+    @override
+    def timestamptz_sql(self, value: str, is_dated: str) -> str:
+        return f"({value})::timestamptz"
+
+    @override
+    def trigger_time_sql(self, value: str, is_dated: str, kind: Kind) -> str:
+        return value if kind is Kind.TIMESTAMPTZ else f"timezone('UTC', {value}::timestamp)"
+
+    @override
+    def micros_sql(self, value: str) -> str:
+        return _micros_sql(f"extract(epoch FROM {value})", 10**6)
+
+    @override
+    def bound(self, at: datetime) -> str:
+        return at.astimezone(UTC).isoformat(" ")
+
+    @override
+    def bound_pattern(self, at: datetime) -> str:
+        return f"{at:%Y-%m-%d( %H:%M:%S|'::date)}"
+
+    @override
+    def literal(self, at: datetime) -> str:
+        return f"TIMESTAMPTZ '{at.isoformat()}'"
+
+    @override
+    def between_parameters_sql(self, column: str, pg_type: str) -> str:
+        bound = "{}" if pg_type.endswith("with time zone") else "({}::timestamptz AT TIME ZONE 'UTC')"
+        return _between_sql(column, bound)
+
+    @override
+    def checkpoint_bounds(self, unit: Unit) -> tuple[str, str]:
+        return unit.begin.isoformat(), unit.end.isoformat()
+
+    @override
+    def filter_value(self, at: datetime) -> datetime:
+        return at
+
+    @override
+    def range_filters(self, begin: datetime, end: datetime) -> list[TimeFilter]:
+        last = _clamped_time((end - UNIX_EPOCH) // _MICRO - 1)
+        return [(">=", (begin,)), ("<=", (last,))]
+
+    @override
+    def operand_sql(self, operand: str) -> str:
+        return f"extract(epoch FROM {operand}) * 1000000"
+
+    @override
+    def comparison_filters(self, operator: str, operands: Sequence[Any]) -> list[TimeFilter]:
+        filters: list[TimeFilter] = []
+        for sign, (micros,) in _integer_filters(operator, operands):
+            if sign == "<":  # so that the unit that starts at this time is not read
+                sign = "<="
+                micros -= 1
+            if not FIRST <= micros < END:
+                return []
+            filters.append((sign, (UNIX_EPOCH + micros * _MICRO,)))
+        return filters
+
+
+@dataclass(frozen=True)
+class EpochAxis(TimeAxis):
+    """A number of seconds, milliseconds or microseconds since 1970."""
+
+    format: TimeFormat
+
+    @property
+    @override
+    def tick_micros(self) -> int:
+        return MICROS_PER[self.format]
+
+    @property
+    @override
+    def rival_formats(self) -> Mapping[TimeFormat, int]:
+        return {other: micros for other, micros in MICROS_PER.items() if other is not self.format}
+
+    @override
+    def find_problems(self, dataset: Dataset, column: Column) -> Iterator[tuple[str, str]]:
+        if column.kind in _CALENDAR_KINDS:
+            yield f"{describe_type(column)}, but the policy has time_format: {self.format}", "Remove time_format."
+        elif column.kind not in NUMBER_KINDS:
+            yield describe_type(column), _TYPE_HINT
+
+    @override
+    def parse(self, text: str) -> Decimal:
+        return Decimal(text)
+
+    @override
+    def time_of(self, value: Any) -> datetime | None:
+        try:
+            return _calendar_time(value) or _clamped_time(math.floor(Fraction(value) * self.tick_micros))
+        except (TypeError, ValueError, OverflowError):
+            return None
+
+    @override
+    def arrow_times(self, values: pa.Array) -> pa.Array:
+        import pyarrow as pa  # optional for the client
+        import pyarrow.compute as pc
+
+        micros = pc.multiply(values, pa.scalar(self.tick_micros, pa.int64()))
+        if not pa.types.is_integer(micros.type):
+            micros = pc.round(micros).cast(pa.int64())
+        return micros.cast(pa.timestamp("us", "UTC"))
+
+    @override
+    def timestamptz_sql(self, value: str, is_dated: str) -> str:
+        tick = f"'{self.tick_micros} microseconds'::interval"
+        return f"CASE WHEN {is_dated} THEN timestamptz 'epoch' + {value} * {tick} END"
+
+    @override
+    def micros_sql(self, value: str) -> str:
+        return _micros_sql(value, self.tick_micros)
+
+    @override
+    def bound(self, at: datetime) -> int:
+        return -((UNIX_EPOCH - at) // _MICRO // self.tick_micros)
+
+    @override
+    def literal(self, at: datetime) -> str:
+        return f"{Decimal((at - UNIX_EPOCH) // _MICRO) / self.tick_micros:f}"
+
+    @override
+    def between_parameters_sql(self, column: str, pg_type: str) -> str:
+        number = f"extract(epoch FROM {{}}::timestamptz) * {self.marker_scale}"
+        bound = number if pg_type == "double precision" else f"ceil(least(greatest({number}, -9e18), 9e18))::bigint"
+        return _between_sql(column, bound)
+
+    @override
+    def range_filters(self, begin: datetime, end: datetime) -> list[TimeFilter]:
+        first = (begin - UNIX_EPOCH) // _MICRO // self.tick_micros  # rounded down, as the column may have fractions
+        return [(">=", (first,)), ("<", (self.bound(end),))]
+
+    @override
+    def comparison_filters(self, operator: str, operands: Sequence[Any]) -> list[TimeFilter]:
+        return _integer_filters(operator, operands)
+
+
+def describe_type(column: Column) -> str:
+    """Return the beginning of a message about a column's type."""
+    return f"{column.name} has the type {column.pg_type}"
+
+
+def _calendar_time(value: object) -> datetime | None:
+    if isinstance(value, datetime):
+        return value if value.tzinfo else value.replace(tzinfo=UTC)
+    if isinstance(value, date):
+        return datetime.combine(value, time(), UTC)
+    return None
+
+
+def _clamped_time(micros: int) -> datetime:
+    return UNIX_EPOCH + min(max(micros, FIRST), END - 1) * _MICRO
+
+
+def _micros_sql(number: str, tick_micros: int) -> str:
+    limit = (END - 1) // tick_micros
+    return f"CASE WHEN {number} BETWEEN -{limit} AND {limit} THEN floor({number} * {tick_micros}::numeric)::bigint END"
+
+
+def _between_sql(column: str, bound_template: str) -> str:
+    return f"{column} >= {bound_template.format('$1')} AND {column} < {bound_template.format('$2')}"
+
+
+def _integer_filters(operator: str, numbers: Sequence[Any]) -> list[TimeFilter]:
+    """Round a comparison outward to integers. `<` stays strict."""
+    if not numbers or not all(number is not None and abs(float(number)) < 2**63 for number in numbers):
+        return []
+    filters: list[TimeFilter] = []
+    if operator in ("=", ">", ">="):
+        filters.append((">=", (math.floor(min(numbers)),)))
+    if operator in ("=", "<", "<="):
+        filters.append(("<" if operator == "<" else "<=", (math.ceil(max(numbers)),)))
+    return filters
