@@ -185,9 +185,8 @@ def _replace_schedules(deployment: Deployment, overrides: Sequence[Schedule]) ->
         if matching_slugs and index not in slugs:
             slugs[index] = matching_slugs[0]
             del free_slugs[matching_slugs[0]]
-    unused_slugs = (
-        slug for slug in _numbered_slugs(stem) if slug not in {schedule.slug for schedule in deployment.schedules}
-    )
+    taken_slugs = {schedule.slug for schedule in deployment.schedules}
+    unused_slugs = (slug for slug in _numbered_slugs(stem) if slug not in taken_slugs)
     new_schedules = (
         replace(schedule, slug=slugs.get(index) or next(unused_slugs)) for index, schedule in enumerate(overrides)
     )
@@ -394,7 +393,8 @@ def _region_deployments(standby: str) -> Iterator[Deployment]:
     text = "Switches back to the policy's primary region without data loss; waits for approval in the UI."
     yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"), pauses=True)
     text = "Drills a failover while the primary keeps running; fails if a replica could not be promoted in time."
-    times, needs = _cron_schedule("0 8 1 * *", "region-drill-monthly"), frozenset({BACKUP_KEY})  # for its signed report
+    times = _cron_schedule("0 8 1 * *", "region-drill-monthly")
+    needs = frozenset({BACKUP_KEY})  # for its signed report
     yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times, needs)
 
 

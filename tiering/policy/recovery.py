@@ -50,12 +50,10 @@ def find_objectives(text: str, file: str) -> Objectives | None:
     bodies = datasets.items() if isinstance(datasets, dict) else ()
     documents = [name for name, body in bodies if hot_store(body) == MONGO]
     unused_stores = {store for store in (FILES, CONFIG) if not isinstance(strategy, dict) or store not in strategy}
-    tiers = [
-        replace(
-            tier, probes=tuple(filter(None, (_adapt_probe(probe, unused_stores, documents) for probe in tier.probes)))
-        )
-        for tier in objectives.tiers
-    ]
+    tiers = []
+    for tier in objectives.tiers:
+        probes = (_adapt_probe(probe, unused_stores, documents) for probe in tier.probes)
+        tiers.append(replace(tier, probes=tuple(filter(None, probes))))
     return replace(objectives, tiers=tuple(tiers))
 
 
@@ -76,19 +74,21 @@ def read_objectives(body: object, at: PolicyKey) -> Objectives:
     if not isinstance(tiers, dict) or not tiers or set(tiers) != set(range(1, len(tiers) + 1)):
         raise (at / "tiers").error("must be numbered from 1", "Tier 1 is recovered first.")
     own_components = read_components(fields.get("components") or {}, at / "components")
-    components = {
-        str(name): tuple(probe for probe in BUILT_IN_PROBES if probe.component == name) for name in Component
-    } | own_components
+    components = {}
+    for component in Component:
+        components[str(component)] = tuple(probe for probe in BUILT_IN_PROBES if probe.component == component)
+    components |= own_components
     objectives = tuple(
         _read_objective(number, tiers[number], components, at / "tiers" / number) for number in sorted(tiers)
     )
     _check_tiers(objectives, at / "tiers")
+    used_names = {name for tier in objectives for name in tier.components}
     return Objectives(
         tiers=objectives,
         recoveries=RECOVERIES | _read_recoveries(fields.get("incidents") or {}, at / "incidents"),
         detection=(at / "detection").read_duration(fields.get("detection", "60s")),
         probe=(at / "probe").read_duration(fields.get("probe", "1s")),
-        unused=tuple(name for name in own_components if not any(name in tier.components for tier in objectives)),
+        unused=tuple(name for name in own_components if name not in used_names),
     )
 
 

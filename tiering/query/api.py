@@ -96,7 +96,9 @@ def query(
     ):
         require_data_only(select)
         sources = resolve_sources(stores, select, allows_untiered=is_ad_hoc)
-        column_names = {name: [column.name for column in source.columns] for name, source in sources.items()}
+        column_names = {}
+        for name, source in sources.items():
+            column_names[name] = [column.name for column in source.columns]
         needs = find_dataset_needs(select, column_names)
         planned_scans = []
         for need in needs:

@@ -76,8 +76,10 @@ def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kin
             values.append(value)
         else:
             return None
-    is_truncated = kind in _TRUNCATING_KINDS and condition.operator in ("<", ">")
-    return BoundFilter(condition.column, condition.operator + "=" * is_truncated, tuple(values))
+    operator = condition.operator
+    if kind in _TRUNCATING_KINDS and operator in ("<", ">"):
+        operator += "="
+    return BoundFilter(condition.column, operator, tuple(values))
 
 
 def _is_comparable(kind: Kind, operator: str, value: object) -> bool:

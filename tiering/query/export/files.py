@@ -193,6 +193,10 @@ def _write_json(names: list[str], parts: Iterable[pa.Table], stream: Any, is_arr
     for number, part in enumerate(parts):
         rows = zip(*map(python_values, part.columns), strict=True)
         lines = [json.dumps(plain(dict(zip(names, row, strict=True))), ensure_ascii=False) for row in rows]
-        text = ("," if number else "") + "\n" + ",\n".join(lines) if is_array else "\n".join(lines) + "\n"
+        if is_array:
+            separator = ",\n" if number else "\n"
+            text = separator + ",\n".join(lines)
+        else:
+            text = "\n".join(lines) + "\n"
         stream.write(text.encode())
     stream.write(b"\n]\n" if is_array else b"")

@@ -66,4 +66,6 @@ def _interval_text(months: int, days: int, nanoseconds: int) -> str:
     seconds, fraction = divmod(abs(nanoseconds), 10**9)
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{fraction:09}".rstrip("0").rstrip(".")
     parts = [f"{count} {unit}{'' if count == 1 else 's'}" for count, unit in ((months, "mon"), (days, "day")) if count]
-    return " ".join([*parts, "-" * (nanoseconds < 0) + clock] if nanoseconds or not parts else parts)
+    if nanoseconds or not parts:
+        parts.append(f"-{clock}" if nanoseconds < 0 else clock)
+    return " ".join(parts)

@@ -28,11 +28,12 @@ BYTES_MAX = 2_000_000_000
 """A larger sheet needs ZIP64, which Excel does not read in the form that Python writes."""
 
 _HINT = "Select less, or write to a .csv or .parquet file."
-_DAY_ZERO, _FIRST_DAY = datetime(1899, 12, 30, tzinfo=UTC), datetime(1900, 3, 1, tzinfo=UTC)  # Excel has a 1900-02-29
+_DAY_ZERO = datetime(1899, 12, 30, tzinfo=UTC)
+_FIRST_DAY = datetime(1900, 3, 1, tzinfo=UTC)  # Excel has a 1900-02-29
 _TIME = "yyyy-mm-dd hh:mm:ss"
 _FORMATS = dict(enumerate(("yyyy-mm-dd", _TIME, f"{_TIME}.000", f"{_TIME}\\Z", f"{_TIME}.000\\Z"), start=164))
 _STYLES = (0, 1, *_FORMATS)  # the number format of each style; 0 and 1 are built in
-_GENERAL, _INTEGER, _DATE, _TIMESTAMP = range(4)
+_GENERAL, _INTEGER, _DATE, _SECONDS, _MILLIS, _UTC_SECONDS, _UTC_MILLIS = range(7)
 _NUMBER = re.compile(r"-?\d+(\.\d+)?")
 _ENTITIES = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
 # XML forbids most control characters. They are written as `_xHHHH_`, so text of that form needs an escape too.
@@ -128,7 +129,10 @@ def _typed_cell(value: Any) -> str | None:
     elif isinstance(value, datetime):
         at = value if value.tzinfo else value.replace(tzinfo=UTC)
         if at >= _FIRST_DAY and at.microsecond % 1000 == 0:  # Excel shows milliseconds at most
-            style = _TIMESTAMP + bool(at.microsecond) + 2 * bool(value.tzinfo)
+            if value.tzinfo:
+                style = _UTC_MILLIS if at.microsecond else _UTC_SECONDS
+            else:
+                style = _MILLIS if at.microsecond else _SECONDS
             return f's="{style}"><v>{(at - _DAY_ZERO) / timedelta(days=1)!r}</v>'
     elif isinstance(value, date) and value >= _FIRST_DAY.date():
         return f's="{_DATE}"><v>{(value - _DAY_ZERO.date()).days}</v>'

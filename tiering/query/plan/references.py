@@ -46,7 +46,7 @@ def redirect_references(select: Node, targets: Sequence[tuple[Node, str]]) -> No
 def _unqualify_columns(select: Node, schema: str, table: str, references: Sequence[Node]) -> None:
     """Turn `schema.table.column` into `table.column`."""
     paths = [node["column_names"] for node in walk_tree(select) if node.get("class") == "COLUMN_REF"]
-    qualified_paths = [path for path in paths if [part.lower() for part in path[-3:-1]] == [schema, table]]
+    qualified_paths = [path for path in paths if list(map(str.lower, path[-3:-1])) == [schema, table]]
     for node in walk_tree(select) if qualified_paths else ():
         is_namesake = "class" not in node and (node.get("alias") or node.get("table_name", "")).lower() == table
         if is_namesake and node not in references:

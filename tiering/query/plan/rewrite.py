@@ -192,17 +192,16 @@ class StatementRewriter:
                 if node.get("setop_type") == "UNION_BY_NAME":
                     names = [pairs[0][0].name.lower() for pairs in partners]
                     index = names.index(column.name.lower()) if column.name.lower() in names else len(names)
-                partners += [[]] if index == len(partners) else []
+                if index == len(partners):
+                    partners.append([])
                 if column.node.get("class") == "CONSTANT":
                     nodes.replace_node(item, column.node)
                 partners[index].append((column, item))
-        outputs = [
-            ResultField(
-                pairs[0][0].name,
-                self.operands.unify_alternatives([item for _, item in pairs], [column.origin for column, _ in pairs]),
-            )
-            for pairs in partners
-        ]
+        outputs = []
+        for pairs in partners:
+            alternatives = [item for _, item in pairs]
+            origins = [column.origin for column, _ in pairs]
+            outputs.append(ResultField(pairs[0][0].name, self.operands.unify_alternatives(alternatives, origins)))
         for side, (fields, items) in zip(("left", "right"), sides, strict=True):
             self._project(node[side], fields, items)
         return outputs

@@ -225,7 +225,8 @@ def _filters_of(condition: Node, column_of: Any) -> Iterator[ColumnFilter]:
         left = condition["left"]
         right = condition["right"]
         if column_of(left) is None:
-            left, right, operator = right, left, _MIRRORED_OPERATORS[operator]
+            left, right = right, left
+            operator = _MIRRORED_OPERATORS[operator]
         yield from _comparison_filter(column_of(left), operator, right)
     elif kind == "COMPARE_BETWEEN":
         column = column_of(condition["input"])
@@ -289,7 +290,8 @@ def measure_depth(tree: Node) -> int:
     while pending:
         part, depth = pending.pop()
         if isinstance(part, dict):
-            depth += "class" in part or "cte_map" in part or "join_type" in part
+            if "class" in part or "cte_map" in part or "join_type" in part:
+                depth += 1
             depth_max = max(depth_max, depth)
             part = () if part.get("class") == "CONSTANT" else part.values()
         pending += [(child, depth) for child in part if isinstance(child, (dict, list))]

@@ -104,7 +104,8 @@ def decimal_conversion(digits: Collection[list[int] | None]) -> tuple[str, bool]
     Otherwise the conversion fails at a value that does not fit, so a query that filters such values out succeeds.
     """
     fitting_pairs = [pair for pair in digits if pair and sum(pair) <= DECIMAL_DIGITS_MAX]
-    whole_digits, scale = (max((pair[side] for pair in fitting_pairs), default=0) for side in (0, 1))
+    whole_digits = max((pair[0] for pair in fitting_pairs), default=0)
+    scale = max((pair[1] for pair in fitting_pairs), default=0)
     all_fit = len(fitting_pairs) == len(digits) and whole_digits + scale <= DECIMAL_DIGITS_MAX
     scale = min(scale, DECIMAL_DIGITS_MAX - whole_digits)
     cast = f"TRY_CAST(x AS DECIMAL({max(WIDE_DIGITS, whole_digits + scale)}, {scale}))"

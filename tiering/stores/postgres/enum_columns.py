@@ -73,9 +73,10 @@ def change_to_text(connection: Connection, tables: Sequence[str], recorded_names
             for (drop,) in fetch(connection, _DROP_LABEL_USERS, {"table": partitions.regclass(table)}):
                 execute(connection, drop)
         for name, enum, is_array in columns:
-            record = (table, name, recorded_names.get(enum, enum) + "[]" * is_array)
+            suffix = "[]" if is_array else ""
+            record = (table, name, recorded_names.get(enum, enum) + suffix)
             execute(connection, "INSERT INTO tiering.text_column VALUES (%s, %s, %s)", record)
-            _change_type(connection, table, name, "text" + "[]" * is_array)
+            _change_type(connection, table, name, "text" + suffix)
 
 
 def find_unfit_enums(connection: Connection) -> set[str]:

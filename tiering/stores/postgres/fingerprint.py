@@ -252,7 +252,9 @@ def fingerprint_batches(
         hash_kernels.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
         return part.row_count, counts, sums
 
-    row_count, counts, sums = 0, np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
+    row_count = 0
+    counts = np.zeros(len(columns), np.int64)
+    sums = np.zeros(len(columns), np.uint64)
     parts = (batch.slice(begin, _HASH_ROWS) for batch in batches for begin in range(0, batch.num_rows, _HASH_ROWS))
     for more_rows, more_counts, more_sums in map_in_background(hash_part, parts, lanes=2):
         row_count = row_count + more_rows

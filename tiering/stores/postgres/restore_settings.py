@@ -142,7 +142,8 @@ def _disable_foreign_paths(file: Path, directory: Path, depth: int = 0) -> bool:
             path = file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
             included_files = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
             if name == "data_directory" or (name.startswith("include") and any(map(disable_in, included_files))):
-                lines[number], is_set = f"# {line}  # disabled by `tiering restore`: it sets data_directory", True
+                lines[number] = f"# {line}  # disabled by `tiering restore`: it sets data_directory"
+                is_set = True
             elif name != "include_if_exists" and not os.access(path, os.R_OK):
                 lines[number] = f"# {line}  # disabled by `tiering restore`: it is missing here"
                 is_set = True

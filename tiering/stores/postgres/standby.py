@@ -44,7 +44,11 @@ def read_role(database: Postgres, promoter: Promoter | None = None) -> tuple[Rol
     """Return a server's role, its current time, and any reason why it could not take over."""
     with database.transaction("inspect", database.name, read_only=True) as connection:
         ((in_recovery, clock, is_fenced),) = fetch(connection, _ROLE)
-    problem = _promotion_obstacle(database, promoter) if in_recovery else FENCED * is_fenced
+    problem = ""
+    if in_recovery:
+        problem = _promotion_obstacle(database, promoter)
+    elif is_fenced:
+        problem = FENCED
     return Role.COPY if in_recovery or is_fenced else Role.PRIMARY, clock.astimezone(UTC), problem
 
 
@@ -103,12 +107,13 @@ def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
         if has_none:
             return [], ""
         ((patterns, lsn, replicas),) = fetch(connection, _REPLICAS)
-    urls = {
-        name: make_dsn(primary.url.get_secret_value(), port=port or None, hostaddr=_remote_address(address))
-        for pattern, _, port in (word.partition(":") for word in patterns.split())
-        for name, address in replicas
-        if fnmatchcase(name, pattern)
-    }
+    primary_url = primary.url.get_secret_value()
+    urls = {}
+    for word in patterns.split():
+        pattern, _, port = word.partition(":")
+        for name, address in replicas:
+            if fnmatchcase(name, pattern):
+                urls[name] = make_dsn(primary_url, port=port or None, hostaddr=_remote_address(address))
     return [Postgres(SecretStr(url), f"{primary.name}, {name}") for name, url in urls.items()], lsn
 
 

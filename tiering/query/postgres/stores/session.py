@@ -96,7 +96,8 @@ class QuerySession:
                 self.require_complete()
         # A view has no columns of pseudo-types, such as `record`, and none with conflicting collations.
         listing = "SELECT oid FROM pg_type WHERE (typtype = 'p' OR typname = 'text') AND oid = ANY (%s::oid[])"
-        as_text = {oid for (oid,) in fetch(self.connection, listing, ([column.type_oid for column in columns],))}
+        type_oids = [column.type_oid for column in columns]
+        as_text = {oid for (oid,) in fetch(self.connection, listing, (type_oids,))}
         names = [f"c{number}" for number in range(len(columns))]
         values = [
             f'{name}::text COLLATE "C"' if column.type_oid in as_text else name

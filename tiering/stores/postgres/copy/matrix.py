@@ -69,7 +69,8 @@ class ColumnMatrix:
                 raise TypeError("different scale")
             words = _integer_view(array, np.int64)
             if pa.types.is_decimal128(array.type):
-                self.values[i], self.extra[i] = words[::2], words[1::2]
+                self.values[i] = words[::2]
+                self.extra[i] = words[1::2]
             else:
                 self.values[i] = words
                 self.extra[i] = words >> 63

@@ -30,12 +30,12 @@ def sift_rows(
     Returns:
         The number of inserted rows, and the causes of the refusals.
     """
-    causes, is_violation = find_violations(connection, dataset, table, piece)
+    causes, violation_condition = find_violations(connection, dataset, table, piece)
     columns = column_list(list(partitions.generated_kinds(connection, refused_table)))
     select = sql.SQL("SELECT {} FROM {} {} WHERE {} AND ").format(
         columns, identifier(table), sql.Identifier(dataset.name), piece
     )
-    execute_format(connection, "INSERT INTO {} {}", refused_table, select + is_violation)
+    execute_format(connection, "INSERT INTO {} {}", refused_table, select + violation_condition)
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
     pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::integer"
     count = 0
@@ -43,7 +43,7 @@ def sift_rows(
     while ranges:
         begin, end = ranges.pop()
         bounds = [sql.Literal("({},{})".format(*divmod(position, _POSITIONS_PER_PAGE))) for position in (begin, end)]
-        rows = sql.SQL("({} ctid >= {} AND ctid < {} AND NOT {})").format(select, *bounds, is_violation)
+        rows = sql.SQL("({} ctid >= {} AND ctid < {} AND NOT {})").format(select, *bounds, violation_condition)
         execute(connection, "SAVEPOINT sift")
         try:
             count += insert(rows)

@@ -175,9 +175,9 @@ def _delete_children_cte(
 
 
 def _store_rows_statement(member: TransferTable, columns: Sequence[str], *, replaces: bool) -> sql.Composed:
-    insert = (
-        "INSERT INTO {0} ({1}) SELECT {1} FROM {2}" + " ON CONFLICT ({3}) DO UPDATE SET ({1}) = ROW({4})" * replaces
-    )
+    insert = "INSERT INTO {0} ({1}) SELECT {1} FROM {2}"
+    if replaces:
+        insert += " ON CONFLICT ({3}) DO UPDATE SET ({1}) = ROW({4})"
     taken_cte = _cte_name("taken", member.dataset)
     key = column_list(member.dataset.key)
     return sql.SQL(insert).format(
