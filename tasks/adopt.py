@@ -18,7 +18,6 @@ from tasks.options import EFFECT, PLAN
 from tasks.outcomes import failed_if
 from tasks.stores import open_task_stores
 from tasks.watchdog import watch_progress
-from tiering.errors import LeaseHeld
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
@@ -57,16 +56,9 @@ def copy() -> Result:
 def follow() -> FollowRound | str:
     """Copy what the platform has written since the last round, or return why a scheduled run has nothing to do."""
     from tiering.tradingagents.adoption import api
-    from tiering.tradingagents.adoption.stores.ledger import read_cutover
 
     with open_task_stores() as stores, _open_platform() as platform:
-        api.install_targets(stores)
-        if read_cutover(stores):
-            return "the cutover is done, so the platform is no longer followed"
-        try:
-            return api.follow_once(stores, platform, _ignore_progress)
-        except LeaseHeld:
-            return "another copy, a trim or a restore is running"
+        return api.follow_if_possible(stores, platform, _ignore_progress)
 
 
 @task(name="compare with platform", **PLAN)

@@ -19,7 +19,7 @@ from tasks.options import EFFECT, ONCE
 from tasks.run_steps import TaskSteps
 from tasks.stores import open_task_stores
 from tiering import errors
-from tiering.context import load_policies, reuse_stores, select_datasets, select_families
+from tiering.context import load_policies, reuse_stores, select_families
 from tiering.lifecycle.plan.moves import FLOW_TRANSITIONS, LEAVING_HOT, plan_rounds
 from tiering.lifecycle.plan.run_report import RunReport
 from tiering.lifecycle.plan.steps import MoveGroup
@@ -76,23 +76,12 @@ def load_file(
     Raises:
         SchemaMismatch: the file is invalid, and nothing was loaded. The error gives the lines.
     """
-    from tiering.ingest.files import api as files
-    from tiering.ingest.files.plan import zones
-    from tiering.ingest.files.plan.columns import ColumnOptions
-    from tiering.ingest.files.plan.values import Notation
-    from tiering.lifecycle.retention.past_retention import log_past_retention
+    from tiering.ingest.files.api import load_user_file
 
-    if on_conflict not in files.CONFLICTS:
-        hint = f"Use one of {', '.join(files.CONFLICTS)}."
-        raise errors.BadArgument("load", str(path), f"on_conflict is {on_conflict!r}", hint)
-    options = ColumnOptions(constants or {}, columns or {})
-    notation = Notation(zone=zones.require_zone(zone) if zone else None)
     with open_task_stores() as stores:
-        datasets = select_datasets(stores.policies, dataset)
-        tables = files.validate_file(Path(path), files.describe_target(stores, dataset), options, notation)
-        loaded = files.load(stores, tables, on_conflict)
-        log_past_retention(stores, datasets, _now(None))
-        return files.with_range(loaded, tables)
+        return load_user_file(
+            stores, Path(path), dataset, _now(None), constants or {}, columns or {}, zone, on_conflict
+        )
 
 
 @task(name="run checkpoint", task_run_name="checkpoint {dataset}", **ONCE)

@@ -90,6 +90,12 @@ def parse_time_option(text: str | None, option: str = "--at") -> datetime:
         raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint=option) from None
 
 
+def is_option_given(context: typer.Context, name: str) -> bool:
+    """Return whether the command line has an option, even with its default value."""
+    source = context.get_parameter_source(name)
+    return source is not None and source.name != "DEFAULT"
+
+
 def is_interactive() -> bool:
     """Return whether a person at a terminal can answer a question."""
     return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from dataclasses import astuple
 from typing import Annotated
 
@@ -142,17 +141,10 @@ def status(as_json: Json = False) -> None:
         tiering gateway status
     """
     from tiering.settings import load_settings
-    from tiering.stores.postgres.connection import Postgres
-    from tiering.tradingagents.gateway.status import compare_status
-    from tiering.tradingagents.gateway.stores.server import UpstreamServer
+    from tiering.tradingagents.gateway.status import read_gateway_status
     from tiering.tradingagents.stubs.plan.comparison import REBUILD_HINT
 
-    settings = load_settings()
-    with (
-        closing(UpstreamServer(settings.platform_url, "tiering status")) as server,
-        closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as ledger,
-    ):
-        state = compare_status(server, ledger)
+    state = read_gateway_status(load_settings())
     gateway = output.record_table(
         "gateway", {"running": state.running, "connections": state.connections, **state.counts}
     )

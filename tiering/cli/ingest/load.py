@@ -11,7 +11,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, DataClassOption, Json, parse_time_option
+from tiering.cli.common import At, DataClassOption, Json, is_option_given, parse_time_option
 from tiering.cli.ingest.adopt import datasets_table, invalid_documents_table, limit_heaps, past_retention_after_copy
 from tiering.context import open_current_stores, select_datasets
 from tiering.model import Form, Policies
@@ -101,7 +101,8 @@ def load(
     from tiering.tradingagents.adoption.detect import collections_in
 
     limit_heaps()
-    is_zone_given, is_dataset_given = (_is_option_given(context, name) for name in ("zone", "dataset"))
+    is_zone_given = is_option_given(context, "zone")
+    is_dataset_given = is_option_given(context, "dataset")
     if on_conflict not in api.CONFLICTS:
         raise typer.BadParameter(f"one of {', '.join(api.CONFLICTS)}", param_hint="--on-conflict")
     paths, skipped_paths = find_files(file)
@@ -176,11 +177,6 @@ def _load_files(
     return total, files
 
 
-def _is_option_given(context: typer.Context, name: str) -> bool:
-    source = context.get_parameter_source(name)
-    return source is not None and source.name != "DEFAULT"
-
-
 def _default_dataset(policies: Policies, shipped: str) -> str:
     """Return the target of a load without --dataset: the shipped policy's bars, or else the policy's only table."""
     tables = [dataset.name for dataset in select_datasets(policies) if dataset.form is Form.TABLE]
@@ -198,8 +194,6 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
     from tiering.tradingagents.adoption import exports
-    from tiering.tradingagents.adoption.api import install_targets
-    from tiering.tradingagents.adoption.plan.routes import DATASET_OF
     from tiering.tradingagents.adoption.reading import survey
 
     with (
@@ -216,8 +210,7 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
             table = output.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
             output.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
             return
-        targets = {DATASET_OF[info.name] for info in exported.collections()}
-        install_targets(stores, [name for name in dict.fromkeys(DATASET_OF.values()) if name in targets])
+        exports.install_exported_datasets(stores, exported)
         results, counts = exports.load(stores, exported, on_conflict, advance)
         past_retention = past_retention_after_copy(stores, results)
     document = {"datasets": results, "collections": counts, "past_retention": past_retention}

@@ -20,6 +20,7 @@ from pathlib import Path
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.context import select_datasets
 from tiering.context.suite_files import load_suite
 from tiering.ingest.cache_invalidation import invalidate_on_exit
 from tiering.ingest.files.cache_keys import record_changed_rows
@@ -36,6 +37,7 @@ from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, mak
 from tiering.ingest.files.validate import ValidationSummary, validate
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.planning.survey import require_dataset
+from tiering.lifecycle.retention.past_retention import log_past_retention
 from tiering.model import Dataset, TimeFormat
 from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
@@ -268,7 +270,29 @@ def load(
     return loaded
 
 
-def with_range(loaded: Loaded, tables: Sequence[ValidatedTable]) -> LoadedFile:
+def load_user_file(
+    stores: Stores,
+    path: Path,
+    dataset: str,
+    now: datetime,
+    constants: Mapping[str, str],
+    columns: Mapping[str, str],
+    zone: str | None,
+    on_conflict: str,
+) -> LoadedFile:
+    """Load a file with every check, and log the rows that are past their retention. See `tasks.public.load_file`."""
+    if on_conflict not in CONFLICTS:
+        hint = f"Use one of {', '.join(CONFLICTS)}."
+        raise errors.BadArgument("load", str(path), f"on_conflict is {on_conflict!r}", hint)
+    notation = Notation(zone=require_zone(zone) if zone else None)
+    datasets = select_datasets(stores.policies, dataset)
+    tables = validate_file(path, describe_target(stores, dataset), ColumnOptions(constants, columns), notation)
+    loaded = load(stores, tables, on_conflict)
+    log_past_retention(stores, datasets, now)
+    return _with_range(loaded, tables)
+
+
+def _with_range(loaded: Loaded, tables: Sequence[ValidatedTable]) -> LoadedFile:
     """Add the time range of a file's tables to the counts of its load. Without rows, the range is empty."""
     if any(table.summary.hours is None for table in tables):
         return LoadedFile(**asdict(loaded))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tiering.context import backup_retention_days
 from tiering.context.schemas import require_trading_datasets
-from tiering.errors import PermanentError, TieringError, VerificationError
+from tiering.errors import LeaseHeld, PermanentError, TieringError, VerificationError
 from tiering.ingest.documents import NOT_SAME
 from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import read_grid, require_dataset
@@ -140,6 +140,17 @@ def restore(
     return originals_restore.restore(
         Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress, at
     )
+
+
+def follow_if_possible(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound | str:
+    """Run a scheduled round, or return why it has nothing to do."""
+    install_targets(stores)
+    if ledger.read_cutover(stores):
+        return "the cutover is done, so the platform is no longer followed"
+    try:
+        return follow_once(stores, platform, progress)
+    except LeaseHeld:
+        return "another copy, a trim or a restore is running"
 
 
 def follow_once(

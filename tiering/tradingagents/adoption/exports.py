@@ -21,6 +21,7 @@ from tiering.ingest.files.sheet import map_file_errors
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.temporary import temporary_directory
+from tiering.tradingagents.adoption.api import install_targets
 from tiering.tradingagents.adoption.detect import MANY
 from tiering.tradingagents.adoption.plan.routes import DATASET_OF
 from tiering.tradingagents.adoption.plan.values import parse_export_times
@@ -94,6 +95,12 @@ def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
                 yield name, line, value
     if char or depth:
         raise text.line_error("expected a collection name" if char else "the file is truncated")
+
+
+def install_exported_datasets(stores: Stores, exported: ExportedCollections) -> None:
+    """Install the datasets that the exported collections go to."""
+    targets = {DATASET_OF[info.name] for info in exported.collections()}
+    install_targets(stores, [name for name in dict.fromkeys(DATASET_OF.values()) if name in targets])
 
 
 def load(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:

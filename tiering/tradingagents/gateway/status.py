@@ -82,6 +82,24 @@ def compare_status(server: UpstreamServer, ledger: Postgres) -> GatewayStatus:
     return replace(read_status(server), refused=find_mismatches(ServerStubs(server), identities))
 
 
+def read_gateway_status(settings: Settings) -> GatewayStatus:
+    """Run `compare_status` on the configured servers."""
+    with (
+        closing(UpstreamServer(settings.platform_url, "tiering status")) as server,
+        closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as ledger,
+    ):
+        return compare_status(server, ledger)
+
+
+def may_have_trimmed_documents(settings: Settings, stores: Stores) -> bool:
+    """Return whether documents are trimmed or will be. Without TIERING_PLATFORM_URL, the ledger decides."""
+    if (url := settings.platform_url) is None:
+        return has_trimmed(stores)
+    with closing(UpstreamServer(url, "tiering")) as server:
+        status = compare_status(server, stores.warm)
+    return bool(status.refused) or any(collection.trimmed or collection.scheduled for collection in status.collections)
+
+
 @contextmanager
 def open_collector(settings: Settings, stores: Stores) -> Iterator[Callable[[], Sample]]:
     """Yield the function that the monitor polls, and close its connections on exit."""
