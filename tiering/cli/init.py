@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from zoneinfo import available_timezones
@@ -10,7 +11,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, parse_time_option
+from tiering.cli.common import At, Json, is_option_given, parse_time_option
 from tiering.context import load_policies
 from tiering.launch import PROJECT
 from tiering.model.text import format_bytes, plural
@@ -19,12 +20,14 @@ from tiering.policy.spans import parse_span
 if TYPE_CHECKING:
     from pydantic import SecretStr
 
+    from tiering.onboarding.existing_policy import ExistingPolicy
     from tiering.onboarding.plan.candidates import SavingEstimate, TieringCandidate
 
 URLS = ("TIERING_HOT_PG_URL", "TIERING_HOT_MONGO_URL")
 
 
 def init(
+    context: typer.Context,
     names: Annotated[
         list[str] | None, typer.Argument(help="Only these tables and collections, whatever their size.")
     ] = None,
@@ -39,6 +42,12 @@ def init(
     ] = None,
     file: Annotated[Path, typer.Option("--out", dir_okay=False, help="The file to write.")] = Path("policies.yaml"),
     force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
+    add_to: Annotated[
+        Path | None, typer.Option("--add-to", dir_okay=False, help="Add the named tables to this policy file.")
+    ] = None,
+    data_class: Annotated[
+        str | None, typer.Option("--class", metavar="<class>", help="With --add-to: their class, if there are several.")
+    ] = None,
     at: At = None,
     as_json: Json = False,
 ) -> None:
@@ -48,11 +57,15 @@ def init(
     or will change. It reads only the catalog and a sample, and changes nothing in the database. It needs only
     TIERING_HOT_PG_URL or TIERING_HOT_MONGO_URL. See docs/getting-started/existing-table.md.
 
+    --add-to inserts the datasets that a policy file lacks, and keeps the rest of it. It exits with 3 if one is blocked.
+
     Examples:
         tiering init
         tiering init public.orders --after 6mo --out orders.yaml
         tiering init --time-column orders=placed_at
+        tiering init orders --add-to policies.yaml
     """
+    from tiering.onboarding.existing_policy import ExistingPolicy
     from tiering.onboarding.init import inspect_databases
     from tiering.onboarding.plan.candidates import estimate_saving
     from tiering.onboarding.plan.draft import draft_policy
@@ -61,14 +74,31 @@ def init(
     age = parse_span(after)
     if zone not in available_timezones() - {"localtime"}:
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
-    if file.exists() and not force:
-        raise errors.BadArgument("write", str(file), "it exists", "Name another file with --out, or add --force.")
+    existing = None
+    if add_to:
+        _check_addition(context, names)
+        existing = ExistingPolicy(add_to, data_class)
+    elif data_class is not None:
+        raise typer.BadParameter("it needs --add-to", param_hint="--class")
+    elif file.exists() and not force:
+        hint = "Name another file with --out, or add --force. To add tables to it, use --add-to."
+        raise errors.BadArgument("write", str(file), "it exists", hint)
     time_names = _parse_time_columns(time_columns or [], names or [])
     postgres, mongo = _database_urls()
     with output.progress("inspect") as advance:
         candidates = inspect_databases(
-            postgres, mongo, names or (), int(megabytes_min * 1e6), zone, time_names, lambda *args: advance(1, *args)
+            postgres,
+            mongo,
+            names or (),
+            int(megabytes_min * 1e6),
+            zone,
+            time_names,
+            lambda *args: advance(1, *args),
+            existing.policies.datasets if existing else (),
         )
+    if existing:
+        _show_added(existing, candidates, existing.add(candidates), now, as_json)
+        return
     prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
     sources = [_candidate_document(candidate, estimate_saving(candidate, age, now, prices)) for candidate in candidates]
     if candidates:
@@ -83,6 +113,36 @@ def init(
         return
     count_text = plural(sum(len(candidate.family) for candidate in candidates if candidate.is_ready), "dataset")
     output.note(f"Wrote {file} with {count_text}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
+
+
+def _check_addition(context: typer.Context, names: list[str] | None) -> None:
+    if not names:  # or the tables that the owner has removed from the draft would return
+        raise typer.BadParameter("name the tables or collections to add", param_hint="--add-to")
+    if any(is_option_given(context, name) for name in ("file", "force", "after")):
+        raise typer.BadParameter("cannot be combined with --out, --force or --after", param_hint="--add-to")
+
+
+def _show_added(
+    existing: ExistingPolicy, candidates: list[TieringCandidate], added: list[str], now: datetime, as_json: bool
+) -> None:
+    from tiering.onboarding.plan.candidates import estimate_saving
+
+    file = existing.policies.file
+    prices = existing.policies.prices
+    sources = [
+        _candidate_document(candidate, estimate_saving(candidate, existing.age, now, prices))
+        for candidate in candidates
+    ]
+    document = {"file": file, "currency": prices.currency, "sources": sources, "added": added}
+    output.emit(document, as_json, *(_report_tables(sources, str(existing.age), prices.currency) if sources else ()))
+    if added:
+        count_text = plural(len(added), "dataset")
+        output.note(f"Added {count_text} of the class {existing.class_name} to {file}: {', '.join(added)}.")
+        output.note("Review the file, and run `tiering install`.")
+    elif not candidates:
+        output.note(f"{file} has all of them already.")
+    if blocked := ", ".join(candidate.name for candidate in candidates if not candidate.is_ready):
+        output.exit_on_problems([f"Not added: {blocked}. Remove the obstacles, and run it again."], output.DIFFERENCES)
 
 
 def _parse_time_columns(values: list[str], names: list[str]) -> dict[str, str]:

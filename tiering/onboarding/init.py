@@ -10,7 +10,7 @@ import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -31,6 +31,7 @@ from tiering.onboarding.children import find_chains, find_referring_tables
 from tiering.onboarding.plan import candidates, time_columns
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate
 from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
+from tiering.onboarding.plan.names import Source, datasets_by_source, name_datasets
 from tiering.onboarding.plan.time_columns import TimeColumn
 from tiering.onboarding.stores import sampling
 from tiering.onboarding.stores.reflection import DatabaseReflection, open_reflection
@@ -55,10 +56,12 @@ def inspect_databases(
     zone: str,
     time_names: Mapping[str, str],
     progress: Callable[[str, int], None] = lambda name, total: None,
+    existing_datasets: Sequence[Dataset] = (),
 ) -> list[TieringCandidate]:
     """Inspect the tables and collections in `only`, or else all of at least that size. The largest comes first.
 
     `zone` is proposed for times that have none. `time_names` has the owner's time columns, by table or collection.
+    Those of `existing_datasets` are left out.
 
     Raises:
         BadArgument: a name in `only` or `time_names` does not exist, or such a column has no times.
@@ -86,8 +89,11 @@ def inspect_databases(
             if candidate.name in stated_times
             or (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= size_bytes_min)
         ]
+        existing = datasets_by_source(existing_datasets)
+        selection = [candidate for candidate in selection if (candidate.kind, candidate.name) not in existing]
         selection.sort(key=lambda candidate: (-candidate.size_bytes, candidate.name))
-        inspection = _Inspection(zone, stated_times)
+        names = name_datasets([(candidate.kind, candidate.name) for candidate in all_candidates], existing_datasets)
+        inspection = _Inspection(zone, stated_times, names, existing)
         for candidate in selection:
             with _record_errors(candidate):
                 if database and candidate.kind == "table":
@@ -126,15 +132,22 @@ def _record_errors(candidate: TieringCandidate) -> Iterator[None]:
 
 @dataclass
 class _Inspection:
-    """Fills in candidates, and remembers the dataset names that earlier ones have taken."""
+    """Fills in candidates. `existing` has the datasets of the policy that they are added to."""
 
     zone: str
     stated_times: Mapping[str, str]
-    dataset_names: dict[tuple[str, str], str] = field(default_factory=dict)
+    dataset_names: Mapping[Source, str]
+    existing: Mapping[Source, Dataset]
 
     def inspect_table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft a table's dataset with those of its children, and list their findings."""
         table = candidate.name
+        if parent := self._find_tiered_parent(database, table):
+            # A new child changes what leaves with an existing dataset, so that is left to the owner.
+            entry = inline_entry(self._draft_child(database, table, parent.name))
+            remedy = f"If its rows may leave with those, add `{entry}` by hand."
+            candidate.findings.append(CandidateFinding(f"it refers to the dataset {parent.name}", remedy, True))
+            return
         if not (time := self._choose_time(candidate, database.time_columns(table), database.partition_column(table))):
             return
         self._assign_name(candidate)
@@ -212,8 +225,20 @@ class _Inspection:
         return times[0]
 
     def _assign_name(self, candidate: TieringCandidate) -> None:
-        unused_name = candidates.dataset_name(candidate.name, self.dataset_names.values())
-        candidate.dataset = self.dataset_names.setdefault((candidate.kind, candidate.name), unused_name)
+        candidate.dataset = self.dataset_names[candidate.kind, candidate.name]
+
+    def _find_tiered_parent(self, database: DatabaseReflection, table: str) -> Dataset | None:
+        for reference in database.read_keys(table).references if self.existing else ():
+            parent = self.existing.get(("table", reference.parent))
+            if parent and parent.is_tiered:
+                return parent
+        return None
+
+    def _draft_child(self, database: DatabaseReflection, table: str, parent: str) -> TieringCandidate:
+        entry = {"parent": parent, "table": table, **_key_entry(database.read_keys(table).key)}
+        child = replace(database.tables[table], entry=entry, findings=[], children=[])
+        self._assign_name(child)
+        return child
 
     def _draft_entry(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
         source = {"class": CLASS_NAME, candidate.kind: candidate.name}
@@ -228,10 +253,12 @@ class _Inspection:
         members = {root.name: root}
         for table in find_referring_tables(database, root.name, time, self.stated_times):
             parent = members[table.parent]
-            entry = {"parent": parent.dataset, "table": table.name, **_key_entry(database.read_keys(table.name).key)}
-            child = replace(database.tables[table.name], entry=entry, findings=[], children=[])
-            self._assign_name(child)
-            if table.objection:
+            child = self._draft_child(database, table.name, parent.dataset)
+            if ("table", table.name) in self.existing:
+                text = f"{table.name} refers to it, and is already the dataset {child.dataset}"
+                parent.findings.append(CandidateFinding(text, "Untier and remove that dataset first.", True))
+                members[table.name] = child  # for the tables that refer to it in turn
+            elif table.objection:
                 text = f"{table.name} was not drafted as a child: {table.objection}"
                 remedy = f"If its rows may leave all the same, its entry is `{inline_entry(child)}`."
                 parent.findings.append(CandidateFinding(text, remedy, True))

@@ -1,4 +1,4 @@
-"""What `tiering init` concludes about a table or collection: its name, its unit, and what tiering would save.
+"""What `tiering init` concludes about a table or collection: its unit, and what tiering would save.
 
 - The key is a unique index that contains the time. Otherwise, and for parents and children, it is the primary key or a
   unique index on NOT NULL columns.
@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
@@ -21,7 +21,6 @@ from tiering.lifecycle.plan.estimates import GIB
 from tiering.lifecycle.plan.space import CopyProfile, RowSizes, estimate_rows
 from tiering.model import Prices, Span, StorageClass
 from tiering.model.space import SpaceCost
-from tiering.policy.parser import NAME_LENGTH_MAX
 from tiering.policy.spans import subtract_span, unit_bounds
 
 AGES = (Span(months=1), Span(months=6), Span(months=12), Span(months=24))
@@ -92,18 +91,6 @@ class SavingEstimate:
 def split_words(name: str) -> list[str]:
     """Split `snake_case` or `camelCase` into lower-case words."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+", name)]
-
-
-def dataset_name(source: str, taken_names: Collection[str]) -> str:
-    """Derive an unused dataset name: `shop.PageViews` becomes `page_views`."""
-    stem = "_".join(split_words(source.rpartition(".")[2]))
-    stem = (stem if stem[:1].isalpha() else f"data_{stem}")[: NAME_LENGTH_MAX - 4].rstrip("_")
-    name = stem
-    number = 1
-    while name in taken_names:
-        number += 1
-        name = f"{stem}_{number}"
-    return name
 
 
 def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCandidate]:

@@ -48,7 +48,7 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
     values = {"name": CLASS_NAME, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
     extra_gb = sum(estimate_saving(candidate, after, now, prices).extra_bytes for candidate in candidates) // 10**9
     values["budget"] = f"{max(BUDGET_GB_MIN, extra_gb // 5)}GB" if extra_gb >= BUDGET_GB_MIN else "none"
-    lines = [_HEADER_TEMPLATE.format(**values, prices=_dump_yaml("prices", section))]
+    lines = [_HEADER_TEMPLATE.format(**values, prices=dump_yaml("prices", section))]
     for candidate in candidates:
         freed_size = format_bytes(estimate_saving(candidate, after, now, prices).freed_bytes)
         for member in candidate.family:
@@ -57,7 +57,7 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
             lines += _comment_lines(f"{member.name}: {size}{due_note}.")
             for finding in member.findings:
                 lines += _comment_lines(f"- {'BLOCKED: ' * finding.is_blocking}{finding.text}. {finding.remedy}")
-            entry = _dump_yaml(member.dataset, member.entry) if member.entry else ""
+            entry = dump_yaml(member.dataset, member.entry) if member.entry else ""
             lines.append(textwrap.indent(entry, "  " if candidate.is_ready else "  # "))
     return "\n".join(lines)
 
@@ -65,7 +65,7 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
 def trial_policy(candidate: TieringCandidate) -> str:
     """Return a policy of one candidate, for the parser and the checks of an installation."""
     datasets = {member.dataset: member.entry for member in candidate.family}
-    return _dump_yaml(CLASS_NAME, {"warm_to_cold": "1y", "retention": RETENTION}) + _dump_yaml("datasets", datasets)
+    return dump_yaml(CLASS_NAME, {"warm_to_cold": "1y", "retention": RETENTION}) + dump_yaml("datasets", datasets)
 
 
 def inline_entry(candidate: TieringCandidate) -> str:
@@ -74,7 +74,8 @@ def inline_entry(candidate: TieringCandidate) -> str:
     return f"{candidate.dataset}: {body.strip()}"
 
 
-def _dump_yaml(key: str, value: object) -> str:
+def dump_yaml(key: str, value: object) -> str:
+    """Write one key and its value in the style of a draft."""
     return yaml.safe_dump({key: value}, sort_keys=False, default_flow_style=None, allow_unicode=True, width=WIDTH)
 
 

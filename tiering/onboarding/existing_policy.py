@@ -1,0 +1,70 @@
+"""Read and replace the policy file of `tiering init --add-to`."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from tiering import errors
+from tiering.context import load_policies
+from tiering.onboarding.plan import additions
+from tiering.onboarding.plan.candidates import TieringCandidate
+from tiering.policy.reader import read_yaml
+from tiering.process.files import replace_file
+
+
+class ExistingPolicy:
+    """A valid policy file as it was read, with the data class for new datasets and the age at which their rows move."""
+
+    def __init__(self, file: Path, class_name: str | None) -> None:
+        self._file = file
+        try:
+            self._content = file.read_bytes()
+        except OSError as exc:
+            hint = "Name the policy file, or draft one without --add-to."
+            raise errors.BadArgument(additions.OPERATION, str(file), exc.strerror or "unreadable", hint) from exc
+        self.policies = load_policies(file)
+        self.class_name, self.age = additions.choose_class(self.policies, class_name)
+
+    def add(self, candidates: Sequence[TieringCandidate]) -> list[str]:
+        """Add the families that can move, and return their datasets' names. An error leaves the file unchanged."""
+        text = self._content.decode()  # with its byte order mark and line endings
+        existing_entries = read_yaml(text).get("datasets") or {}
+        entries = {}
+        for candidate in candidates:
+            if not candidate.is_ready:
+                continue
+            candidate.entry["class"] = self.class_name
+            for member in candidate.family:
+                member.findings += additions.compare_with_namesake(member.entry, existing_entries)
+                entries[member.dataset] = member.entry
+        if entries:
+            try:
+                self._replace(additions.add_entries(text, str(self._file), entries).encode())
+            except OSError as exc:
+                hint = "The file and its directory must be writable."
+                raise errors.BadArgument(additions.OPERATION, str(self._file), exc.strerror or "failed", hint) from exc
+        return list(entries)
+
+    def _replace(self, content: bytes) -> None:
+        path = self._file.resolve()  # a symbolic link stays one
+        with ExitStack() as stack:
+            # Of two commands at once, the second must see the first one's file, or it would drop those datasets.
+            directory = os.open(path.parent, os.O_RDONLY)
+            stack.callback(os.close, directory)
+            fcntl.flock(directory, fcntl.LOCK_EX)
+            with path.open("r+b") as old_file:  # for writing, because a rename would ignore that it is read-only
+                if old_file.read() != self._content:
+                    cause = "it was changed meanwhile"
+                    raise errors.CommitConflict(additions.OPERATION, str(self._file), cause, "Run the command again.")
+            status = path.stat()
+            with replace_file(path, path.with_name(f".{path.name}.new")) as file:
+                file.write(content)
+                with suppress(PermissionError):  # workers may read it as another user; only root can keep the owner
+                    os.fchown(file.fileno(), -1, status.st_gid)
+                    os.fchown(file.fileno(), status.st_uid, -1)
+                os.fchmod(file.fileno(), stat.S_IMODE(status.st_mode))

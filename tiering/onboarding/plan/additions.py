@@ -1,0 +1,116 @@
+"""Add datasets to the text of a policy file.
+
+Lines are only inserted. Loading and dumping the YAML would lose its comments and layout.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import yaml
+
+from tiering import errors
+from tiering.model import Policies, Span
+from tiering.onboarding.plan.candidates import CandidateFinding
+from tiering.onboarding.plan.draft import dump_yaml
+from tiering.policy.lint import LintSeverity, PolicyFile, lint
+from tiering.policy.parser import parse_policies
+from tiering.policy.reader import read_yaml
+
+OPERATION = "add datasets to"
+
+Entry = Mapping[str, Any]
+
+
+def choose_class(policies: Policies, name: str | None) -> tuple[str, Span]:
+    """Return the named or else the only class whose rows move, and their age then. Raises BadArgument."""
+    ages = {}
+    for policy in policies.classes:
+        if age := policy.warm_to_cold or policy.hot_to_warm:
+            ages[policy.name] = age
+    if name is None and len(ages) == 1:
+        [name] = ages
+    if name is None or name not in ages:
+        cause = f"it has no class {name} whose rows move" if name else "their data class is unclear"
+        hint = f"Name one with --class: {', '.join(ages)}." if ages else "Write a class with `warm_to_cold`."
+        raise errors.BadArgument(OPERATION, policies.file, cause, hint)
+    return name, ages[name]
+
+
+def compare_with_namesake(entry: Entry, existing_entries: Mapping[str, Entry]) -> Iterator[CandidateFinding]:
+    """Say how an entry differs from the first one for such a table in another schema.
+
+    Nothing is copied from it, because its retention or lock may be meant for that tenant alone.
+    """
+    for name, other in existing_entries.items():
+        if "table" in entry and _table_name(entry) == _table_name(other):
+            keys = sorted({*entry, *other} - {"table", "parent", "unit"})
+            if differences := ", ".join(key for key in keys if entry.get(key) != other.get(key)):
+                remedy = "If they should be alike, edit the new entry before its first move."
+                yield CandidateFinding(f"its entry differs from {name} in {differences}", remedy)
+            return
+
+
+def _table_name(entry: Entry) -> str:
+    return str(entry.get("table", "")).rpartition(".")[2].strip('"')
+
+
+def add_entries(text: str, file: str, entries: Mapping[str, Entry]) -> str:
+    """Return the text of a valid policy with entries after its last dataset.
+
+    Raises:
+        PolicyError: its layout does not allow that, or the result would not pass `tiering policies lint`.
+    """
+    new_text = _insert_lines(text, entries)
+    if new_text is None or not _adds_only(text, new_text, entries):
+        hint = "Put `datasets:` alone on a line, and each dataset below it; or copy the entries from a draft (--out)."
+        raise errors.PolicyError(OPERATION, file, "it has no section `datasets` in YAML's block style", hint)
+    for finding in lint(PolicyFile(file, new_text, parse_policies(new_text, file))):
+        if finding.severity is LintSeverity.PROBLEM:
+            raise errors.PolicyError(OPERATION, file, f"{finding.key}: {finding.text}", finding.remedy)
+    return new_text
+
+
+def _insert_lines(text: str, entries: Mapping[str, Entry]) -> str | None:
+    newline = "\r\n" if "\r\n" in text else "\n"
+    if not text.endswith("\n"):
+        text += newline
+    place = _find_section_end(text)
+    if place is None:
+        return None
+    end, indent = place
+    lines = text.splitlines(keepends=True)
+    # Comments at the margin introduce the next section. Indented ones stay with the datasets above them.
+    while lines[end - 1].isspace() or lines[end - 1].startswith("#"):
+        end -= 1
+    block = "".join(dump_yaml(name, dict(entry)) for name, entry in entries.items())
+    lines.insert(end, textwrap.indent(block, " " * indent).replace("\n", newline))
+    return "".join(lines)
+
+
+def _find_section_end(text: str) -> tuple[int, int] | None:
+    """Return the line of whatever follows the section `datasets`, and the indentation of its entries."""
+    nodes: list[Any] = []
+    read_yaml(text, nodes.append)
+    root = nodes[-1]
+    end = root.end_mark.line
+    for key, value in reversed(root.value):
+        if key.value == "datasets":
+            if isinstance(value, yaml.MappingNode) and value.value:
+                first_key, _ = value.value[0]
+                return end, first_key.start_mark.column
+            return end, key.start_mark.column + 2
+        end = key.start_mark.line
+    return None
+
+
+def _adds_only(text: str, new_text: str, entries: Mapping[str, Entry]) -> bool:
+    """Compare what the texts mean, since YAML has many layouts in which an inserted line means something else."""
+    expected = read_yaml(text)
+    expected["datasets"] = {**(expected["datasets"] or {}), **entries}
+    with suppress(yaml.YAMLError):
+        return bool(read_yaml(new_text) == expected)
+    return False
