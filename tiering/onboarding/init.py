@@ -355,7 +355,9 @@ def _time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collect
             TimeField(name, time_format) for time_format in (TimeFormat.DATE, epoch, TimeFormat.ISO) if time_format
         ]
         readings += [TimeField(name, TimeFormat.ISO, "UTC"), TimeField(name, TimeFormat.OBJECT_ID)]
-        dated_counts = {reading: sum(reading.micros(value) is not None for value in values) for reading in readings}
+        dated_counts = {}
+        for reading in readings:
+            dated_counts[reading] = sum(reading.micros(value) is not None for value in values)
         best_reading = max(dated_counts, key=dated_counts.__getitem__)
         if 2 * dated_counts[best_reading] >= len(documents):
             yield TimeColumn(

@@ -56,7 +56,8 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
             due_note = f"; {freed_size} would move now" if member is candidate and member.entry else ""
             lines += _comment_lines(f"{member.name}: {size}{due_note}.")
             for finding in member.findings:
-                lines += _comment_lines(f"- {'BLOCKED: ' * finding.is_blocking}{finding.text}. {finding.remedy}")
+                label = "BLOCKED: " if finding.is_blocking else ""
+                lines += _comment_lines(f"- {label}{finding.text}. {finding.remedy}")
             entry = dump_yaml(member.dataset, member.entry) if member.entry else ""
             lines.append(textwrap.indent(entry, "  " if candidate.is_ready else "  # "))
     return "\n".join(lines)
