@@ -91,14 +91,11 @@ def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], dat
 def backed_up_at(dataset: Dataset, tier: Tier, backup_times: Mapping[tuple[str, str], datetime]) -> datetime | None:
     """Return the start of the newest backup that covers a tier. Hot and warm may share a server ("main")."""
     store = str(store_to_back_up(dataset, tier))
-    return max(
-        (
-            started_at
-            for (name, server), started_at in backup_times.items()
-            if name == store and server in ("main", tier)
-        ),
-        default=None,
-    )
+    start_times = []
+    for (name, server), started_at in backup_times.items():
+        if name == store and server in ("main", tier):
+            start_times.append(started_at)
+    return max(start_times, default=None)
 
 
 def _build_residence(
@@ -190,11 +187,10 @@ class FileTransition(TransitionEffects):
         if context.record.transition is Transition.EXPIRE:
             return context.advance_and_commit(State.COPIED)
         target_class = context.record.details.storage_class
-        pending_objects = [
-            r
-            for r in _list_sealed_objects(context)
-            if CLASS_RANKS[nearest_class(r.storage_class)] < CLASS_RANKS[target_class]
-        ]
+        pending_objects = []
+        for record in _list_sealed_objects(context):
+            if CLASS_RANKS[nearest_class(record.storage_class)] < CLASS_RANKS[target_class]:
+                pending_objects.append(record)
         billed_min = BILLED_BYTES_MIN.get(target_class, 0)
         if 2 * sum(record.size for record in pending_objects) < billed_min * len(pending_objects):
             text = "%s: AWS bills each of these small files as %d KB in %s; consider removing that class from `storage`"
@@ -285,21 +281,17 @@ def _refresh_etag(
     context: MoveContext, record: ObjectRecord, sealed_record: ObjectRecord | None
 ) -> ObjectRecord | None:
     """Return the record with the ETag from HEAD, which conditions use. None if the object was deleted or replaced."""
-    if (
-        record.size < ONE_CHUNK_MAX
-        and "-" not in record.etag
-        and (sealed_record is None or sealed_record.etag == record.etag)
-    ):
+    is_one_chunk = record.size < ONE_CHUNK_MAX and "-" not in record.etag
+    if is_one_chunk and (sealed_record is None or sealed_record.etag == record.etag):
         return record  # HEAD would return the same ETag
     try:
         stat = context.stores.files.stat(record.key)
     except errors.NotFound:
         return None
-    is_same = (
-        stat.etag == sealed_record.etag
-        if sealed_record
-        else abs(stat.modified_at - record.created_at) < timedelta(seconds=2)
-    )
+    if sealed_record:
+        is_same = stat.etag == sealed_record.etag
+    else:
+        is_same = abs(stat.modified_at - record.created_at) < timedelta(seconds=2)
     if not is_same or stat.size != record.size:
         return None
     return replace(record, etag=stat.etag, storage_class=stat.storage_class)

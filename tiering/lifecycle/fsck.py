@@ -97,7 +97,9 @@ def fsck(
     datasets = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
     divergences = () if stores.is_reconciling else marks.find_divergences(stores)
     all_findings = [FsckFinding(FindingCode.DIVERGED, divergence.store, divergence.text) for divergence in divergences]
-    units = objects = rows = 0
+    units = 0
+    objects = 0
+    rows = 0
     reader = _FsckReader([_DOCUMENTS] if skips_mongo else [])
     all_findings += [
         FsckFinding(FindingCode.UNKNOWN_DATASET, name, text) for name, text in find_orphaned_datasets(stores)
@@ -109,17 +111,17 @@ def fsck(
             all_findings += edits
             continue
         check = _DatasetCheck(stores, dataset, now, reader, bool(divergences))
-        findings, counts = check.run()
+        findings, (unit_count, object_count) = check.run()
         if findings:
             findings = confirmed_findings(findings, check.run()[0])
         all_findings += findings
-        units = units + counts[0]
-        objects = objects + counts[1]
+        units += unit_count
+        objects += object_count
         if deep:
             damaged = {finding.subject for finding in findings}
             contents, rows_read = _check_contents(stores, dataset, damaged, reader, progress)
-            all_findings = all_findings + contents
-            rows = rows + rows_read
+            all_findings += contents
+            rows += rows_read
     all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
     went_back = ledger_may_be_restored(divergences)
     all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back))
@@ -209,9 +211,10 @@ class _DatasetCheck:
                 yield FsckFinding(
                     FindingCode.TWO_COPIES, str(copy.unit), f"{location} is an outdated read copy of the unit"
                 )
-        for record in (record for location, record in warm.items() if location not in attached_tables):
-            text = f"the ledger points to {record.location}, which is not attached to the warm table"
-            yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
+        for location, record in warm.items():
+            if location not in attached_tables:
+                text = f"the ledger points to {record.location}, which is not attached to the warm table"
+                yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
         with stores.hot.transaction("check", name, read_only=True) as connection:
             hot = partitions.list_hot_and_sealed(connection, self.dataset)
             owner_tables = partitions.child_tables(connection, self.dataset.table) if self.dataset.table else []
@@ -223,14 +226,13 @@ class _DatasetCheck:
             )
         moved_units = {record.unit.begin: record for record in records}
         open_moves = {move.unit.begin for move in stores.ledger.moves(name, OPEN_STATES)}
-        for part in (part for part in hot if part.name not in owner_tables):  # those have late rows for the next merge
-            if (
-                part.begin in moved_units
-                and part.end == moved_units[part.begin].unit.end
-                and part.begin not in open_moves
-            ):
-                text = f"{part.name} is still in the hot tier, though the unit is {moved_units[part.begin].tier}"
-                yield FsckFinding(FindingCode.TWO_COPIES, str(moved_units[part.begin].unit), text)
+        for part in hot:
+            if part.name in owner_tables or part.begin not in moved_units:
+                continue
+            record = moved_units[part.begin]
+            if part.end == record.unit.end and part.begin not in open_moves:
+                text = f"{part.name} is still in the hot tier, though the unit is {record.tier}"
+                yield FsckFinding(FindingCode.TWO_COPIES, str(record.unit), text)
 
     def _check_columns(self) -> Iterator[FsckFinding]:
         name = self.dataset.name
@@ -317,9 +319,7 @@ class _DatasetCheck:
         stores = self.stores
         cutoff = subtract_span(subtract_span(self.now, stores.policies.undo_window), stores.policies.grace)
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
-        unretired_ids = {
-            move.move_id for move in moves if move.details.has_unretired_source
-        }  # their trash is still to be made
+        unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
         needed_by_dumps = find_needed_by_dumps(stores, [item for item in items if item.trashed_at < cutoff])
         for item in items:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
@@ -386,7 +386,8 @@ def _check_contents(
                 findings = reader.check(store, str(record.unit), partial(check_warm_contents, stores, dataset, record))
             if findings and stores.ledger.unit(dataset.name, record.unit.begin) == record:
                 all_findings += findings
-            rows += record.row_count if reader.reads(store) else 0
+            if reader.reads(store):
+                rows += record.row_count
             progress(dataset.name, number, len(records))
     return all_findings, rows
 

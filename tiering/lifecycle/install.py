@@ -114,7 +114,9 @@ def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) 
         if reserved_names:
             cause = f"objects that are not ours have a name or a schema that we need: {', '.join(reserved_names)}"
             raise errors.SchemaMismatch("install", database.name, cause, "Move them to another schema.")
-        for name in (name for name in publications if name not in allowed_publications):
+        for name in publications:
+            if name in allowed_publications:
+                continue
             cause = f"the publication {name} would include our tables, which stops a subscriber that lacks them"
             option = f"--allow-publication {shlex.quote(name)}"
             hint = f"If its consumers ignore unknown tables, run `tiering install {option}`."
@@ -265,11 +267,8 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
             types = wanted_compressed_columns(layout.stored, compressed_types)
             companions += [(partitions.compressed_parent(dataset.name), types)]
             companions += [(table, types) for kind, table in stage_tables if kind == "packed"]
-        _update_companions(
-            connection,
-            dataset,
-            [(table, w) for table, w in companions if partitions.relation_exists(connection, table)],
-        )
+        companions = [(table, wanted) for table, wanted in companions if partitions.relation_exists(connection, table)]
+        _update_companions(connection, dataset, companions)
         sync_defaults(connection, partitions.warm_parent(dataset.name), wanted_columns(layout.stored))
         if is_new and stores.is_one_database:
             for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):

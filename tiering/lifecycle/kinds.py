@@ -277,7 +277,9 @@ def _with_lake(record: MoveRecord, databases: frozenset[str]) -> frozenset[str]:
     """Add the lake to a move's databases if it has its source or target. Archiving changes nothing else."""
     if record.transition is Transition.ARCHIVE:
         return frozenset({LAKE})
-    return databases | {LAKE} if is_object_url(record.source) or is_object_url(record.target) else databases
+    if is_object_url(record.source) or is_object_url(record.target):
+        return databases | {LAKE}
+    return databases
 
 
 def _retire_unless_locked(retire: Callable[[MoveContext], None], context: MoveContext) -> None:

@@ -104,8 +104,11 @@ def resolve_conflicts(
     marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset))
     with stores.warm.lock_operation(f"{OPERATION} {dataset.name}", "in the ledger", "Wait until it has finished."):
         finder = ConflictFinder(stores, dataset)
-        pairs = filter(finder.is_open, finder.find_pairs(keys))
-        return sum(_resolve_pair(stores, dataset, pair, combination, actor) for pair in pairs)
+        resolved_count = 0
+        for pair in finder.find_pairs(keys):
+            if finder.is_open(pair) and _resolve_pair(stores, dataset, pair, combination, actor):
+                resolved_count += 1
+        return resolved_count
 
 
 def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> int:

@@ -195,7 +195,10 @@ def find_unmovable_reasons(stores: Stores, dataset: Dataset) -> tuple[Reason, ..
 
 def to_document(plans: EstimatedPlans, policy_version: str) -> dict[str, Any]:
     """Convert a plan to a JSON object that includes the SHA-256 of its content."""
-    residences = {(o.dataset.name, h.unit.begin): h for o in plans.surveyed for h in o.residences}
+    residences = {}
+    for entry in plans.surveyed:
+        for residence in entry.residences:
+            residences[entry.dataset.name, residence.unit.begin] = residence
     content = {
         "kind": "tiering-plan",
         "format": FORMAT,
@@ -328,9 +331,8 @@ def _move_children(
 def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime) -> list[tuple[Move, int]]:
     """Record the second move of the plan's units that go from the hot tier to the lake."""
     open_moves: list[tuple[Move, int]] = []
-    for name, dataset_rows in _group_by_dataset(
-        [row for row in rows if row["transition"] == Transition.HOT_TO_WARM]
-    ).items():
+    hot_to_warm_rows = [row for row in rows if row["transition"] == Transition.HOT_TO_WARM]
+    for name, dataset_rows in _group_by_dataset(hot_to_warm_rows).items():
         if (dataset := stores.policies.dataset(name)) and dataset.policy.skips_warm:
             units = set(map(_parse_unit, dataset_rows))
             plan = plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD])
@@ -406,11 +408,9 @@ def _require_fresh_plan(
     if now - made_at > VALID_FOR:
         cause = f"it was made for {format_time(made_at)} and is more than {VALID_FOR // timedelta(hours=1)} h old"
         raise _stale_plan_error(document, cause)
-    changes = [
-        change
-        for name, dataset_rows in sorted(_group_by_dataset(rows).items())
-        for change in _find_changes(stores, name, dataset_rows, now)
-    ]
+    changes = []
+    for name, dataset_rows in sorted(_group_by_dataset(rows).items()):
+        changes += _find_changes(stores, name, dataset_rows, now)
     if changes:
         suffix = f"; and {len(changes) - 10} more" if len(changes) > 10 else ""
         raise _stale_plan_error(document, f"{len(changes)} of its units changed: {'; '.join(changes[:10])}{suffix}")
@@ -428,11 +428,12 @@ def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now
     by_begin = {residence.unit.begin: residence for residence in residences}
     verdicts: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}
     verdicts |= {stay.unit.begin: stay for stay in plan.stays}
-    changes = (
-        _describe_change(row, by_begin.get(_parse_time(row["begin"])), verdicts.get(_parse_time(row["begin"])))
-        for row in rows
-    )
-    return [change for change in changes if change]
+    changes = []
+    for row in rows:
+        begin = _parse_time(row["begin"])
+        if change := _describe_change(row, by_begin.get(begin), verdicts.get(begin)):
+            changes.append(change)
+    return changes
 
 
 def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdict: Move | Stay | None) -> str:

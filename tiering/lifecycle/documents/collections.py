@@ -137,10 +137,10 @@ def deduplicate_batches(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
 
 def without_ids(batch: RawBatch, seen_ids: Set[bytes]) -> RawBatch:
     """Drop the documents whose `_id` is in `seen_ids`."""
-    indexes = (
-        [index for index, identity in enumerate(document_keys(batch)) if identity not in seen_ids] if seen_ids else []
-    )
-    return batch if not seen_ids or len(indexes) == len(batch) else batch.take(indexes)
+    if not seen_ids:
+        return batch
+    indexes = [index for index, identity in enumerate(document_keys(batch)) if identity not in seen_ids]
+    return batch if len(indexes) == len(batch) else batch.take(indexes)
 
 
 def sum_fingerprints(fingerprints: Iterable[Fingerprint]) -> Fingerprint:
@@ -194,9 +194,8 @@ def find_unchanged_keys(place: DatasetCollection, keys: Sequence[bytes], batch: 
 def differing_documents(documents: RawBatch, batch: RawBatch) -> RawBatch:
     """Return the documents of `documents` that have no byte-identical match in the batch."""
     new_digests = {bytes(row) for row in document_digests(batch)}
-    return documents.take(
-        np.array([i for i, row in enumerate(document_digests(documents)) if bytes(row) not in new_digests], int)
-    )
+    indexes = [index for index, digest in enumerate(document_digests(documents)) if bytes(digest) not in new_digests]
+    return documents.take(np.array(indexes, int))
 
 
 def move_to_trash(context: MoveContext, place: DatasetCollection, old_versions: RawBatch) -> None:
@@ -282,11 +281,10 @@ def prepare_commit(
 def read_file_ids(context: MoveContext) -> set[bytes]:
     """Read the `_id`s of the documents in the file that the move has written."""
     record = lake_file.written_record(context)
-    return {
-        identity
-        for batch in read_file_batches(context.stores, context.dataset, record)
-        for identity in document_keys(batch)
-    }
+    file_ids: set[bytes] = set()
+    for batch in read_file_batches(context.stores, context.dataset, record):
+        file_ids.update(document_keys(batch))
+    return file_ids
 
 
 def trash_superseded(context: MoveContext, connection: Connection) -> bool:

@@ -77,7 +77,8 @@ def _require_comparable(context: MoveContext) -> None:
     collation = {} if context.record.forced_because else read_collation(hot.documents, hot.collection)
     if collation.get("strength", 3) < 3 or collation.get("numericOrdering") or collation.get("alternate") == "shifted":
         fields = ["_id"] if any(map(has_text, hot.read_ids(context.unit))) else []
-        fields += [dataset.subject] if dataset.subject else []
+        if dataset.subject:
+            fields.append(dataset.subject)
         if fields:
             cause = (
                 f"the default collation of {hot.collection} takes different spellings of {' and '.join(fields)} "

@@ -91,8 +91,9 @@ class DocumentMerge(CheckedTransitionEffects):
         with context.commit() as connection:
             has_replaced = collections.trash_superseded(context, connection)
             sources: dict[str, str] = {}
-            for side in filter(sizes.get, sizes):
-                sources |= record_source(context, connection, side, sizes[side])
+            for side, size_bytes in sizes.items():
+                if size_bytes:
+                    sources |= record_source(context, connection, side, size_bytes)
             clear_superseded(connection, context.unit)
             if old_copy.tier is Tier.COLD:
                 rehydrate.DocumentReadCopies().forget(context.stores, connection, context.dataset, context.unit.begin)

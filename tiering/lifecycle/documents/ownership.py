@@ -69,11 +69,16 @@ def survey_collections(
             is_ours = True
         elif name == warm_name:
             is_recorded = name in recorded_names or (is_installed and not server.estimated_count(name))
-            is_ours = ownership.needs_markers = is_recorded or any(map(is_legacy, indexes))
+            is_ours = is_recorded or any(map(is_legacy, indexes))
+            ownership.needs_markers = is_ours
         else:  # an earlier release's trash can be unknown to a restored ledger
             is_ours = ownership.needs_markers and all(is_own(index) or index["name"] == "_id_" for index in indexes)
-        (ownership.own if is_ours else ownership.foreign).append((server, name))
-    ownership.is_installed |= bool(ownership.own)
+        if is_ours:
+            ownership.own.append((server, name))
+        else:
+            ownership.foreign.append((server, name))
+    if ownership.own:
+        ownership.is_installed = True
     return ownership
 
 

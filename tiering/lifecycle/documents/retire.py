@@ -102,7 +102,8 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
         for place in _source_collections(context):
             unchanged_keys = find_unchanged_keys(place, list(keys), copies)
             keys -= unchanged_keys
-            has_locked |= bool(unchanged_keys)
+            if unchanged_keys:
+                has_locked = True
         outdated_hashes.update(map(id_hash, keys))
     # Read the journal again, after the source: a killed run's last removal may have committed in between.
     outdated_hashes &= _read_provisional_hashes(context)
@@ -235,7 +236,9 @@ def _read_removable_documents(context: MoveContext, place: DatasetCollection) ->
         yield from _read_copy_batches(context)  # all of them, unless an earlier attempt removed some
         return
     present_ids = place.read_ids(context.unit)
-    for batch in _read_copy_batches(context) if present_ids else ():
+    if not present_ids:
+        return
+    for batch in _read_copy_batches(context):
         indexes = [index for index, identity in enumerate(document_keys(batch)) if identity in present_ids]
         if indexes:
             yield batch.take(indexes)

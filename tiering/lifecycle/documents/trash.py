@@ -78,9 +78,8 @@ def record_source(context: MoveContext, connection: Connection, side: str, size_
     move_id = context.record.move_id
     collection = f"trash_{name}_{move_id}_{side}"
     pattern = f"^{side}:(trash_{name}_([0-9]+)_{side})@"
-    if match := re.match(
-        pattern, trash.lock_newest_matching(connection, name, pattern, context.now - SHARED_GAP_MAX) or ""
-    ):
+    newest_location = trash.lock_newest_matching(connection, name, pattern, context.now - SHARED_GAP_MAX)
+    if match := re.match(pattern, newest_location or ""):
         is_taken = trash.is_in_trash(connection, "documents", _format_location(side, match[1], context.unit))
         if abs(move_id - int(match[2])) < SHARED_MOVES_MAX and not is_taken:
             collection = match[1]

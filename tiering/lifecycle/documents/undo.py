@@ -62,9 +62,9 @@ class DocumentUndo:
             raise errors.DocumentConflict("undo", context.unit.name, conflict_cause(count), hint)
         if plan.copy and plan.move.transition is Transition.WARM_TO_COLD:
             place = trash.open_trash(context.stores, context.dataset, plan.copy)
-            kept_ids = collections.warm_collection(context).read_ids(context.unit) | (
-                place.read_ids(context.unit) if place else set()
-            )
+            kept_ids = collections.warm_collection(context).read_ids(context.unit)
+            if place:
+                kept_ids |= place.read_ids(context.unit)
             with context.stores.warm.transaction("list superseded of", context.unit.name, read_only=True) as connection:
                 kept_ids |= _superseded_ids(context, connection)
             if (missing_count := plan.present.row_count - len(kept_ids)) > 0:
@@ -85,17 +85,18 @@ class DocumentUndo:
         if plan.present.tier is not Tier.EXPIRED:  # documents that expired after the file are newer than its records
             excluded_ids |= _superseded_ids(context, connection)
         if is_updatable:
-            _insert_missing(
-                hot, _read_merged_documents(context, late_ids) if plan.tier is Tier.WARM else warm.read(context.unit)
-            )
+            if plan.tier is Tier.WARM:
+                _insert_missing(hot, _read_merged_documents(context, late_ids))
+            else:
+                _insert_missing(hot, warm.read(context.unit))
         for item in plan.late:
             if plan.is_missing and plan.tier is Tier.HOT and item == plan.late[-1]:  # newer than what left the hot tier
                 _insert_missing(hot, warm.read(context.unit))
             batches = (collections.without_ids(batch, excluded_ids) for batch in _read_trash(context, item))
             if is_updatable:
                 batches = (
-                    collections.without_ids(b, warm.documents.find_keys(warm.collection, document_keys(b)))
-                    for b in batches
+                    collections.without_ids(batch, warm.documents.find_keys(warm.collection, document_keys(batch)))
+                    for batch in batches
                 )
             _insert_missing(hot if item.location.startswith("hot:") else warm, batches)
         return len(late_ids - excluded_ids)
@@ -184,13 +185,16 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     ledger = context.stores.ledger
     wanted_ids = list(keys)
     deleted_ids = set()
-    items = [
-        i for i in ledger.trash(context.dataset.name) if has_deleted_rows(i.location) and i.move_id > plan.move.move_id
-    ]
+    all_items = ledger.trash(context.dataset.name)
+    items = [item for item in all_items if has_deleted_rows(item.location) and item.move_id > plan.move.move_id]
     moves = ledger.read_moves([item.move_id for item in items])
-    by_delete = {m.details.delete_number: i for i, m in zip(items, moves, strict=True) if not m.details.is_given_back}
-    for place in filter(None, (trash.open_trash(context.stores, context.dataset, item) for item in by_delete.values())):
-        deleted_ids.update(place.documents.find_keys(place.collection, wanted_ids))
+    item_by_delete = {}
+    for item, move in zip(items, moves, strict=True):
+        if not move.details.is_given_back:
+            item_by_delete[move.details.delete_number] = item
+    for item in item_by_delete.values():
+        if place := trash.open_trash(context.stores, context.dataset, item):
+            deleted_ids.update(place.documents.find_keys(place.collection, wanted_ids))
     return deleted_ids
 
 

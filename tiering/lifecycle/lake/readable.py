@@ -58,11 +58,9 @@ def require_objects_exist(stores: Stores, records: Sequence[UnitRecord]) -> None
         NotReconciled: an object is missing.
     """
     cold_records = [record for record in records if record.tier is Tier.COLD]
-    locations = (
-        {stores.location(o.key) for o in stores.objects.list(f"lake/{cold_records[0].unit.dataset}/")}
-        if cold_records
-        else ()
-    )
+    if not cold_records:
+        return
+    locations = {stores.location(stat.key) for stat in stores.objects.list(f"lake/{cold_records[0].unit.dataset}/")}
     if missing := [record for record in cold_records if record.location not in locations]:
         suffix = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
         hint = "Run `tiering reconcile`: it returns a unit to its superseded copy, or reports what is lost."
@@ -79,9 +77,11 @@ def require_datasets_readable(stores: Stores, datasets: Iterable[str], now: date
 
     This includes superseded objects, which no unit refers to and whose content is known only by reading them.
     """
-    pending_restores = [
-        (r.ready_at, r) for name in datasets for r in _request_restores(stores, name, now) if r.ready_at is not None
-    ]
+    pending_restores = []
+    for name in datasets:
+        for record in _request_restores(stores, name, now):
+            if record.ready_at is not None:
+                pending_restores.append((record.ready_at, record))
     if pending_restores:
         ready_at, last = max(pending_restores, key=lambda pair: pair[0])
         names = ", ".join(sorted({row.dataset for _, row in pending_restores}))
@@ -97,7 +97,8 @@ def _request_restores(stores: Stores, dataset: str, now: datetime) -> Iterator[O
     for stat in stores.objects.list(f"lake/{dataset}/"):
         if nearest_class(stat.storage_class) is UNREADABLE_CLASS:
             unit = units.get(stat.key)
-            begin, created_at = (unit.begin, unit.end) if unit else (stat.modified_at, stat.modified_at)
+            begin = unit.begin if unit else stat.modified_at
+            created_at = unit.end if unit else stat.modified_at
             row = ObjectRecord(
                 stores.objects.bucket, stat.key, dataset, begin, stat.etag, stat.size, created_at, UNREADABLE_CLASS
             )

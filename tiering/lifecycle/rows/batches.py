@@ -97,9 +97,7 @@ class BatchConnection:
                 )
             started_at = time.perf_counter()
             count = move(connection)
-        self._latency = min(
-            self._latency, started_at - requested_at
-        )  # round trips, which a smaller batch would not shorten
+        self._latency = min(self._latency, started_at - requested_at)
         growth_max = 2.0 if count > self.size / 2 else 1.0  # a batch that found few rows says little about a full one
         factor = min(growth_max, (BATCH_SECONDS + self._latency) / (time.perf_counter() - started_at))
         self.size = max(ROWS_MIN, min(ROWS_MAX, int(self.size * factor)))
@@ -178,12 +176,11 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count:
             for member in datasets_in_batch(dataset):
                 require_converted(stores, member)
                 layout = record_layout(stores, member)
-                unknown_columns |= {
-                    (member.name, c.name) for c in layout.require_returnable() if c.unknown_until and not c.nullable
-                }
-                if not are_columns_synced(
-                    connection, partitions.sealed_parent(member.name), wanted_columns(layout.stored)
-                ):
+                for column in layout.require_returnable():
+                    if column.unknown_until and not column.nullable:
+                        unknown_columns.add((member.name, column.name))
+                sealed_parent = partitions.sealed_parent(member.name)
+                if not are_columns_synced(connection, sealed_parent, wanted_columns(layout.stored)):
                     follow_columns(stores, member, layout)
             members = tuple(read_members(connection, dataset, sealed_table, unknown_columns))
             has_links = bool(links.list_links(connection, dataset))

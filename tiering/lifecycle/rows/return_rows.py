@@ -190,11 +190,10 @@ def return_quarantined_rows(context: MoveContext) -> MoveRecord:
         return_problem = _retry_on_conflict(_drain_sealed_table, stores, context.dataset, table, _ReturnTally()).problem
     except (errors.CommitConflict, errors.IncompatibleColumns) as exc:
         return_problem = f"the rows in {table}, because {exc.cause}"
+    problem = context.record.problem.partition(_NOT_RETURNED_PREFIX)[0]
     if return_problem:
         log.warning("rows not returned move=%s problem=%s", context.record, return_problem)
-    problem = context.record.problem.partition(_NOT_RETURNED_PREFIX)[0] + (
-        return_problem and _NOT_RETURNED_PREFIX + return_problem
-    )
+        problem += _NOT_RETURNED_PREFIX + return_problem
     return context.advance_and_commit(State.QUARANTINED, problem=problem)
 
 
@@ -209,8 +208,5 @@ def resume_return(context: MoveContext) -> None:
 def _find_sealed_table(context: MoveContext) -> str:
     table = context.record.source or partitions.hot_partition(context.unit)
     with context.stores.hot.transaction("find", table, read_only=True) as connection:
-        return (
-            table
-            if partitions.parent_table(connection, table) == partitions.sealed_parent(context.dataset.name)
-            else ""
-        )
+        is_sealed = partitions.parent_table(connection, table) == partitions.sealed_parent(context.dataset.name)
+        return table if is_sealed else ""

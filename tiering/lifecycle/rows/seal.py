@@ -55,7 +55,8 @@ def seal_rows(
             require_batches_movable(connection, context.dataset)
         is_complete, linked_rows = _fill_sealed_table(context, batches)
         with batches.transaction() as connection:
-            if not (is_empty := sealed.drop_if_empty(connection, context.dataset, table)):
+            is_empty = sealed.drop_if_empty(connection, context.dataset, table)
+            if not is_empty:
                 sealed.add_primary_key(connection, table, context.dataset)  # the checkpoint reports why, if it cannot
                 partitions.block_writes(connection, table)
                 on_fenced(context, connection, table)
@@ -124,10 +125,13 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
             group_rows = transfer.ctid_condition(list(chain.from_iterable(groups)))
             _move_batch(batches, sql.SQL("{} AND {}").format(group_rows, movable_rows), is_heap, replaces)
         is_complete = is_by_time
-        for condition in (
-            _time_conditions(context, batches, is_heap) if is_by_time else _position_conditions(batches, movable_rows)
-        ):
-            is_complete &= _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces)
+        if is_by_time:
+            conditions = _time_conditions(context, batches, is_heap)
+        else:
+            conditions = _position_conditions(batches, movable_rows)
+        for condition in conditions:
+            if not _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces):
+                is_complete = False
         with batches.transaction() as connection:
             execute(connection, "SET LOCAL enable_seqscan = off")  # because of the LIMIT, it would beat a BRIN index
             leftover_query = sql.SQL("SELECT FROM {} WHERE {} OFFSET {} LIMIT 1").format(
@@ -167,9 +171,10 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
         )
         if at == previous:  # more rows than a batch holds have this one time
             yield from _position_conditions(batches, tied) if is_heap else [tied]
+            rest = after
         else:
             yield sql.SQL("{} AND {}").format(rest, before)
-        rest = after if at == previous else since
+            rest = since
         previous = at
 
 

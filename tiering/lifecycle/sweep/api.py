@@ -78,8 +78,9 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
         with suppress(TransientError, ObjectLocked):
             stores.objects.delete(marks.outdated_keys(stores))
     if problems:  # the caller gets no list, so what matters in it is logged
-        for result in (result for result in results if result.is_kept):
-            log.warning("%s %s", result.location, result.reason)
+        for result in results:
+            if result.is_kept:
+                log.warning("%s %s", result.location, result.reason)
         for problem in problems[1:]:
             log.warning("%s", problem)
         raise problems[0]

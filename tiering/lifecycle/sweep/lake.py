@@ -45,7 +45,8 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
     records = stores.ledger.units(name, fingerprints=False)
     live_locations = {record.location for record in records}
     referenced = live_locations | {move.target for move in stores.ledger.moves(name, OPEN_STATES)}
-    referenced |= stores.lake.snapshot_files(name) if has_table else set()
+    if has_table:
+        referenced |= stores.lake.snapshot_files(name)
     superseded = [item for item in due_items if item.location not in referenced]
     referenced |= {item.location for item in stores.ledger.trash(name)}
     cutoff = subtract_span(run.clock, stores.policies.grace)
@@ -66,9 +67,8 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
         stores.objects.drop_unfinished(older_than=cutoff, prefix=f"lake/{name}/")
         stores.objects.delete([stat.key for stat in leftovers.values()])
         results = _delete_superseded(run, superseded)
-        if reused_items := [
-            item for item in due_items if item.location in live_locations
-        ]:  # a repeated move wrote the same object
+        reused_items = [item for item in due_items if item.location in live_locations]
+        if reused_items:
             with run.claim_trash(reused_items) as (connection, claimed_items):
                 remove_from_trash(connection, claimed_items)
     results += [
@@ -79,10 +79,11 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
 
 def _record_missing_objects(run: SweepRun, records: Sequence[UnitRecord], listing: Mapping[str, ObjectStat]) -> None:
     """Record the cold units whose object the listing lacks, which fires the alert before the next scrub does."""
-    for lake_object in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
-        is_suspect = compare_listing(
-            lake_object, listing.get(lake_object.location)
-        )  # it may have been written after the listing
+    for record in records:
+        if record.tier is not Tier.COLD:
+            continue
+        lake_object = LiveObject.of_unit(record)
+        is_suspect = compare_listing(lake_object, listing.get(lake_object.location))
         if is_suspect and (finding := check_object(run.stores, lake_object, is_recorded=not run.dry_run)):
             log.warning("%s: %s. %s", finding.subject, finding.text, finding.remedy)
 
@@ -94,13 +95,19 @@ def _doubtful_units(
     with run.stores.warm.transaction("list damaged objects of", dataset.name, read_only=True) as connection:
         damaged = list_damaged(connection)
     sizes = {location: stat.size for location, stat in listing.items() if location not in damaged}
-    return [r for r in records if r.tier is Tier.WARM or (r.location and sizes.get(r.location) != r.size_bytes)]
+    doubtful_records = []
+    for record in records:
+        if record.tier is Tier.WARM or (record.location and sizes.get(record.location) != record.size_bytes):
+            doubtful_records.append(record)
+    return doubtful_records
 
 
 def _find_locked_objects(stores: Stores, dataset: Dataset, locations: Iterable[str], clock: datetime) -> dict[str, str]:
     """Return the objects that are under object lock, each with the reason. A later sweep deletes them."""
+    if not dataset.lock:
+        return {}
     keep_reasons = {}
-    for location in locations if dataset.lock else ():
+    for location in locations:
         with suppress(NotFound):
             if (until := stores.objects.locked_until(stores.key(location))) and until > clock:
                 keep_reasons[location] = f"under object lock until {until:%Y-%m-%d}"
@@ -116,8 +123,6 @@ def _delete_superseded(run: SweepRun, superseded: Sequence[TrashRecord]) -> list
             keys = [run.stores.key(item.location) for item in claimed_items]
             objects.delete(keys)
             forget_objects(connection, objects.bucket, keys)
-            results += [
-                replace(result, reason="grace period over")
-                for result in record_reclaimed(run, connection, claimed_items)
-            ]
+            for result in record_reclaimed(run, connection, claimed_items):
+                results.append(replace(result, reason="grace period over"))
     return results

@@ -71,13 +71,13 @@ def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_
     grace_begins = subtract_span(now, stores.policies.grace)
     with stores.hot.transaction("list empty partitions of", dataset.name, read_only=True) as connection:
         empty_since = list_empty(connection, parent)
-        # Skip partitions that a user created with another name or length.
-        noted_at = {
-            part.name: empty_since[part.name]
-            for part in partitions.list_partitions(connection, dataset, parent)
-            if part.name in empty_since and part.begin and part.end and part.end <= now
-            if part.name == partitions.hot_partition(Unit(dataset.name, part.begin, part.end))
-        }
+        noted_at = {}
+        for part in partitions.list_partitions(connection, dataset, parent):
+            if not (part.name in empty_since and part.begin and part.end and part.end <= now):
+                continue
+            # Skip partitions that a user created with another name or length.
+            if part.name == partitions.hot_partition(Unit(dataset.name, part.begin, part.end)):
+                noted_at[part.name] = empty_since[part.name]
     due_names = [name for name, at in noted_at.items() if at and at <= grace_begins]
     if not dry_run:
         new_names = [name for name, at in noted_at.items() if not at]

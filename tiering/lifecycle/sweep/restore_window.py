@@ -22,9 +22,9 @@ def restorable_until(policies: Policies, item: TrashRecord, *, has_backups: bool
     if item.store != "lake":
         return item.trashed_at
     own_window = policies.backup_window if has_backups else timedelta()
-    return max(
-        add_span(item.trashed_at, policies.restore_window), min(item.trashed_at, LATEST - own_window) + own_window
-    )
+    restore_window_end = add_span(item.trashed_at, policies.restore_window)
+    backup_window_end = min(item.trashed_at, LATEST - own_window) + own_window
+    return max(restore_window_end, backup_window_end)
 
 
 def has_database_backups(stores: Stores) -> bool:

@@ -54,18 +54,22 @@ def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitR
     buckets: Mapping[str, Bucket] = {"": stores.objects, **stores.open_mirrors()}
 
     def object_problem(location: str, size_bytes: int | None = None, sha256: str = "") -> str:
-        checks = (_object_problem(region, bucket, location, stores.key(location), size_bytes, sha256)
-                  for region, bucket in buckets.items())  # fmt: skip
-        return next(filter(None, checks), "")
+        for region, bucket in buckets.items():
+            if problem := _object_problem(region, bucket, location, stores.key(location), size_bytes, sha256):
+                return problem
+        return ""
 
     with ThreadPoolExecutor(LANES, "sweep") as pool:
         table_problem = _build_table_check(stores, dataset, object_problem, pool)
 
         def find_problem(record: UnitRecord) -> str:
             problem = object_problem(record.location, record.size_bytes, record.sha256)
-            return problem or ("" if is_deep_archived(record) else table_problem(record.location))
+            if problem or is_deep_archived(record):
+                return problem
+            return table_problem(record.location)
 
-        return {r.unit.begin: text for r, text in zip(records, pool.map(find_problem, records), strict=True) if text}
+        problems = pool.map(find_problem, records)
+        return {record.unit.begin: problem for record, problem in zip(records, problems, strict=True) if problem}
 
 
 def _build_table_check(
@@ -108,4 +112,7 @@ def _object_problem(region: str, bucket: Bucket, location: str, key: str, size_b
             raise
         return f"cannot check whether {region} has {location} ({exc.cause})"
     is_equal = stat.size == size_bytes and (actual_hash == sha256 or not (actual_hash and sha256))
-    return "" if is_equal else f"{location} has another size or hash{region and f' in {region}'} than the ledger says"
+    if is_equal:
+        return ""
+    in_region = f" in {region}" if region else ""
+    return f"{location} has another size or hash{in_region} than the ledger says"

@@ -175,7 +175,11 @@ def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence
         if len(claimed_items) == trash.count_collection_items(connection, name) > 0:
             documents.drop(collection)
             return record_reclaimed(run, connection, claimed_items)
-        spans = {item: span for item in claimed_items if (span := parse_trash_location(run.stores, item.location)[2])}
+        spans = {}
+        for item in claimed_items:
+            _, _, span = parse_trash_location(run.stores, item.location)
+            if span:
+                spans[item] = span
         if spans and documents.exists(collection):
             documents.prepare_collection(collection, time_field(dataset))
             for span in spans.values():

@@ -73,11 +73,10 @@ class TableCompression(TransitionEffects):
         with stores.warm.transaction("find", subject) as connection:
             copy = stores.warm_tables.compressed_relation(connection, context.dataset, context.record.target, columns)
             # Taken before the scan, so that it cannot vouch for a later change. The export relies on it.
-            details = (
-                MoveDetails(segments_stamp=copy.change_stamp(connection))
-                if isinstance(copy, Segments)
-                else MoveDetails()
-            )
+            if isinstance(copy, Segments):
+                details = MoveDetails(segments_stamp=copy.change_stamp(connection))
+            else:
+                details = MoveDetails()
         source = fingerprint_from_json(context.record.details.compressed_fingerprint)
         assert source is not None, "written by copy"
         hashed_names = {column.name for column in source.columns}  # without those added since the copy

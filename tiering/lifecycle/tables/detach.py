@@ -50,11 +50,11 @@ def seal_partition(context: MoveContext) -> MoveRecord:
         if sealed and unit.generation > 1 and sealed.name != table:
             raise errors.CommitConflict("seal", str(unit), f"{sealed.name} is not retired yet", "Run it again.")
         if sealed:
-            is_by_rows = not owner_partitions.fence_version(connection, table := sealed.name)
+            table = sealed.name
+            is_by_rows = not owner_partitions.fence_version(connection, table)
         else:
-            is_small = (
-                partitions.size_bytes(connection, partitions.late_partition(connection, dataset)) <= AT_ONCE_BYTES_MAX
-            )
+            default_partition = partitions.late_partition(connection, dataset)
+            is_small = partitions.size_bytes(connection, default_partition) <= AT_ONCE_BYTES_MAX
             is_by_rows = not partition and not (is_small and has_late_rows(connection, unit, dataset))
             require_detachable(connection, dataset, partition.name if partition else "")
     if is_by_rows:

@@ -64,7 +64,8 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     with stores.hot.transaction("find", str(unit)) as connection:
         partition = partitions.find_partition(connection, dataset, dataset.hot_table, unit)
     if not name and not partition:  # its rows were in the default partition
-        if not (result := return_sealed_rows(stores, dataset, table)).problem:
+        result = return_sealed_rows(stores, dataset, table)
+        if not result.problem:
             with stores.hot.transaction("untier", str(unit)) as connection:
                 late_guard.remove_unit(connection, unit)
         return result
@@ -173,7 +174,8 @@ def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, c
     """Make the rows that were set aside the unit's sealed table, and say why they stay."""
     stage = _refused_table(unit)
     table = partitions.hot_partition(replace(unit, generation=2))
-    if not (count := fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))):
+    count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
+    if not count:
         partitions.drop(connection, stage)
         return ""
     partitions.rename_table(connection, stage, table)

@@ -103,10 +103,10 @@ def _member_rows(connection: Connection, dataset: Dataset, member: Dataset, rows
 
 
 def _source_table(connection: Connection, dataset: Dataset, unit: Unit) -> str:
-    if not moves_by_rows(connection, dataset) and (
-        partition := partitions.find_partition(connection, dataset, dataset.hot_table, unit)
-    ):
-        return partition.name
+    if not moves_by_rows(connection, dataset):
+        partition = partitions.find_partition(connection, dataset, dataset.hot_table, unit)
+        if partition:
+            return partition.name
     return partitions.late_partition(connection, dataset)
 
 
@@ -160,9 +160,10 @@ def _require_sizes(
         sql.SQL(", ").join(sql.SQL("pg_column_size({})").format(sql.Identifier(column.name)) for column in measured),
         *map(sql.Literal, (_STORED_BYTES_MIN, VALUE_BYTES_MAX, ROW_BYTES_MAX)),
     )
-    if not (found := fetch_one(connection, statement)):
+    large_row = fetch_one(connection, statement)
+    if not large_row:
         return
-    key_values, value_bytes = found
+    key_values, value_bytes = large_row
     row = _describe_row(dataset, key, key_values)
     largest, name = max(zip(value_bytes, (column.name for column in measured), strict=True))
     if largest > VALUE_BYTES_MAX:

@@ -121,9 +121,9 @@ class TableUndo:
         if is_compressed:
             types = warm.compressed_types(dataset, context.stored_columns())
             columns = wanted_compressed_columns(context.stored_columns(), types)
-        tag_columns(
-            connection, table, {n: i for n, i in trash.field_ids(connection, plan.copy).items() if n in present_names}
-        )
+        field_ids = trash.field_ids(connection, plan.copy)
+        present_ids = {name: field_id for name, field_id in field_ids.items() if name in present_names}
+        tag_columns(connection, table, present_ids)
         sync_columns(connection, table, columns)
         parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
         partitions.copy_not_null(connection, table, parent)

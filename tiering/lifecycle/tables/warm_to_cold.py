@@ -63,11 +63,10 @@ class TableWarmToCold(SinglePassTransitionEffects):
         columns = context.stored_columns()
         relation = warm_relation(context, columns)
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
-        keyed_table = (
-            partitions.warm_parent(dataset.name)
-            if context.unit_record(Tier.WARM).is_compressed
-            else context.record.source
-        )
+        if context.unit_record(Tier.WARM).is_compressed:
+            keyed_table = partitions.warm_parent(dataset.name)
+        else:
+            keyed_table = context.record.source
         with warm.transaction("find key of", str(unit), read_only=True) as connection:
             is_unique = partitions.unique_key_covers(connection, keyed_table, dataset.key)
 

@@ -114,7 +114,8 @@ def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_he
     move = plan.move
     ends = (add_span(item.trashed_at, stores.policies.undo_window) for item in plan.items)
     until = min(max(end, item.keep_until or end) for end, item in zip(ends, plan.items, strict=True))
-    refusal = warning = ""
+    refusal = ""
+    warning = ""
     if move.transition is Transition.EXPIRE and policy.would_expire(unit):
         if is_held:
             warning = "the policy expires it again once the hold is lifted"

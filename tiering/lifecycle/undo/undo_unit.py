@@ -105,21 +105,19 @@ def return_unit(
             open_id = takeover.block_moves(connection, record.unit, "undo")
             moves = stores.ledger.read_moves([row[0] for row in list_unit_moves(connection, dataset.name, [begin])])
             present_copy = read_unit(connection, record.unit)
+            if present_copy is None:
+                return None
             planner = plan_rescue if is_missing else plan_undo
-            undo_plan = present_copy and planner(
-                dataset.form, present_copy, moves, _usable_trash(stores, dataset, items, moves)
-            )
+            undo_plan = planner(dataset.form, present_copy, moves, _usable_trash(stores, dataset, items, moves))
             if not undo_plan or latest_id not in (None, undo_plan.moves[0].move_id):
                 return None
             if is_missing and _is_rescue_outdated(stores, dataset, undo_plan, now):
                 return None
-            takeover.take_leases(
-                connection, record.unit, [*filter(None, [open_id]), *(m.move_id for m in undo_plan.moves)]
-            )
-            undo = _UnitUndo(
-                MoveContext(stores, dataset, undo_plan.move, now, actor, read_layout), connection, undo_plan
-            )
-            return undo.run(effects, moves, items, open_id, reason)
+            move_ids = [open_id] if open_id else []
+            move_ids += [move.move_id for move in undo_plan.moves]
+            takeover.take_leases(connection, record.unit, move_ids)
+            context = MoveContext(stores, dataset, undo_plan.move, now, actor, read_layout)
+            return _UnitUndo(context, connection, undo_plan).run(effects, moves, items, open_id, reason)
 
     result: UndoResult | None = retry_conflicts(attempt_undo)
     return result
@@ -127,11 +125,9 @@ def return_unit(
 
 def _is_rescue_outdated(stores: Stores, dataset: Dataset, plan: UndoPlan, now: datetime) -> bool:
     """Return whether a rescue needs an object that is kept only for restores, and that lacks later changes."""
-    if (
-        plan.copy is None
-        or plan.copy.store != "lake"
-        or add_span(plan.copy.trashed_at, stores.policies.undo_window) > now
-    ):
+    if plan.copy is None or plan.copy.store != "lake":
+        return False
+    if add_span(plan.copy.trashed_at, stores.policies.undo_window) > now:
         return False
     return plan.lacks_late or bool(plan.revived_deletes(dataset.form))
 

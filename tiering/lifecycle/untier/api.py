@@ -97,18 +97,18 @@ def list_tiered_units(
         require_definition(stores, member, is_untier=True)
     tiered_units: list[TieredUnit] = []
     for member in reversed(dataset.family):
-        units = {m.unit.begin: TieredUnit(m.unit, SEALED, 0) for m in stores.ledger.moves(member.name, OPEN_STATES)}
+        units = {}
+        for move in stores.ledger.moves(member.name, OPEN_STATES):
+            units[move.unit.begin] = TieredUnit(move.unit, SEALED, 0)
         if member.form is Form.TABLE:
-            units |= {
-                u.begin: TieredUnit(u, SEALED, count) for u, count in untier_tables.list_sealed_units(stores, member)
-            }
-        units |= {r.unit.begin: TieredUnit(r.unit, r.tier, r.row_count) for r in _stored_units(stores, member)}
+            for unit, row_count in untier_tables.list_sealed_units(stores, member):
+                units[unit.begin] = TieredUnit(unit, SEALED, row_count)
+        for record in _stored_units(stores, member):
+            units[record.unit.begin] = TieredUnit(record.unit, record.tier, record.row_count)
         tiered_units += units.values()
     ranges = [(begin or EARLIEST, end or LATEST)]
-    return sorted(
-        (entry for entry in tiered_units if overlaps_any(entry.unit.begin, entry.unit.end, ranges)),
-        key=lambda a: a.unit.begin,
-    )
+    chosen_units = [entry for entry in tiered_units if overlaps_any(entry.unit.begin, entry.unit.end, ranges)]
+    return sorted(chosen_units, key=lambda entry: entry.unit.begin)
 
 
 def untier(

@@ -54,7 +54,8 @@ SEQUENCE_SCAN_BYTES = 512 << 20
 def list_sealed_units(stores: Stores, dataset: Dataset) -> list[tuple[Unit, int]]:
     """List the units that have a sealed table, each with its row count."""
     with stores.hot.transaction("list sealed units of", dataset.name) as connection:
-        if not partitions.relation_exists(connection, parent := partitions.sealed_parent(dataset.name)):
+        parent = partitions.sealed_parent(dataset.name)
+        if not partitions.relation_exists(connection, parent):
             return []
         parts = partitions.list_partitions(connection, dataset, parent)
     units = []

@@ -101,8 +101,10 @@ def _list_withheld_tables(stores: Stores, dataset: Dataset) -> dict[Unit, str]:
     require_definition(stores, root, is_untier=True)
     moving_begins = {move.unit.begin for move in stores.ledger.moves(root.name, OPEN_STATES)}
     with stores.hot.transaction("list withheld rows of", root.name, read_only=True) as connection:
-        return {
-            Unit(root.name, part.begin, part.end): part.name
-            for part in partitions.list_partitions(connection, root, partitions.sealed_parent(root.name))
-            if part.begin and part.end and part.begin not in moving_begins and sealed.is_withheld(connection, part.name)
-        }
+        tables = {}
+        for part in partitions.list_partitions(connection, root, partitions.sealed_parent(root.name)):
+            if not part.begin or not part.end or part.begin in moving_begins:
+                continue
+            if sealed.is_withheld(connection, part.name):
+                tables[Unit(root.name, part.begin, part.end)] = part.name
+        return tables

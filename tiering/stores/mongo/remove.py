@@ -142,7 +142,10 @@ class ConditionalRemoval:
             for data in iter_raw_batches(cursor):
                 batch = RawBatch.from_bytes(data)
                 for key, document in zip(document_ids(batch), batch.documents(), strict=True):
-                    (unchanged if expected.get(key) == document else other_ids).append(key)
+                    if expected.get(key) == document:
+                        unchanged.append(key)
+                    else:
+                        other_ids.append(key)
                 if len(other_ids) > len(expected) or sum(map(len, other_ids)) > _IDS_BYTES_MAX:
                     return None
         if not unchanged:

@@ -130,7 +130,8 @@ def _connected_groups(neighbours: Mapping[str, Sequence[str]]) -> Iterator[list[
         group = []
         pending = [unvisited.pop()]
         while pending:
-            group.append(row := pending.pop())
+            row = pending.pop()
+            group.append(row)
             pending += unvisited.intersection(neighbours[row])
             unvisited.difference_update(neighbours[row])
         yield group

@@ -63,9 +63,8 @@ def read_members(
         generated = partitions.generated_kinds(connection, table)
         columns = tuple(name for _, name, _, _ in hot_columns(connection, member) if name in generated)
         written = tuple(name for name in columns if not generated[name])
-        defaults = {
-            n: text for n, text in partitions.column_defaults(connection, table).items() if (member.name, n) in unknown
-        }
+        all_defaults = partitions.column_defaults(connection, table)
+        defaults = {name: text for name, text in all_defaults.items() if (member.name, name) in unknown}
         reference = None if is_first else foreign_key(connection, member)
         ours = own_table if is_first else late_table
         casts = _find_casts(connection, ours, table) if ours else {}
@@ -75,11 +74,11 @@ def read_members(
 def _find_casts(connection: Connection, source: str, target: str) -> dict[str, str]:
     """Return the target's types where the source has others. A cast to a character type would cut a long value."""
     source_types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, source)}
-    return {
-        name: "text" if pg_type.startswith("character") else pg_type
-        for _, name, pg_type, _ in partitions.numbered_columns(connection, target)
-        if source_types.get(name, pg_type) != pg_type
-    }
+    casts = {}
+    for _, name, pg_type, _ in partitions.numbered_columns(connection, target):
+        if source_types.get(name, pg_type) != pg_type:
+            casts[name] = "text" if pg_type.startswith("character") else pg_type
+    return casts
 
 
 def ctid_condition(positions: Sequence[str], alias: str = "") -> sql.Composed:
@@ -249,16 +248,16 @@ def move_rows_back(
 
 def _insert_ctes(member: TransferTable, yields: bool) -> sql.Composed:
     dataset = member.dataset
-    identity = [
-        *(n for n in dataset.key if n in member.columns),
-        *(member.reference.columns if member.reference else ()),
-    ]
-    values = [
-        sql.SQL("coalesce({0}, {1}) AS {0}").format(sql.Identifier(name), sql.SQL(member.defaults[name]))
-        if name in member.defaults
-        else sql.Identifier(name)
-        for name in member.written
-    ]
+    identity = [name for name in dataset.key if name in member.columns]
+    if member.reference:
+        identity += member.reference.columns
+    values: list[sql.Composable] = []
+    for name in member.written:
+        column = sql.Identifier(name)
+        if name in member.defaults:
+            values.append(sql.SQL("coalesce({0}, {1}) AS {0}").format(column, sql.SQL(member.defaults[name])))
+        else:
+            values.append(column)
     taken: sql.Composable = _cte_name("taken", dataset)
     if member.casts:
         cast_columns = sql.SQL(", ").join(
