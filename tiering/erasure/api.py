@@ -322,15 +322,12 @@ def _finish_erasures(
     messages = []
     for old_certificate in certificates:
         old_places = [OutstandingPlace(**item) for item in old_certificate["outstanding"]]
-        outstanding = [
-            *(
-                missing_places
-                if missing_places is not None
-                else (item for item in old_places if item.store != "region")
-            ),
-            *(item for item in old_places if item.store == "region" and item.place not in region_names),
-            *purge_result.outstanding(old_certificate["subject_hash"]),
-        ]
+        if missing_places is not None:
+            outstanding = list(missing_places)
+        else:
+            outstanding = [item for item in old_places if item.store != "region"]
+        outstanding += [item for item in old_places if item.store == "region" and item.place not in region_names]
+        outstanding += purge_result.outstanding(old_certificate["subject_hash"])
         if {(item.store, item.place) for item in old_places} <= {(item.store, item.place) for item in outstanding}:
             continue
         if dry_run:

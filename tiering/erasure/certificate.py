@@ -108,11 +108,9 @@ def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, 
     rows = {(row.subject_hash, row.opened_at): row for row in erasure_rows(stores.warm)}
     requests = {(request.subject_hash, request.opened_at): request for request in registry.requests}
     unclosed_keys = [key for key in requests if key not in rows or rows[key].closed_at is None]
-    records = (
-        compliance_records.read_records(stores, ErasureCertificate, is_synchronized=not dry_run)
-        if unclosed_keys
-        else []
-    )
+    records: Sequence[ErasureCertificate] = []
+    if unclosed_keys:
+        records = compliance_records.read_records(stores, ErasureCertificate, is_synchronized=not dry_run)
     certificates = {(record.subject_hash, record.opened_at): record.certificate for record in records}
     lost_keys = [key for key in unclosed_keys if key not in rows or key in certificates]
     for key in [] if dry_run else lost_keys:

@@ -237,8 +237,8 @@ def _place_line(place: Mapping[str, Any]) -> str:
         return f"  {place['store']} {place['place']}: {plural(details['objects'], 'object')}"
     if "results" in details:
         return f"  {place['store']} {place['place']}: the samples of {plural(details['results'], 'validation result')}"
-    hashes = (
-        f", sha256 {details['before'][:16]} -> {(details.get('after') or 'none')[:16]}" if "before" in details else ""
-    )
+    hashes = ""
+    if "before" in details:
+        hashes = f", sha256 {details['before'][:16]} -> {(details.get('after') or 'none')[:16]}"
     keep_note = f", {details['reason']}, until {details.get('until') or 'lifted'}" if "reason" in details else ""
     return f"  {place['store']} {place['place']}: {plural(place['row_count'], 'row')}{hashes}{keep_note}"

@@ -99,21 +99,17 @@ class _MirroredDataset:
         files = [key for key in surplus_keys if key.startswith(prefixes[0])]
         with ThreadPoolExecutor(lake.PARALLEL_READS, "erase-region") as pool:
             people = dict(zip(files, pool.map(lambda key: self._people_in(key, registry), files), strict=True))
-            keys_to_delete = self._deletable_keys(
-                {key: hashes for key, hashes in people.items() if hashes != set()}, local_keys
-            )
-            keys_to_delete += [
-                key for key in surplus_keys if key.endswith(".avro")
-            ]  # their column bounds contain values
+            affected_files = {key: hashes for key, hashes in people.items() if hashes != set()}
+            keys_to_delete = self._deletable_keys(affected_files, local_keys)
+            keys_to_delete += [key for key in surplus_keys if key.endswith(".avro")]
             if not keys_to_delete:
                 return
             mirror_keys = {version.key for version in versions if version.is_latest and not version.is_delete_marker}
             list(pool.map(self._copy_to_mirror, [key for key in local_keys - mirror_keys if key not in erased_keys]))
         with suppress(errors.ObjectLocked):
             self.bucket.delete(keys_to_delete)
-        remaining_keys = {version.key for prefix in prefixes for version in self.bucket.versions(prefix)} & set(
-            keys_to_delete
-        )
+        listed_keys = {version.key for prefix in prefixes for version in self.bucket.versions(prefix)}
+        remaining_keys = listed_keys & set(keys_to_delete)
         for key in sorted(remaining_keys):
             lock = lake.object_lock_end(self.bucket, key)
             self._record_outstanding(

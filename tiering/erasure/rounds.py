@@ -242,10 +242,15 @@ def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan)
         for place in erasure_ledger.list_places(stores.warm, erasure.erasure_id):
             if place["state"] == "FOUND" and place["place"] not in remaining_places:
                 erasure_ledger.record_outcome(connection, erasure.erasure_id, place["place"], {})
-        for o in plan.obstacles:
+        for obstacle in plan.obstacles:
             erasure_ledger.record_place(
-                connection, erasure.erasure_id, o.place, "kept", o.dataset, o.begin, o.row_count
+                connection,
+                erasure.erasure_id,
+                obstacle.place,
+                "kept",
+                obstacle.dataset,
+                obstacle.begin,
+                obstacle.row_count,
             )
-            erasure_ledger.record_outcome(
-                connection, erasure.erasure_id, o.place, {"reason": o.reason, "until": o.until}, "KEPT"
-            )
+            details = {"reason": obstacle.reason, "until": obstacle.until}
+            erasure_ledger.record_outcome(connection, erasure.erasure_id, obstacle.place, details, "KEPT")

@@ -93,11 +93,11 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
             o.key for o in listing if nearest_class(o.storage_class) is UNREADABLE_CLASS and o.key not in erased_keys
         }
         keys = set(lake.object_keys(stores, dataset)) - result.skipped
-        result.skipped |= archived_keys | {
-            key
-            for key in keys
-            if (begin := parse_unit_begin(key)) and begin > max(last_time, on_clock(dataset, last_time))
-        }
+        result.skipped |= archived_keys
+        for key in keys:
+            begin = parse_unit_begin(key)
+            if begin and begin > max(last_time, on_clock(dataset, last_time)):
+                result.skipped.add(key)
         keys -= result.skipped
         with ThreadPoolExecutor(lake.PARALLEL_READS, "erase-search") as pool:
             list(pool.map(search_object, [dataset] * len(keys), keys))

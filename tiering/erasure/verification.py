@@ -243,7 +243,7 @@ class TraceSearch:
                 if dataset is None or not dataset.subject:
                     return None
                 return [(person, "in deep archive, which cannot be scanned") for person in self._finder.people]
-            except errors.CorruptCopy as exc:  # the file has all of its bytes, and it is those that must be clean
+            except errors.CorruptCopy as exc:
                 if _is_repaired(bucket, version):
                     return []
                 log.warning("scanning a damaged object: %s", exc)

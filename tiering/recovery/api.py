@@ -103,9 +103,7 @@ def open_drill(
     try:
         kit = build_drill_kit(settings)
     except errors.KeyMissing:
-        if Catalogue(
-            open_vault(settings)
-        ).readable_entries():  # the key was replaced, and the heartbeat has not caught up
+        if Catalogue(open_vault(settings)).readable_entries():
             _try_update_baseline()
         kit = build_drill_kit(settings)
     is_good = None if check is None else partial(_finds_no_rows, kit.vault, check)
@@ -267,9 +265,10 @@ def _later_holds_and_erasures(at: datetime) -> list[str]:
     except errors.TieringError as exc:
         return [f"Later holds and erasures could not be listed: {exc}"]
     later_holds = [hold for changes in holds.values() for hold in changes if hold.placed_at and hold.placed_at > at]
-    texts = [
-        f"the hold on {hold.dataset}{f'/{hold.begin:%F}' if hold.begin else ''} ({hold.reason})" for hold in later_holds
-    ]
+    texts = []
+    for hold in later_holds:
+        unit_suffix = f"/{hold.begin:%F}" if hold.begin else ""
+        texts.append(f"the hold on {hold.dataset}{unit_suffix} ({hold.reason})")
     texts += [f"the erasure of {opened_at.astimezone(UTC):%F %TZ}" for opened_at in sorted(erasures)]
     return [f"The reconcile will apply again: {text}." for text in texts]
 

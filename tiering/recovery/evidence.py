@@ -166,9 +166,10 @@ def newest_by_tier(vault: Vault, trusted_keys: Sequence[str]) -> dict[int, dict[
     Raises:
         CorruptCopy: a record was modified.
     """
-    names = {
-        int(match[1]): stat.key for stat in vault.list_objects(PREFIX) if (match := re.search(r"-tier(\d+)-", stat.key))
-    }
+    names = {}
+    for stat in vault.list_objects(PREFIX):
+        if match := re.search(r"-tier(\d+)-", stat.key):
+            names[int(match[1])] = stat.key
     return {
         tier: verify_record(data, trusted_keys) for tier, name in names.items() if (data := _read_record(vault, name))
     }

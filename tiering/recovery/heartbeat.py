@@ -172,10 +172,10 @@ class HeartbeatWriter:
         self.last = newest
         newest_tail = max(tails.values(), key=lambda beats: (beats[-1].at, beats[-1].seq) if beats else (_EPOCH, 0))
         for lane in self.lanes:
-            # An unreachable store may lack any heartbeat, so it gets all of them and ignores the duplicates.
-            lane.pending.extend(
-                missing.get(lane.ledger.name, newest_tail) if lane.ledger.every <= _SECOND else [newest]
-            )
+            if lane.ledger.every <= _SECOND:
+                lane.pending.extend(missing.get(lane.ledger.name, newest_tail))
+            else:
+                lane.pending.append(newest)
 
     def _generate_beats(self) -> None:
         previous = self.last
@@ -225,7 +225,8 @@ def open_beat_ledgers(stores: Stores) -> list[BeatLedger]:
     if hot.url.get_secret_value():
         is_one_server = not warm.url.get_secret_value() or _server_address(hot.url) == _server_address(warm.url)
         ledgers.append(MongoBeats("mongodb/main" if is_one_server else "mongodb/hot", hot))
-        ledgers += [] if is_one_server else [MongoBeats("mongodb/warm", warm)]
+        if not is_one_server:
+            ledgers.append(MongoBeats("mongodb/warm", warm))
     if stores.heat.url is not None:
         ledgers.append(RedisBeats("redis/main", stores.heat.url))
     return [*ledgers, ObjectBeats("application_data/main", stores.files)]
@@ -301,8 +302,8 @@ class HeartbeatService(Service):
                     self._update_baseline()
                 if stop.wait(min(LOCK_SECONDS, seconds_left)):
                     break
-                seconds_left = seconds_left - LOCK_SECONDS
-                cycle = cycle + 1
+                seconds_left -= LOCK_SECONDS
+                cycle += 1
 
     @override
     def is_ready(self) -> bool:

@@ -70,8 +70,8 @@ def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore
     """Open restored servers the way the platform opens its own."""
     urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
     values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
-    values |= {"backup_dir": None, "backup_s3_url": None}  # the environment may name the real backup location
-    values |= {"hot_mongo_url": None, "warm_mongo_url": None, "redis_url": None}  # and the primary's servers
+    values |= {"backup_dir": None, "backup_s3_url": None}
+    values |= {"hot_mongo_url": None, "warm_mongo_url": None, "redis_url": None}
     for tier in ("hot", "warm"):
         url = urls.get("postgresql/main") or urls.get(f"postgresql/{tier}")
         values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else UNREACHABLE_URL

@@ -218,7 +218,7 @@ class RecoveryRun:
 
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""
-        (backups, place) = self._chosen[source]
+        backups, place = self._chosen[source]
         at = self._plan.at
         result = None
         try:
@@ -335,9 +335,9 @@ def _pair_with_destinations(
 ) -> list[tuple[StoreBackups, str]]:
     by_name: dict[str, StoreBackups] = {}
     for source in sources:
-        backups = (
-            replace(source, timeline=str(timeline)) if timeline and source.store is StoreName.POSTGRESQL else source
-        )
+        backups = source
+        if timeline and source.store is StoreName.POSTGRESQL:
+            backups = replace(source, timeline=str(timeline))
         by_name |= {str(backups.store): backups, f"{backups.store}/{backups.source}": backups}
     if timeline and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
         hint = "For MongoDB, use `tiering restore --timeline`."

@@ -88,8 +88,9 @@ class RestoredPoint:
             for name, shape in backups.shapes(copy, nearest.site).items():
                 old_shape = before.shapes.get(name) if before else None
                 new_shape = after.shapes.get(name) if after else None
-                for defect in compare_schemas(source, old_shape, new_shape, shape) if old_shape is not None else ():
-                    run.add_defect(defect.code, defect.subject, defect.text)
+                if old_shape is not None:
+                    for defect in compare_schemas(source, old_shape, new_shape, shape):
+                        run.add_defect(defect.code, defect.subject, defect.text)
             beats = backups.heartbeats(copy, nearest.site)
             if beats is None:
                 self._record_restored_until(copy, copy.at)

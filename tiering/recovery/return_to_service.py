@@ -66,7 +66,7 @@ class LiveDestinations:
         if self.stores & set(RECONCILED_STORES):
             try:
                 marks.declare_in_bucket(open_bucket(self.settings, self.settings.lake_bucket), reason)
-            except errors.NotOwner as exc:  # a copy must not overwrite the stores that it shares
+            except errors.NotOwner as exc:
                 if not self.has_dump:
                     raise
                 if self.stores != {StoreName.POSTGRESQL}:

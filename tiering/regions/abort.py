@@ -75,8 +75,12 @@ class FailoverAbort:
         """Find the failover: it is about to take the lease, holds it, or has been aborted and given it back."""
         lease = self.failover.lease
         target = self.failover.to
-        epoch, holder = (tenure.epoch, tenure.region) if (tenure := lease.current_tenure()) else (0, "")
-        next_journal, journal, last_journal = (FailoverJournal(lease.witness, epoch + step) for step in (1, 0, -1))
+        tenure = lease.current_tenure()
+        epoch = tenure.epoch if tenure else 0
+        holder = tenure.region if tenure else ""
+        next_journal = FailoverJournal(lease.witness, epoch + 1)
+        journal = FailoverJournal(lease.witness, epoch)
+        last_journal = FailoverJournal(lease.witness, epoch - 1)
         if next_journal.read("approved").get("to") == target:
             return next_journal
         if journal.read("approved").get("to") == target == holder:

@@ -68,9 +68,8 @@ def find_pairs(regions: RegionConfiguration, source: str, target: str) -> Bucket
         for pair in _pair_buckets(regions.places[source], remote, target):
             is_named = _SETTINGS[pair.name] in remote.model_fields_set
             try:
-                pairs.warnings += filter(
-                    None, [require_own_bucket(pair.target, _SETTINGS[pair.name], is_named=is_named)]
-                )
+                if warning := require_own_bucket(pair.target, _SETTINGS[pair.name], is_named=is_named):
+                    pairs.warnings.append(warning)
                 pairs.usable.append(pair)
             except TieringError as exc:
                 if is_named or not is_witness or not isinstance(exc, NotFound):

@@ -68,12 +68,14 @@ def open_candidate(
     ledgers: list[BeatLedger] = []
     with ExitStack() as exit_stack:
         for source, url in postgres_servers(region).items():
-            database = exit_stack.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+            name = f"postgresql/{source}"
+            database = exit_stack.enter_context(closing(Postgres(url, name)))
             steps[name] = partial(_promote_postgres, database, region, source, is_planned)
             is_promoted[name] = partial(lambda server: not is_standby(server), database)
             ledgers.append(PostgresBeats(name, database))
         for source, url in mongo_servers(region).items():
-            members = exit_stack.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+            name = f"mongodb/{source}"
+            members = exit_stack.enter_context(closing(RegionMembers(url, name)))
             steps[name] = members.take_over
             is_promoted[name] = partial(lambda replica_set: replica_set.most_advanced().is_primary, members)
             ledgers.append(MongoBeats(name, exit_stack.enter_context(closing(MongoDatabase(url, name)))))

@@ -277,12 +277,13 @@ def _compare_mirror(run: DrillFindings, drill: _RegionDrill, mirror: BucketMirro
         return
     count = archived_count = 0
     for difference in mirror.compare(datetime.now(UTC) - max(drill.policy.lag, mirror.delay_max)):
-        if difference and difference.is_archived:
+        if difference is None:
+            continue
+        if difference.is_archived:
             archived_count += 1
             continue
-        if difference is not None:
-            count += 1
-        if difference and count <= DEFECTS_SHOWN_MAX:
+        count += 1
+        if count <= DEFECTS_SHOWN_MAX:
             run.add_defect(f"object_{difference.kind}", f"{drill.to}, {pair.name}", difference.key)
     if archived_count:
         run.notes.append(

@@ -190,18 +190,21 @@ class FailoverRun:
         if self._incumbent and not failover.is_lease_taken(self._lease.current_tenure()):
             _run_in_parallel(self._incumbent.drain)  # a rehearsal, which also does the slow copying before the fence
         tenure = self._lease.current_tenure()
-        if tenure and not (
-            failover.approval(tenure) if failover.is_lease_taken(tenure) else tenure.region == old_region
-        ):
-            raise errors.HeldError("fail over to", self._to, "the lease has changed since the plan", "Run this again.")
+        if tenure:
+            if failover.is_lease_taken(tenure):
+                is_as_planned = bool(failover.approval(tenure))
+            else:
+                is_as_planned = tenure.region == old_region
+            if not is_as_planned:
+                cause = "the lease has changed since the plan"
+                raise errors.HeldError("fail over to", self._to, cause, "Run this again.")
         epoch = tenure.epoch if tenure else 0
         if not failover.is_lease_taken(tenure):
             epoch += 1  # the journal belongs to the epoch that this failover will acquire
         self._journal = FailoverJournal(self._lease.witness, epoch)
         approval = {"by": self._approved_by, "to": self._to, "old": old_region, "at": self._now.isoformat()}
-        if (record := self._journal.record_once("approved", lambda: approval | {"has_entries": True}))[
-            "to"
-        ] != self._to:
+        record = self._journal.record_once("approved", lambda: approval | {"has_entries": True})
+        if record["to"] != self._to:
             hint = f"Resume that failover with `tiering failover --to {record['to']}`, or add --abort."
             raise errors.HeldError("fail over to", self._to, f"{record['by']} approved {record['to']}", hint)
         self._end_step(Step.APPROVED)
@@ -209,7 +212,8 @@ class FailoverRun:
     def fence(self) -> None:
         """Revoke the old primary's lease, wait until it is over, check that writes have stopped, and take the lease."""
         with self._suggest_abort_on_error():
-            if not self._failover.is_lease_taken(tenure := self._require_tenure()):
+            tenure = self._require_tenure()
+            if not self._failover.is_lease_taken(tenure):
                 if self._incumbent:
                     self._stop_writes(self._incumbent, tenure)
                 else:

@@ -286,7 +286,7 @@ class RegionGuard(Service):
         config = self._config
         try:
             config.lease.require_exclusive()
-        except TieringError as exc:  # failovers are refused; exiting would also fence the primary
+        except TieringError as exc:
             config.report(f"ALARM: no failover is possible: {exc}")
         if policy.decide is Decide.AUTOMATIC:
             failover = open_failover(settings, policy, config.region, config.report)

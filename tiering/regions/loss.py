@@ -84,8 +84,10 @@ def _count_committed_rows(records: Iterable[WalRecord], fork_lsn: int) -> Change
         if record.rmgr == "Transaction":
             subxacts = _SUBTRANSACTIONS.search(record.text)
             for xid in (record.xid, *(map(int, subxacts[1].split()) if subxacts else ())):
-                changes = uncommitted.pop(xid, Changes()) if record.ended_at else Changes()
-                total.update(changes if record.is_commit and record.lsn >= fork_lsn else ())
+                if record.ended_at:
+                    changes = uncommitted.pop(xid, Changes())
+                    if record.is_commit and record.lsn >= fork_lsn:
+                        total.update(changes)
         elif (verb := _CHANGE.match(record.text)) and (relation := _RELATION.search(record.text)):
             count = _COUNT.search(record.text)
             kind = verb[1].rpartition("_")[2]

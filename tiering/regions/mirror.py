@@ -192,10 +192,10 @@ class BucketMirror:
                 object_count = self.catch_up(stop, now)
                 duration = time.monotonic() - started_at
             except TieringError as exc:
-                is_transient = isinstance(exc, TransientError)
-                self._compare_at = now + (
-                    short_delay if is_transient else listing_interval.comparison_pause(0, 0, self._interval)
-                )
+                if isinstance(exc, TransientError):
+                    self._compare_at = now + short_delay
+                else:
+                    self._compare_at = now + listing_interval.comparison_pause(0, 0, self._interval)
                 raise
             self._compare_at = (
                 now + duration + listing_interval.comparison_pause(object_count, duration, self._interval)
@@ -221,7 +221,7 @@ class BucketMirror:
         deletions = list[ObjectStat]()
         erased_keys = list[str]()
         missing_keys = set[str]()
-        count = 0
+        source_data_count = 0
         object_count = 0
         archived_keys = set(self._archived)
         self._erased = self._erasures.erased_objects()
@@ -231,7 +231,7 @@ class BucketMirror:
             if origin:
                 object_count += 1
                 if not origin.key.startswith(_BOOKKEEPING):
-                    count += 1
+                    source_data_count += 1
                 if not copy and origin.key in archived_keys:
                     missing_keys.add(origin.key)
                 if folder := _growing_folder(self.pair.name, origin.key):
@@ -239,17 +239,18 @@ class BucketMirror:
                         origin.key, min(now, origin.modified_at.timestamp())
                     )
             elif copy and not copy.key.startswith(compliance.PREFIX):
-                erased_keys += [copy.key] if copy.key in self._erased else []
-                deletions += (
-                    [] if hash(copy.key) in self._load_recorded_deletions() or hash(copy) in self._skipped else [copy]
-                )
+                if copy.key in self._erased:
+                    erased_keys.append(copy.key)
+                if hash(copy.key) not in self._load_recorded_deletions() and hash(copy) not in self._skipped:
+                    deletions.append(copy)
         if stop and stop.is_set():
             return object_count
         self._archived -= archived_keys - missing_keys
         self.done.archived = len(self._archived)
         for folder, tail in self._tails.items():
             self._schedule_poll(folder, tail, now)
-        if count:  # an empty source is more likely misconfigured or lost than emptied on purpose
+
+        if source_data_count:
             self._apply_erasures(erased_keys)
             if deletions and now >= self._note_at:
                 self._record_deletions(deletions)
@@ -295,7 +296,10 @@ class BucketMirror:
                     yield origin, copy
 
         yield from self._copy_outdated(other_pairs(), stop)
-        yield from self._copy_outdated(marks, stop) if self.done.failed == failed_before else marks
+        if self.done.failed == failed_before:
+            yield from self._copy_outdated(marks, stop)
+        else:
+            yield from marks
 
     def _copy_outdated(self, pairs: Iterable[StatPair], stop: threading.Event | None) -> Iterator[StatPair]:
         """Yield the pairs, copying in the background what is missing or outdated in the target."""
@@ -401,12 +405,13 @@ class BucketMirror:
         """Delete erased objects whose successors have arrived. Without one, the undo window applies as usual."""
         source = self.pair.source
         target = self.pair.target
-        due_keys = [
-            key
-            for key in keys
-            if not object_exists(source, key)
-            and (not (successor := self._erased[key]) or object_exists(target, successor))
-        ]
+        due_keys = []
+        for key in keys:
+            if object_exists(source, key):
+                continue
+            successor = self._erased[key]
+            if not successor or object_exists(target, successor):
+                due_keys.append(key)
         try:
             target.delete(due_keys)
             self.done.add(deleted=len(due_keys))
@@ -424,8 +429,8 @@ def _is_replaced(origin: ObjectStat, copy: ObjectStat) -> bool:
 
 def _is_outdated(origin: ObjectStat, copy: ObjectStat) -> bool:
     """Return whether an object or its class has changed. A class that the target's lifecycle rules chose stays."""
-    is_ours = copy.storage_class == "STANDARD" or origin.modified_at >= copy.modified_at
-    return _is_replaced(origin, copy) or (origin.storage_class != copy.storage_class and is_ours)
+    may_change_class = copy.storage_class == "STANDARD" or origin.modified_at >= copy.modified_at
+    return _is_replaced(origin, copy) or (origin.storage_class != copy.storage_class and may_change_class)
 
 
 def _growing_folder(bucket: str, key: str) -> str:
@@ -457,9 +462,7 @@ def open_mirror(
     now = datetime.now(UTC)
     settings = regions.settings
     is_billed = any(isinstance(bucket, Bucket) and is_aws(bucket.endpoint_url) for bucket in (pair.source, pair.target))
-    interval = settings.mirror_interval_seconds or (
-        listing_interval.BILLED_INTERVAL if is_billed else listing_interval.FREE_INTERVAL
-    )
-    return BucketMirror(
-        pair, now - subtract_span(now, regions.policies.undo_window), settings.scratch_dir, may_run, interval
-    )
+    default_interval = listing_interval.BILLED_INTERVAL if is_billed else listing_interval.FREE_INTERVAL
+    interval = settings.mirror_interval_seconds or default_interval
+    undo_window = now - subtract_span(now, regions.policies.undo_window)
+    return BucketMirror(pair, undo_window, settings.scratch_dir, may_run, interval)

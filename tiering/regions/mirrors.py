@@ -107,11 +107,9 @@ class MirrorService(Service):
             return
         try:
             with open_current_stores() as stores:
-                if any(
-                    task["store"] == "region"
-                    for item in list_unfinished_certificates(stores.warm)
-                    for task in item["outstanding"]
-                ):
+                certificates = list_unfinished_certificates(stores.warm)
+                places = (place for certificate in certificates for place in certificate["outstanding"])
+                if any(place["store"] == "region" for place in places):
                     from tiering.erasure.api import finish_regions  # deferred: it loads Arrow and Iceberg
 
                     for sentence in finish_regions(stores, datetime.now(UTC), "mirror"):

@@ -43,9 +43,9 @@ def open_promoter(region: RegionSettings, source: str) -> Promoter | None:
         promoter: Promoter | None = open_patroni(region, source) or _open_operator(region, source)
     except errors.SettingsError as exc:
         promoter = _OutOfReach(exc)
-    return (
-        _ManualPromoter(not promoter or promoter.streams_log) if "postgresql" in region.manual_promotion else promoter
-    )
+    if "postgresql" in region.manual_promotion:
+        return _ManualPromoter(not promoter or promoter.streams_log)
+    return promoter
 
 
 @dataclass

@@ -91,10 +91,12 @@ class _Poll(threading.Thread):
 def _region_probes(region: RegionSettings, exit_stack: ExitStack) -> Probes:
     probes: dict[str, Callable[[], StoreObservation | None]] = {}
     for source, url in postgres_servers(region).items():
-        database = exit_stack.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+        name = f"postgresql/{source}"
+        database = exit_stack.enter_context(closing(Postgres(url, name)))
         probes[name] = partial(_inspect_postgres, name, database, open_promoter(region, source))
     for source, url in mongo_servers(region).items():
-        members = exit_stack.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+        name = f"mongodb/{source}"
+        members = exit_stack.enter_context(closing(RegionMembers(url, name)))
         probes[name] = partial(inspect_mongo, name, members, is_manual="mongodb" in region.manual_promotion)
     if region.redis_url and (not region.redis_operator or open_elasticache(region)):  # Opstree's cannot span regions
         redis = exit_stack.enter_context(closing(RegionRedis(region.redis_url)))

@@ -60,22 +60,22 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
     with ExitStack() as exit_stack:
         replicas = postgres_servers(target)
         for source, url in postgres_servers(primary).items():
-            standby = exit_stack.enter_context(closing(Postgres(replicas[source], name := f"postgresql/{source}")))
-            fence[name] = (write_fence := postgres_fence(primary, source, url)).block_writes
+            name = f"postgresql/{source}"
+            standby = exit_stack.enter_context(closing(Postgres(replicas[source], name)))
+            write_fence = postgres_fence(primary, source, url)
+            fence[name] = write_fence.block_writes
             if isinstance(write_fence, ManualFence):
                 manual[name] = write_fence.is_set
             if (promoter := open_promoter(target, source)) is None or promoter.streams_log:
                 drain[name] = partial(_drain_postgres, Postgres(url, name), standby)
-        if primary.redis_url and open_elasticache(
-            primary
-        ):  # in a shared cluster, CLUSTER FAILOVER stops the writes itself
+
+        if primary.redis_url and open_elasticache(primary):
             fence["redis/main"] = partial(_fence_cache, redis_fence(primary, primary.redis_url))
         replicas = mongo_servers(target)
         for source, url in mongo_servers(primary).items():
             name = f"mongodb/{source}"
-            old_members, new_members = (
-                exit_stack.enter_context(closing(RegionMembers(u, name))) for u in (url, replicas[source])
-            )
+            old_members = exit_stack.enter_context(closing(RegionMembers(url, name)))
+            new_members = exit_stack.enter_context(closing(RegionMembers(replicas[source], name)))
             drain[name] = partial(drain_members, old_members, new_members)
             if "mongodb" not in primary.manual_promotion:
                 fence[name] = old_members.block_writes

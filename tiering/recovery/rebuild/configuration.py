@@ -83,9 +83,8 @@ def read_saved_configuration(
         at_target = [snapshot for snapshot in snapshots if snapshot.began_at <= at][-1:] or snapshots[:1]
         paths = {"policies.yaml": POLICIES} | {INSTALLATION_PREFIX + name: name for name in INSTALLATION_FILES}
         files = {paths[path]: data for path, data in read_files(catalogue.vault, at_target[0], paths).items()}
-        env = read_files(catalogue.vault, snapshots[-1], [f"{INSTALLATION_PREFIX}{ENV_FILE}"]).get(
-            f"{INSTALLATION_PREFIX}{ENV_FILE}", b""
-        )
+        env_path = f"{INSTALLATION_PREFIX}{ENV_FILE}"
+        env = read_files(catalogue.vault, snapshots[-1], [env_path]).get(env_path, b"")
         saved_at = at_target[0].began_at
     site: Mapping[str, str] = {}
     referenced: dict[str, bytes] = {}
@@ -96,12 +95,10 @@ def read_saved_configuration(
         site = nearest.site
         if site.get("policies") and (POLICIES not in files or saved_at < nearest.taken_at <= at):
             files[POLICIES] = site["policies"].encode()
-            texts = {
-                key.removeprefix(baseline.FILE_KEY_PREFIX): site[key]
-                for key in site
-                if key.startswith(baseline.FILE_KEY_PREFIX)
-            }
-            referenced = {_referenced_file_path(name): text.encode() for name, text in texts.items()}
+            for key, file_text in site.items():
+                if key.startswith(baseline.FILE_KEY_PREFIX):
+                    file_path = _referenced_file_path(key.removeprefix(baseline.FILE_KEY_PREFIX))
+                    referenced[file_path] = file_text.encode()
     if POLICIES not in files and not (Path(POLICIES).exists() or "TIERING_POLICIES" in inherited_environment()):
         hint = f"Put the installation's policy file at {POLICIES}. Another policy could expire data too early."
         raise errors.NotFound("rebuild", "the policy file", "the backups do not have it", hint)

@@ -107,8 +107,10 @@ def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPla
         return journal.plan
     elif (machine.directory / "postgres").exists():
         old_target = journal.plan.target.isoformat() if journal.plan.target else LATEST
-        old_target += f" --timeline {journal.plan.timeline}" if journal.plan.timeline else ""
-        old_target += f" --cluster {journal.plan.cluster}" if journal.plan.cluster else ""
+        if journal.plan.timeline:
+            old_target += f" --timeline {journal.plan.timeline}"
+        if journal.plan.cluster:
+            old_target += f" --cluster {journal.plan.cluster}"
         hint = f"Continue it with --to {old_target}, or run `tiering down` and begin again in an empty directory."
         raise errors.BadArgument("rebuild in", str(machine.directory), f"a rebuild to {old_target} is unfinished", hint)
     return make_plan(machine, target)

@@ -104,8 +104,10 @@ class RegionRedis:
         Waits until gossip has spread the flags, because until then nodes would be assigned to the wrong region.
         """
         local_ids = {node.node_id for node in self._nodes}
-        for node, is_passive in [*((node, "yes") for node in self._others), *((node, "no") for node in self._nodes)]:
-            self._configure(node, "cluster-replica-no-failover", is_passive)
+        for node in self._others:
+            self._configure(node, "cluster-replica-no-failover", "yes")
+        for node in self._nodes:
+            self._configure(node, "cluster-replica-no-failover", "no")
         started_at = time.monotonic()
         while {node.node_id: node.is_passive for node in self._nodes} != dict.fromkeys(local_ids, False):
             if time.monotonic() - started_at > GOSSIP_SECONDS:

@@ -131,12 +131,14 @@ def trim(
             # A window that can match nothing is not scheduled. One that has stubs stays, so that the flow reports it.
             idle = {name for name, problem in problems.items() if problem and not state.has_stub({"ns": name})}
             state.put_record(scheduled=sorted(enabled - idle))
-            return [
-                TrimResult(name, problem=problem)
-                if problem
-                else _trim_collection(server, originals, windows[name], protection, now, progress)
-                for name, problem in problems.items()
-            ]
+
+            results = []
+            for name, problem in problems.items():
+                if problem:
+                    results.append(TrimResult(name, problem=problem))
+                else:
+                    results.append(_trim_collection(server, originals, windows[name], protection, now, progress))
+            return results
 
 
 def recall_all(
@@ -250,7 +252,8 @@ def _trim_collection(
         state.add(stubs)
         _await_trims(server)
         proposed += sum(stub["count"] for stub in stubs)
-        trimmed += (count := state.count_documents(id_filter(stubs)))
+        count = state.count_documents(id_filter(stubs))
+        trimmed += count
         progress(count, namespace)
     require_matching(server_stubs, record, "trim", [namespace])
     return TrimResult(namespace, trimmed, proposed - trimmed, "", unprotected, protection.reason if unprotected else "")

@@ -238,8 +238,10 @@ class StubKeeper:
             raise errors.AlreadyExists("recall into", namespace, cause, hint)
         self.recalls = {**self.recalls, namespace: self.recalls.get(namespace, 0) + 1}
         self.traffic.counts["recalled_documents"] += len(rows) - len(refused)
-        if lost_count := may_lose and len(refused) + sum(stub["count"] for stub in stubs) - len(rows):
-            self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
+        if may_lose:
+            lost_count = len(refused) + sum(stub["count"] for stub in stubs) - len(rows)
+            if lost_count:
+                self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
 
     def _keep_lost(self, namespace: str, stub: Stub) -> Manifest:
         """Reduce a stub to the documents that were not found, so that fewer commands reach it."""
@@ -257,7 +259,7 @@ class StubKeeper:
         stub_filter = id_filter(part)
         try:
             self.guard.prepare_change(namespace)
-        except errors.PermanentError:  # the run that has proposed them reports it
+        except errors.PermanentError:
             self.state.delete_stubs(stub_filter)
             return
         with self._publishing:

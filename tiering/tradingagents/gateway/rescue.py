@@ -59,8 +59,9 @@ def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dic
     with open_stubs(url) as stubs:
         for namespace in sorted(stubs.namespaces()):
             for stub in stubs.find(namespace, ABSENT, "manifest", "refs"):
-                made, until = ((time - EPOCH) // MICROSECOND for time in (stub["_id"].generation_time, at))
-                saved_times = (member.saved or made + 10**6 for member in manifest_of(stub).members)
+                created = (stub["_id"].generation_time - EPOCH) // MICROSECOND
+                until = (at - EPOCH) // MICROSECOND
+                saved_times = (member.saved or created + 10**6 for member in manifest_of(stub).members)
                 if count := sum(saved > until for saved in saved_times):
                     later.setdefault(namespace, {})[stub["_id"]] = count
     return later

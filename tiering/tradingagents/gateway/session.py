@@ -142,7 +142,7 @@ class ClientSession:
             raise wire.Malformed("legacy opcodes are supported only for the handshake and the login; update the driver")
         if name == "listCollections" and not (self._knows_stubs or self._is_restoring):
             unmarked = {"$and": [command.get("filter") or {}, {"name": {"$ne": MARKERS}}]}
-            request = codec.edit_message(message, filter=unmarked)  # so that the application's exports lack them
+            request = codec.edit_message(message, filter=unmarked)
         if name in ("logout", ""):
             self._may_use.clear()
         self._traffic.begin(self, command)
@@ -155,9 +155,7 @@ class ClientSession:
             self._report(recall.describe())
         if message.flags & wire.MORE_TO_COME:
             self._server.send(request)
-            self._run_as_client(
-                command, ping=1
-            )  # an unacknowledged write is running until the server takes the next command
+            self._run_as_client(command, ping=1)
         else:
             reply = reply or self._exchange(request)
         if name in CHANGES_CATALOG or not name:

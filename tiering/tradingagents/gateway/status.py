@@ -58,7 +58,8 @@ def read_status(server: UpstreamServer) -> GatewayStatus:
     collections = []
     scheduled = record.get("scheduled", ())
     for name in sorted({*scheduled, *state.namespaces()}):
-        trimmed, recalled = (state.count_documents({"ns": name, "used_at": {test: NEVER}}) for test in ("$eq", "$gt"))
+        trimmed = state.count_documents({"ns": name, "used_at": {"$eq": NEVER}})
+        recalled = state.count_documents({"ns": name, "used_at": {"$gt": NEVER}})
         collections.append(CollectionCounts(name, server.count(name), trimmed, recalled, name in scheduled))
     is_running = bool(record and server.gateways())
     live = record if is_running else {}

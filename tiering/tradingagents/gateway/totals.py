@@ -59,7 +59,10 @@ class TotalFromStubs:
         uncounted = list[Stub]()
         for stub in stubs:
             is_counted = stub["subtotals"] is not None and present_ids.isdisjoint(_outer_ids(stub))
-            (counted if is_counted else uncounted).append(stub)
+            if is_counted:
+                counted.append(stub)
+            else:
+                uncounted.append(stub)
         return counted, uncounted
 
     def _run(self, message: wire.WireMessage, stubs: list[Stub]) -> bytes | None:

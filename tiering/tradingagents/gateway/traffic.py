@@ -81,14 +81,16 @@ class RunningCommands:
 
     def direct_clients(self, operations: Sequence[Document]) -> list[str]:
         """List the hosts of the drivers that are connected to the server itself, other than ours and its replicas'."""
-        our_ids = set(self.connections.copy().values())
-        return sorted({
-            op["client"].rpartition(":")[0]
-            for op in operations
-            if op["type"] == "op" and "clientMetadata" in op and "client" in op
-            if op.get("connectionId") not in our_ids and not op.get("appName", "").startswith("tiering")
-            if not op["clientMetadata"]["driver"]["name"].startswith(_SERVERS)
-        })  # fmt: skip
+        gateway_ids = set(self.connections.copy().values())
+        hosts = set()
+        for operation in operations:
+            if operation["type"] != "op" or "clientMetadata" not in operation or "client" not in operation:
+                continue
+            if operation.get("connectionId") in gateway_ids or operation.get("appName", "").startswith("tiering"):
+                continue
+            if not operation["clientMetadata"]["driver"]["name"].startswith(_SERVERS):
+                hosts.add(operation["client"].rpartition(":")[0])
+        return sorted(hosts)
 
     def is_dumping(self, server: UpstreamServer) -> bool:
         """Return whether `mongodump` is connected to the server itself. It reads markers and documents in any order."""

@@ -87,9 +87,9 @@ def stub_of(
     values = set[tuple[str, Any]]()
     documents = []
     for original in originals:
-        document = (
-            codec.decode_exactly(original.document) if len(original.document) <= stubs.DOCUMENT_BYTES_MAX else None
-        )
+        if len(original.document) > stubs.DOCUMENT_BYTES_MAX:
+            continue
+        document = codec.decode_exactly(original.document)
         if document is None or (pairs := stubs.hashable_values(document, window.time, fields)) is None:
             continue
         if not times or type(document[window.time]) is type(times[0]):  # it may have changed since the scan

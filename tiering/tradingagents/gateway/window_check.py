@@ -21,8 +21,8 @@ def window_problem(server: UpstreamServer, window: HotWindow) -> str:
     time_type = server.unusable_time_type(window)
     if time_type is None:
         return ""
-    found = {"missing": "lacks that field", "string": "has other text"}.get(time_type, f"has the type {time_type}")
+    detail = {"missing": "lacks that field", "string": "has other text"}.get(time_type, f"has the type {time_type}")
     return (
-        f"no document has a BSON date or text like 2024-01-31 in `{window.time}` (the first {found}); "
+        f"no document has a BSON date or text like 2024-01-31 in `{window.time}` (the first {detail}); "
         "choose another `time` in `hot_windows`"
     )

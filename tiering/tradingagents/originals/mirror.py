@@ -271,11 +271,13 @@ class OriginalsMirror:
         store = self.store
         counts = self._counts
         by_id = {identity_of(document): document for document in part}
-        if request.only and (
-            refs := [o.ref for group in store.classify(request.layout, part, self._registry) for o in group]
-        ):
-            bounds = table.bounds_around(namespace, refs)
-            self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, list(by_id)))
+
+        if request.only:
+            groups = store.classify(request.layout, part, self._registry)
+            refs = [original.ref for group in groups for original in group]
+            if refs:
+                bounds = table.bounds_around(namespace, refs)
+                self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, list(by_id)))
         stored = self.index.versions(namespace, by_id)
         differing = (document for identity, document in by_id.items() if stored.get(identity) != digest_of(document))
         ordinary, confidential = store.classify(request.layout, differing, self._registry)

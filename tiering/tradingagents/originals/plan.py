@@ -66,11 +66,10 @@ def locate_document(
     layout: CollectionLayout, identity: str, values: Mapping[str, Any], document: bytes
 ) -> VersionReference:
     """Place a document, given also as decoded `values`. If its time is unusable, that of its ObjectId counts."""
-    at = (
-        (_parse_timestamp(_first_value(values, (layout.time,))) or created_at(values) or UNDATED)
-        if layout.time
-        else EPOCH
-    )
+    if layout.time:
+        at = _parse_timestamp(_first_value(values, (layout.time,))) or created_at(values) or UNDATED
+    else:
+        at = EPOCH
     key = _first_value(values, layout.keys)
     person = _first_value(values, layout.subjects)
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")

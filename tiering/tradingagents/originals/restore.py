@@ -125,7 +125,8 @@ def _require_empty(server: SourceServer, namespaces: Collection[str], expected: 
         hint = f"Databases are restored under their own names: {', '.join(server.names)}."
         raise errors.NotFound("restore", unknown[0], "no database of this name is kept", hint)
     existing = {shape.namespace for shape in server.collection_shapes()}
-    foreign = existing - set(namespaces) if server.last_restore()[0] else existing
+    is_resuming, _ = server.last_restore()
+    foreign = existing - set(namespaces) if is_resuming else existing
     if foreign or any(map(server.count_trimmed, namespaces)):
         hint = "Nothing was changed. Name an empty server, or stop the application and drop that database first."
         raise errors.AlreadyExists("restore into", server.name, f"it has {min(foreign, default=STUBS)}", hint)

@@ -97,7 +97,7 @@ def require_resolvable(stubs: ServerStubs, subject: str, now: datetime) -> None:
     try:
         with open_current_stores() as stores:
             problems += [f"{lost.namespace}: {lost}" for lost in find_unresolved(stores, stubs, now)]
-    except errors.TieringError as exc:  # which says nothing about the backup
+    except errors.TieringError as exc:
         raise errors.StoreUnavailable("resolve the stubs in", subject, str(exc)) from exc
     if problems:
         raise errors.VerificationError("verify", subject, problems[0], "Run `tiering fsck`, and back up again.")

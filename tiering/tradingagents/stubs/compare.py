@@ -33,7 +33,8 @@ def compare_collection(
         cause = mismatch.cause
         if not mismatch.stub_ids:
             break
-        if not (suspects := mismatch.stub_ids & (suspects or mismatch.stub_ids)):
+        suspects = mismatch.stub_ids & (suspects or mismatch.stub_ids)
+        if not suspects:
             return evidence, ""
     return evidence, cause
 

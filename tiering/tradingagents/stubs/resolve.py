@@ -59,7 +59,8 @@ class StubResolver:
         count = 0
         for manifest in manifests:
             part.append(manifest)
-            if (count := count + len(manifest.members)) >= MEMBERS_AT_ONCE:
+            count += len(manifest.members)
+            if count >= MEMBERS_AT_ONCE:
                 yield from self._resolve_part(part)
                 part = []
                 count = 0
@@ -71,12 +72,12 @@ class StubResolver:
         for manifest in part:
             result = ResolvedStub(manifest)
             # After a restore, the same version may have been saved again. Only the digest can tell.
-            likely = [row for member in manifest.members if (row := named.get(member) or latest.get(member))]
-            if digest_versions(row.ref for row in likely) == manifest.digest:
-                result.found = likely
-            elif absent := [member for member in manifest.members if member not in named]:
+            candidates = [row for member in manifest.members if (row := named.get(member) or latest.get(member))]
+            if digest_versions(row.ref for row in candidates) == manifest.digest:
+                result.found = candidates
+            elif absent_members := [member for member in manifest.members if member not in named]:
                 result.found = [named[member] for member in manifest.members if member in named]
-                result.missing = [member for member in absent if not self._is_erased(member)]
+                result.missing = [member for member in absent_members if not self._is_erased(member)]
             else:
                 result.missing = list(manifest.members)
             result.found = [row for row in result.found if not self._is_erased(row.ref)]
@@ -109,9 +110,14 @@ class StubResolver:
         with self._stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
             if not relation_exists(connection, dataset.hot_table):
                 return
-        keys = {member.key for member in members}
+
+        keys = set[str]()
+        for key in {member.key for member in members}:
+            if key.startswith(MASK):
+                keys.update(self._keys_by_mask[key])
+            else:
+                keys.add(key)
         ids = [member.id for member in members]
-        keys = {real for key in keys for real in (self._keys_by_mask[key] if key.startswith(MASK) else [key])}
         if any(identity.startswith(MASK) for identity in ids):
             ids = []
         times = [member.at for member in members]
