@@ -1,6 +1,6 @@
 """What commands and flows do with a gateway: trim, bring everything back, and report.
 
-They need no connection to the gateway. They leave requests in its database, and it carries them out.
+They need no connection to the gateway: they write requests to the stubs, which the gateway polls.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ WAIT_SECONDS = 0.1
 LOCK_WAIT_SECONDS = 600
 """How long a trim waits for a round of `tiering adopt follow`, or for a backup."""
 Progress = Callable[[int, str], None]
-"""Receives a number of further documents, and their collection."""
+"""A callback that receives the number of documents processed since its last call, and their collection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ def trim(
 ) -> list[TrimResult]:
     """Trim these collections, or all in the policy. With `starts`, schedule them; without, skip unscheduled ones.
 
-    Unless it `is_unprotected`, it takes only documents whose originals are backed up and older than the PITR window.
+    Unless `is_unprotected`, only documents whose originals are backed up and older than the PITR window are trimmed.
 
     Raises:
         BadArgument: the policy has no window for one of them.
@@ -117,15 +117,19 @@ def trim(
         hint = "See docs/tradingagents/gateway.md."
         raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
     names = _select_collections("trim", names, list(windows))
+
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
         _require_gateway(server)
         if starts:
             originals.install()
         with lock_originals(stores, LOCK_WAIT_SECONDS):
             state = GatewayState(server)
-            _await_trims(server)  # those of a run that was killed
+
+            # A killed run may have left proposals that the gateway is still carrying out.
+            _await_trims(server)
             protection = Protection(LATEST, "") if is_unprotected else read_protection(stores, settings)
             StubRecord(stores.warm).forget_ended()
+
             enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}
             problems = {name: window_problem(server, windows[name]) for name in names if name in enabled}
             # A window that can match nothing is not scheduled. One that has stubs stays, so that the flow reports it.
@@ -162,8 +166,11 @@ def recall_all(
         trimmed_names = {*stubs.namespaces(), *stub_record.identities()}
         names = _select_collections("recall", names, sorted({*windows_of(settings), *trimmed_names}))
         require_matching(stubs, stub_record, "bring back", trimmed_names.intersection(names))
+
+        # Unschedule first, so that the flow does not trim again what an interrupted recall has brought back.
         if record:
             state.put_record(scheduled=[name for name in record.get("scheduled", ()) if name not in names])
+
         for name in names:
             absent_filter = {"ns": name, "used_at": NEVER}
             given_up = state.record().get("given_up", 0)
@@ -179,6 +186,7 @@ def recall_all(
             _drain_requests(server, originals, settings, advance)
             for stub in list(state.find(absent_filter, "problem", limit=1)):
                 raise errors.PermanentError("bring back", name, stub.get("problem", "the request was lost"))
+
             state.delete_stubs({"ns": name})
             if name in trimmed_names:
                 stub_record.end(name, stub_record.names(name))
@@ -234,27 +242,37 @@ def _trim_collection(
     options = server.options([namespace]).get(namespace, {})
     if problem := trim_obstacle(options, []) or trim_obstacle({}, server.indexes(namespace)):
         return TrimResult(namespace, problem=problem)
+
     server_stubs = ServerStubs(server)
     record = StubRecord(originals.stores.warm)
     evidence, cause = compare_collection(server_stubs, namespace, record.identities().get(namespace))
     if cause:
         return TrimResult(namespace, problem=f"{cause}; run `tiering gateway rebuild`")
+
+    # A recalled stub keeps its documents from being proposed. Deleting the unused stubs lets them be trimmed again.
     state.delete_stubs(
         {"ns": namespace, "state": RECALLED, "used_at": {"$gt": NEVER, "$lte": subtract_span(now, window.unused)}}
     )
+
     proposed = trimmed = unprotected = 0
     for stubs, waiting_count in propose_stubs(server, originals, window, now, protection.until):
         unprotected += waiting_count
         if not stubs:
             continue
+
+        # The ledger records the manifests before the gateway can delete anything, so that a stub can be rebuilt for
+        # every marker in any dump.
         record.put_identity(namespace, evidence.uuids.stubs, has_stubs=bool(evidence.stubs))
         record.add(namespace, [(manifest_of(stub), datetime.now(UTC)) for stub in stubs])
         state.add(stubs)
         _await_trims(server)
         proposed += sum(stub["count"] for stub in stubs)
+        # The gateway deletes the proposals that it rejects, so the remaining stubs are the trimmed ones.
         count = state.count_documents(id_filter(stubs))
         trimmed += count
         progress(count, namespace)
+
+    # This also ends the ledger's record of the rejected proposals.
     require_matching(server_stubs, record, "trim", [namespace])
     return TrimResult(namespace, trimmed, proposed - trimmed, "", unprotected, protection.reason if unprotected else "")
 
@@ -277,6 +295,7 @@ def _drain_requests(
     """Wait until all requests are carried out. If no gateway is running, do that here."""
     while GatewayState(server).has_stub({"todo": {"$exists": True}}):
         if not server.gateways():
+            # LeaseHeld means that a gateway has started meanwhile, and will serve the requests.
             with (
                 suppress(errors.LeaseHeld),
                 open_keeper(settings.platform_url, lambda: originals, RunningCommands()) as keeper,

@@ -1,4 +1,4 @@
-"""Keep the markers in step with the stubs, and refuse the collections for which somebody else has changed either."""
+"""Keep the markers in step with the stubs, and refuse a collection if either was changed outside the gateway."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ LEDGER_WAIT_SECONDS = 5.0
 
 
 class StubGuard:
-    """Thread-safe. Only a thread of its own reads the ledger, so nothing here waits for PostgreSQL.
+    """Detects collections that no longer match their stubs. Thread-safe; a background thread reads the ledger.
 
     Attributes:
-        mismatches: namespace → why it is refused. Replaced, never changed.
+        mismatches: namespace → why it is refused. The mapping is replaced, never mutated, so readers need no lock.
     """
 
     def __init__(self, server: UpstreamServer, on_change: Callable[[], None]) -> None:
@@ -48,7 +48,9 @@ class StubGuard:
     def start(self, open_record: Callable[[], StubRecord]) -> None:
         """Compare for the first time, and write the markers that a crash or an earlier release has left out."""
         threading.Thread(target=self._poll_ledger, args=(open_record,), name="stub record", daemon=True).start()
-        if not self._namespaces:  # only the ledger can tell an untrimmed server from one that has lost every trace
+
+        # Only the ledger can distinguish a server that was never trimmed from one that has lost stubs and markers.
+        if not self._namespaces:
             self._has_polled.wait(LEDGER_WAIT_SECONDS)
         self.check()
         for namespace in self._namespaces - self.mismatches.keys():
@@ -59,12 +61,12 @@ class StubGuard:
         self._closed.set()
 
     def discover(self) -> None:
-        """Look for restored markers in all databases."""
+        """Search all databases for markers that a restore has added."""
         with self._lock:
             self._namespaces = self._stubs.namespaces()
 
     def check(self) -> None:
-        """Compare stubs and markers again if a UUID, a header or a count has changed, other than by us."""
+        """Compare stubs and markers again if another process has changed a UUID, a header or a count."""
         with self._lock:
             identities = self._identities
             names = dict[str, list[str]]()
@@ -78,9 +80,14 @@ class StubGuard:
             marker_counts = Counter({db: self._stubs.count(f"{db}.{MARKERS}") for db in names})
             growth = self._stubs.count(STUBS) - self._stub_count
             is_same = (catalog, marker_counts) == (self._catalog, self._marker_counts)
+
+            # Every trim adds stubs, so growth matters only while a collection is refused: a restore may be bringing its
+            # stubs back.
             if not is_same or growth < 0 or (growth and self.mismatches):
                 mismatches = find_mismatches(self._stubs, identities)
-                self._on_change()  # before a collection is served again
+
+                # The keeper must know the restored stubs before their collection is served again.
+                self._on_change()
                 self.mismatches = mismatches
                 self._catalog = catalog
                 self._marker_counts = marker_counts
@@ -95,13 +102,15 @@ class StubGuard:
     def admit(self, command: Document, catalog: StubCatalog, is_allowed: Callable[[str], bool]) -> None:
         """Raise PermanentError if a command could touch a refused collection, which may lack any document."""
         if mismatches := self.mismatches:
+            # Nothing is known about the missing documents, so assume the worst: they match any filter, and conflict
+            # with any write through a unique index.
             indexes = {namespace: [{"name": "", "key": {}, "unique": True}] for namespace in mismatches}
             unknown = replace(catalog, summaries=dict.fromkeys(mismatches, ANY_DOCUMENT), indexes=indexes)
             for namespace in filter(is_allowed, reach_of(command, unknown)):
                 raise mismatch_error("serve", namespace, mismatches[namespace])
 
     def prepare_change(self, namespace: str) -> None:
-        """Like `require_intact`, before a trim or recall. After a restore that left it intact, bind it anew."""
+        """Check a collection before a trim or recall, and bind it again if a consistent restore changed its UUIDs."""
         with self._lock:
             self._namespaces.add(namespace)
             self.require_intact(namespace)
@@ -112,10 +121,15 @@ class StubGuard:
         """Write the marker of a stub."""
         with self._lock:
             added_count = self._stubs.put_markers(namespace, [marker_of(stub["_id"], manifest)])
+
+            # Adjust the expected count, so that `check` does not take this write for an outside change.
             self._marker_counts[namespace.partition(".")[0]] += added_count
 
     def unmark(self, namespace: str, stubs: Sequence[Stub], *, is_dumping: bool = False) -> None:
-        """Remove the markers of stubs whose documents are back. A running dump may lack those, and needs them."""
+        """Remove the markers of stubs whose documents are back.
+
+        A running dump may have read the collection before the recall, so its markers are only flagged until it ends.
+        """
         with self._lock:
             if is_dumping:
                 self._kept_for_dump.add(namespace)
@@ -135,7 +149,8 @@ class StubGuard:
         self._marker_counts[namespace.partition(".")[0]] -= self._stubs.remove_markers(namespace, only)
 
     def _bind(self, namespace: str) -> None:
-        self._state.install()  # the stubs may have been dropped while there were none
+        # The stubs' collection may have been dropped while it was empty.
+        self._state.install()
         evidence = self._stubs.evidence(namespace)
         counts = {marker["_id"]: marker["count"] for marker in evidence.markers if not marker.get("recalled")}
         if unmarked := [stub for stub in evidence.trimmed if counts.get(stub["_id"]) != stub["count"]]:
@@ -146,7 +161,10 @@ class StubGuard:
         self._state.update_stubs({"ns": namespace, **ABSENT}, origin=self._state.origin(namespace))
 
     def _poll_ledger(self, open_record: Callable[[], StubRecord]) -> None:
-        """Read what the ledger expects, and once record the stubs that it lacks. Recalls report if it is away."""
+        """Poll the ledger's identities, and record once the stubs that the ledger lacks.
+
+        Errors are ignored: only recalls depend on the ledger, and they report when it is unreachable.
+        """
         unrecorded = set(self._namespaces)
         while True:
             with suppress(errors.TieringError):

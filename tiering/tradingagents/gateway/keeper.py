@@ -57,7 +57,7 @@ def open_keeper(
     """Become a server's only keeper, and finish what an earlier one left.
 
     The server lists a killed keeper's connections until it has run their last command. So once none is listed, no
-    earlier delete can arrive after one of our recalls.
+    delete of an earlier keeper can arrive after a recall by this one.
 
     Raises:
         LeaseHeld: another keeper is connected.
@@ -71,10 +71,10 @@ def open_keeper(
 
 
 class StubKeeper:
-    """Thread-safe. After it has lost the server it refuses all work, and must be opened again.
+    """Trims and recalls documents. Thread-safe. After losing the server, it refuses all work and must be reopened.
 
     Attributes:
-        recalls: namespace → a number that changes once recalled documents are back. Replaced, never changed.
+        recalls: namespace → a counter of completed reinsertions. The mapping is replaced, never mutated.
     """
 
     def __init__(self, server: UpstreamServer, originals: Callable[[], Originals], traffic: RunningCommands) -> None:
@@ -91,6 +91,9 @@ class StubKeeper:
         self._summaries: Mapping[str, StubSummary] = {}
         self.state.install()
         self.guard = StubGuard(server, self._reload_summaries)
+
+        # Clean up after a killed keeper. A proposal has deleted nothing and can be dropped, but a stub in the state
+        # `trimming` may have deleted any part of its documents.
         self.state.delete_stubs({"todo": TRIM, "state": PROPOSED})
         for stub in self.state.find({"todo": TRIM, "state": TRIMMING}, "ns", "ids", "refs", "manifest"):
             self._settle_interrupted_trim(stub)
@@ -106,6 +109,7 @@ class StubKeeper:
     def check(self) -> None:
         """Raise StoreUnavailable if the server was restored, has failed over, or has had another keeper."""
         with self._publishing:
+            # Each keeper writes a random version to the server, so a restore or another keeper changes it.
             if self._is_lost or (self.state.record().get("version"), self.server.address()) != (
                 self._version,
                 self.address,
@@ -130,25 +134,27 @@ class StubKeeper:
             self._catalog = None
 
     def refresh(self) -> None:
-        """Notice what was changed past the gateway: indexes, views, and stubs that a restore has added."""
+        """Detect changes that bypassed the gateway: indexes, views, and stubs that a restore has added."""
         self.forget_catalog()
         last_count = self._counted
         self._counted = self.state.count()
-        if last_count == self._counted != self._summarised:  # once their number has stopped changing
+
+        # A reload reads every stub's summary, so it waits until the number of stubs has stopped changing.
+        if last_count == self._counted != self._summarised:
             self._summarised = self._counted
             self._reload_summaries()
         self.guard.discover()
         self.guard.remove_dump_markers(lambda: self.traffic.is_dumping(self.server))
 
     def warm_up(self) -> None:
-        """Load the query engine by looking for nothing, so that the first recall does not wait for that."""
+        """Load the query engine with an empty lookup, so that the first recall does not wait for it."""
         with self._moving, suppress(errors.TieringError):
             if not self._is_lost:
                 now = datetime.now(UTC)
                 self._originals().find("", [VersionReference("", now, "", "", 0)], now)
 
     def serve_requests(self) -> bool:
-        """Do one step of what other processes have asked for, and return whether there was any."""
+        """Serve one batch of the requests of other processes. Return False if there are none."""
         for request in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
             namespace = request["ns"]
             todo = request["todo"]
@@ -157,9 +163,11 @@ class StubKeeper:
                 with self._moving, self._guard_write():
                     self._trim(namespace, part)
                 return True
+
             try:
                 self.put_back(namespace, part, datetime.now(UTC), may_lose=todo == SALVAGE)
             except errors.TieringError as exc:
+                # Missing originals fail only this batch. Any other error fails all such requests of the collection.
                 is_partial = isinstance(exc, errors.VerificationError)
                 failed = id_filter(part) if is_partial else {"ns": namespace, "todo": todo}
                 self.state.update_stubs(failed, todo=None, problem=str(exc))
@@ -175,9 +183,9 @@ class StubKeeper:
         used_at: datetime | None = None,
         may_lose: bool = False,
     ) -> None:
-        """Insert the documents of one of `batch_stubs`, and record `used_at` or `now` as the time of their use.
+        """Reinsert the documents of a batch of stubs, and record `used_at` or `now` as the time of their use.
 
-        A stub of which some originals are in no tier stays for those alone, so the caller must look for stubs again.
+        A stub with originals that are in no tier is reduced to those, so the caller must query the stubs again.
 
         Raises:
             VerificationError: no original of these stubs is in any tier.
@@ -189,11 +197,14 @@ class StubKeeper:
             stubs = list(
                 self.state.find(id_filter(part), "state", "count", "ids", "refs", "manifest", "first", "is_dated")
             )
-            if any(stub["state"] in (PROPOSED, TRIMMING) for stub in stubs):  # not ours: a trim ends under this lock
+
+            # This keeper's trims end before they release the lock, so an unfinished trim is not its own.
+            if any(stub["state"] in (PROPOSED, TRIMMING) for stub in stubs):
                 self._is_lost = True
                 raise _keeper_lost_error()
             if not (stubs := [stub for stub in stubs if stub["state"] == TRIMMED]):
                 return  # another client was faster
+
             stores = self._originals().stores
             resolver = StubResolver(stores, namespace, now, has_documents=True)
             whole = list[Stub]()
@@ -208,16 +219,21 @@ class StubKeeper:
                 lost_ids = [key for stub in stubs for key in stub["lost_ids"]]
                 cause = f"no tier has {plural(len(lost_ids), 'original')}, such as that of _id {lost_ids[0]}"
                 raise errors.VerificationError("recall into", namespace, cause, _SEE_GUIDE)
+
+            # The documents are inserted before their stubs change. After a crash in between, the recall is repeated and
+            # skips the `_id`s that exist.
             with self._guard_write(errors.TransientError):
                 self._insert(namespace, stubs, may_lose)
-                # Other clients go ahead when they see the last change, so the wait for the replicas comes first.
+                # Other clients proceed as soon as they see the new `used_at`, so wait for the replicas before that.
                 self.state.update_stubs(id_filter(whole), is_durable=True, recalled_at=datetime.now(UTC))
                 self.guard.unmark(namespace, whole, is_dumping=self.traffic.is_dumping(self.server))
                 self.state.update_stubs(
                     id_filter(whole), state=RECALLED, used_at=used_at or now, refs=None, manifest=None, todo=None
                 )
                 remainders = [self._keep_lost(namespace, stub) for stub in partial]
-            with suppress(errors.TieringError):  # the next comparison makes up for it
+
+            # The recall has succeeded. If the ledger is unreachable, the next `require_matching` updates the record.
+            with suppress(errors.TieringError):
                 record = StubRecord(stores.warm)
                 record.add(namespace, [(manifest, now) for manifest in remainders])
                 record.end(namespace, [stub["resolved"].manifest.name for stub in (*whole, *partial)])
@@ -230,12 +246,15 @@ class StubKeeper:
 
     def _insert(self, namespace: str, stubs: Sequence[Stub], may_lose: bool) -> None:
         rows = sorted((row for stub in stubs for row in stub["resolved"].found), key=lambda row: row.ref.id)
-        self.state.update_stubs(id_filter(stubs), census=None)  # or a count could see documents twice
+
+        # Remove the census first, or a concurrent count would include the documents both from it and from the server.
+        self.state.update_stubs(id_filter(stubs), census=None)
         refused = self.server.reinsert(namespace, [row.document for row in rows]) if rows else []
         if refused and not may_lose:
             cause = f"a unique index refuses {plural(len(refused), 'trimmed document')}, such as _id {refused[0]}"
             hint = f"The same key was written past the gateway. {_SEE_GUIDE}"
             raise errors.AlreadyExists("recall into", namespace, cause, hint)
+
         self.recalls = {**self.recalls, namespace: self.recalls.get(namespace, 0) + 1}
         self.traffic.counts["recalled_documents"] += len(rows) - len(refused)
         if may_lose:
@@ -248,7 +267,9 @@ class StubKeeper:
         resolved: ResolvedStub = stub["resolved"]
         remainder = resolved.manifest.without([row.ref for row in resolved.found])
         changes = trimmed_fields(_select_ids(stub, resolved.manifest, remainder.members))
-        del changes["todo"]  # a request fails at its next step, with the cause
+
+        # A pending request stays on the stub, so that its next step fails and reports the missing originals.
+        del changes["todo"]
         changes |= narrow_times(stub, [member.at for member in resolved.missing])
         self.state.update_stubs(id_filter([stub]), is_durable=True, manifest=pack_manifest(remainder), **changes)
         self.guard.mark(namespace, stub, remainder)
@@ -260,31 +281,43 @@ class StubKeeper:
         try:
             self.guard.prepare_change(namespace)
         except errors.PermanentError:
+            # The run that proposed the stubs reports the mismatch.
             self.state.delete_stubs(stub_filter)
             return
+
+        # Publish the summaries before deleting: a command outside them is forwarded without a query for stubs.
         with self._publishing:
             summaries = dict(self._summaries)
             if not self.state.has_stub({"ns": namespace, "used_at": {"$gte": NEVER}}):
-                summaries.pop(namespace, None)  # from here on, the policy's current fields count
+                # No earlier stub is left, so the summary starts again with the policy's current fields.
+                summaries.pop(namespace, None)
             self._publish_summaries(_merge_summaries(summaries, self.state.find(stub_filter, "ns", "summary")))
-        # From here on, a command that reaches them waits for our lock.
+        # Claim the stubs before listing the running commands. A later command finds the claim and waits for the
+        # keeper's lock, and an earlier command is in the listing.
         self.state.update_stubs(stub_filter, used_at=NEVER, origin=self.state.origin(namespace))
         if busy_reach := self.traffic.reach_in_use(self.server, self.catalog(), namespace):
             self.state.delete_stubs(stub_filter | stub_query(namespace, busy_reach))
+
+        # The collection's options or indexes may have changed since the proposal.
         catalog = self.catalog()
         if trim_obstacle(catalog.options.get(namespace, {}), catalog.indexes[namespace]):
             self.state.delete_stubs(stub_filter)
+
         for stub in self.state.find(stub_filter, "ns", "ids", "refs", "manifest", "digest"):
             documents = self.server.read(namespace, stub["ids"])
             if digest_of(documents) != stub["digest"]:
                 self.state.delete_stubs(id_filter([stub]))
-            elif self.state.update_stubs(id_filter([stub]), state=TRIMMING):  # or its run's successor has withdrawn it
+            # The update matches nothing if the proposal has been withdrawn meanwhile.
+            elif self.state.update_stubs(id_filter([stub]), state=TRIMMING):
                 self._remove_documents(stub, documents)
 
     def _remove_documents(self, stub: Stub, documents: Sequence[bytes]) -> None:
-        """Write the marker first, so that a dump that begins later has it. For one that is running, delete nothing."""
+        """Delete the documents of a stub, unless a dump is running."""
         namespace = stub["ns"]
         manifest = manifest_of(stub)
+
+        # The marker precedes the check and the delete, so that any dump that begins later has it. A running dump may
+        # already have read the markers.
         self.guard.mark(namespace, stub, manifest)
         is_dumping = self.traffic.is_dumping(self.server)
         if not is_dumping and self.server.remove_unchanged(namespace, stub["ids"], documents) == len(documents):
@@ -293,7 +326,10 @@ class StubKeeper:
             self.guard.mark(namespace, stub, remainder)
 
     def _settle_interrupted_trim(self, stub: Stub) -> Manifest | None:
-        """End a trim that was interrupted, or met a direct client's write: the stub keeps what is absent."""
+        """Reduce a stub to the documents that its trim did delete, and return its manifest; None if there are none.
+
+        The trim was killed, or met a dump or a direct client's write.
+        """
         present_ids = self.server.existing_ids(stub["ns"], stub["ids"])
         refs = dict(zip(stub["ids"], unpack_refs(stub["refs"]), strict=True))
         if absent_ids := [key for key in refs if key not in present_ids]:
@@ -301,6 +337,9 @@ class StubKeeper:
             changes = trimmed_fields(absent_ids) | ({"census": None} if present_ids else {})
             self.state.update_stubs(id_filter([stub]), manifest=pack_manifest(remainder), **changes)
             return remainder
+
+        # The marker goes first, because a marker without a stub is a mismatch. `delete_stubs` skips the state
+        # `trimming`, so the state is reset.
         self.guard.unmark(stub["ns"], [stub])
         self.state.update_stubs(id_filter([stub]), state=PROPOSED)
         self.state.delete_stubs(id_filter([stub]))

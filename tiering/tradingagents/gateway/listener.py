@@ -64,7 +64,8 @@ class GatewayListener:
         self._closed.set()
         for connection in (self._socket, *(sock for pair in self._open.copy().values() for sock in pair)):
             with suppress(OSError):
-                socket.socket.shutdown(connection, socket.SHUT_RDWR)  # not SSLSocket's, which would turn TLS off
+                # SSLSocket.shutdown would turn TLS off while the session's thread may still be sending.
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)
         self._socket.close()
         self._accepting.join()
 
@@ -92,7 +93,12 @@ class GatewayListener:
                     client = cleanup.enter_context(self._tls.wrap_socket(client, server_side=True))
                 server = cleanup.enter_context(keeper.server.connect(keeper.address))
                 self._open[thread] = client, server
-                keeper.check()  # a server that was restored from its files has cut all earlier connections
+
+                # A restore from files restarts the server and cuts every connection, so a check for each new connection
+                # detects it before any command is served.
+                keeper.check()
+
+                # `close` may have missed these sockets if it ran before they were registered.
                 if not self._closed.is_set():
                     sockets = MessageSocket(client), MessageSocket(server)
                     ClientSession(*sockets, keeper, self._transactions, self._budget, self._report).run()

@@ -19,7 +19,7 @@ from tiering.tradingagents.plan.originals import ORIGINALS
 
 @dataclass(frozen=True, slots=True, order=True)
 class Protection:
-    """Originals that were saved `until` then are protected. `reason` says why later ones are not."""
+    """The time of saving up to which originals are protected, and the reason why later ones are not."""
 
     until: datetime
     reason: str
@@ -31,6 +31,7 @@ def read_protection(stores: Stores, settings: Settings) -> Protection:
     limits = []
     with stores.warm.transaction("read", "the backups", read_only=True) as connection:
         proven_at = newest_backup_times(connection, proven=True)
+
     needed = [StoreName.POSTGRESQL]
     units = stores.ledger.units(ORIGINALS, fingerprints=False)
     if strategy.of(StoreName.LAKE) and any(unit.tier is Tier.COLD for unit in units):
@@ -38,6 +39,7 @@ def read_protection(stores: Stores, settings: Settings) -> Protection:
     for store in needed:
         reason = f"no verified backup has their originals yet (`tiering backup {store}` takes one)"
         limits += [Protection(proven_at.get((store, source), EPOCH), reason) for source in sources_of(settings, store)]
+
     if (rules := strategy.of(StoreName.POSTGRESQL)) and rules.log_window:
         until = server_time(stores.hot) - rules.log_window
         limits.append(Protection(until, f"their originals were saved within the PITR window, since {until:%F %R%z}"))

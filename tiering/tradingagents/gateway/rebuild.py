@@ -39,7 +39,7 @@ class RebuildOptions:
 
     Attributes:
         dumped_at: when its dump began.
-        is_complete: it lacks no document.
+        is_complete: the collection lacks no document.
     """
 
     dumped_at: datetime | None = None
@@ -101,21 +101,29 @@ class StubRebuild:
         return self._result
 
     def _prepare_markers(self) -> list[Document]:
-        """Leave exactly the markers that need a stub, and return them, newest first."""
+        """Reduce the collection's markers to those that need a stub, and return them, newest first."""
         namespace = self.namespace
         stubs = self._stubs
         record = self._record
         evidence = stubs.evidence(namespace)
-        record_stubs(stubs, record, namespace, [stub["_id"] for stub in evidence.trimmed])  # for other dumps
+
+        # The current stubs are about to be discarded, but another dump's markers may still name their manifests.
+        record_stubs(stubs, record, namespace, [stub["_id"] for stub in evidence.trimmed])
         markers = evidence.needed_markers if evidence.has_own_markers else self._markers_from_record()
         known_names = record.known_names(namespace)
         unknown_count = sum(marker["count"] for marker in markers if marker["manifest"] not in known_names)
         self._give_up(unknown_count, "the ledger has no record of")
         markers = [marker for marker in markers if marker["manifest"] in known_names]
+
         self._state.install()
+
+        # While the header says WRITING_MARKERS, a repeated rebuild does not trust the half-written markers.
         if not evidence.has_own_markers:
             stubs.bind(namespace, WRITING_MARKERS)
             stubs.put_markers(namespace, markers)
+
+        # Binding makes the collection count as not replaced, and `needed_markers` then omits recalled markers. Clear
+        # the flag first, so that a rebuild that is killed here does not lose them.
         stubs.set_recalled(namespace, id_filter(markers), is_recalled=False)
         stubs.bind(namespace, WRITING_STUBS if evidence.has_own_markers else WRITING_MARKERS)
         stubs.remove_markers(namespace, {"$nor": [id_filter(markers)]})
@@ -147,6 +155,7 @@ class StubRebuild:
             intact = [stored[row.ref] for row in resolved.found if row.ref in stored]
             self._give_up(len(resolved.missing) + len(resolved.found) - len(intact), "no tier has the originals of")
             self._result.erased += len(resolved.manifest.members) - len(resolved.found) - len(resolved.missing)
+
             absent = self._select_absent(intact)
             if stub := self._describe(absent):
                 manifest = build_manifest([original.ref for original in absent], saved)
@@ -157,6 +166,7 @@ class StubRebuild:
                 self._stubs.put_markers(namespace, [marker_of(marker["_id"], manifest)])
                 self._result.trimmed += len(absent)
             else:
+                # No stub can describe these documents any longer, so they return to the server.
                 refused = self.server.reinsert(namespace, [original.document for original in absent]) if absent else []
                 self._give_up(len(refused), "a unique index refuses")
                 self._stubs.remove_markers(namespace, id_filter([marker]))

@@ -21,7 +21,7 @@ from tiering.tradingagents.gateway.stores.state import NEVER, RECALLED, Stub
 USE_RESOLUTION = timedelta(minutes=10)
 """How often the use of recalled documents is recorded."""
 SCAN_SHARE = 0.5
-"""A command that reaches more than this share of what a collection's stubs list is a scan, which is not a use."""
+"""A command that reaches more than this share of the stubs' documents is a scan. A scan does not count as a use."""
 UNUSED = NEVER + timedelta(days=1)
 """The `used_at` of what a scan has recalled, so that the next trim takes it again."""
 _TIMEOUT_SHARE = 0.8
@@ -30,7 +30,10 @@ _TIMEOUT_SHARE = 0.8
 
 @dataclass(frozen=True, slots=True)
 class RecallBudget:
-    """What one command may recall; 0 is no limit. Clients take `turn`s, so a store that hangs holds only one thread."""
+    """The limits of one command's recalls; 0 is no limit.
+
+    All clients share the lock `turn`, so a store that hangs blocks only one recall thread.
+    """
 
     documents: int
     seconds: float
@@ -60,9 +63,12 @@ class CommandRecall:
         state = self._keeper.state
         query = stub_query(namespace, reach)
         now = datetime.now(UTC)
+
+        # Trimmed stubs have `used_at` NEVER, so one query shows that there is nothing to recall and no use to record.
         stale = query | {"used_at": {"$lt": now - USE_RESOLUTION}}
         if not state.has_stub(stale):
             return False
+
         stubs = list(state.find(query | {"used_at": NEVER}, "size", "count", limit=limit, direction=direction))
         is_scan = state.count_documents(query) > SCAN_SHARE * state.count_documents({"ns": namespace})
         if not is_scan:
@@ -110,6 +116,7 @@ class CommandRecall:
             finally:
                 self._budget.turn.release()
 
+        # The thread releases the turn, because it may outlive this call.
         self._take_turn(namespace)
         threading.Thread(target=put_back, name="recall", daemon=True).start()
         try:

@@ -39,7 +39,10 @@ def warn_of_later_originals(at: datetime) -> list[str]:
 
 
 def recall_later_originals(settings: Settings, stack_dir: Path | None, at: datetime) -> None:
-    """Recall those documents if that is still possible. The reconciliation reports the others as lost."""
+    """Recall the trimmed documents whose originals were saved after `at`, if that is still possible.
+
+    The reconciliation reports the remaining ones as lost.
+    """
     try:
         if later := _count_later_originals(settings.platform_url, at):
             from tiering.tradingagents.gateway.api import recall_stubs  # deferred: it loads the query engine
@@ -52,13 +55,15 @@ def recall_later_originals(settings: Settings, stack_dir: Path | None, at: datet
 
 
 def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dict[object, int]]:
-    """Count them by collection and stub. A stub of 0.3.0 has only its own time."""
+    """Count the trimmed documents whose originals were saved after `at`, by collection and stub."""
     if url is None:
         return {}
     later: dict[str, dict[object, int]] = {}
     with open_stubs(url) as stubs:
         for namespace in sorted(stubs.namespaces()):
             for stub in stubs.find(namespace, ABSENT, "manifest", "refs"):
+                # A stub of release 0.3.0 has no times of saving. The time in its ObjectId, which is truncated to
+                # seconds, plus one second is their upper bound.
                 created = (stub["_id"].generation_time - EPOCH) // MICROSECOND
                 until = (at - EPOCH) // MICROSECOND
                 saved_times = (member.saved or created + 10**6 for member in manifest_of(stub).members)

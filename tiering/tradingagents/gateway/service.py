@@ -36,7 +36,7 @@ class LazyOriginals(ExitStack):
         self._originals: Originals | None = None
 
     def __call__(self) -> Originals:
-        """Raises PolicyError if the policy file is invalid, and BadArgument if it lacks their dataset."""
+        """Return the store. Raises PolicyError for an invalid policy file, and BadArgument if it lacks the dataset."""
         with self._lock, ExitStack() as opened:
             if self._originals is None:
                 policies = load_policies(self._settings.policies)
@@ -48,7 +48,7 @@ class LazyOriginals(ExitStack):
 class Gateway(Service):
     """Serves clients, and carries out the trims and recalls that other processes ask for.
 
-    It waits while the server is away or has another gateway. Only recalls need the policy, PostgreSQL and the lake.
+    It waits while the server is unreachable or has another gateway. Only recalls need the policy and the stores.
     """
 
     def __init__(self, report: Reporter, listen: str = "", settings: Settings | None = None) -> None:
@@ -68,6 +68,7 @@ class Gateway(Service):
                 originals()
             except errors.TieringError as exc:
                 self._report(f"recalls fail until this is corrected: {exc}")
+
             problem = ""
             while not stop.is_set():
                 try:
@@ -84,7 +85,9 @@ class Gateway(Service):
                     if exc.cause != problem:
                         self._report(f"waiting for {exc.subject}: {exc.cause}")
                     problem = exc.cause
-                    stop.wait(RETRY_SECONDS * random.uniform(0.5, 1.5))  # two that start together see each other
+
+                    # Two gateways that start together see each other and both back off. The jitter lets one win.
+                    stop.wait(RETRY_SECONDS * random.uniform(0.5, 1.5))
 
     def _run_keeper(self, keeper: StubKeeper, stop: threading.Event) -> None:
         report_at = 0.0

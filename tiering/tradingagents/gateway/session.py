@@ -29,13 +29,16 @@ DUMP_TOOLS = ("mongodump", "mongoexport")
 """Applications that need every document and have no timeout, and so get no budget."""
 
 _TOPOLOGY = ("hosts", "passives", "arbiters", "primary", "me", "setName", "setVersion", "electionId", "secondary")
-"""Without these fields of `hello`, a driver sees a standalone server and does not look for its real address."""
+"""Without these fields of `hello`, a driver sees a standalone server and does not discover its real address."""
 _STABLE_API = ("apiVersion", "apiStrict", "apiDeprecationErrors")
 _UNAUTHORIZED = 13
 _FAILED = {"code": 96, "codeName": "OperationFailed"}
 _RETRY_TRANSACTION = {"code": 112, "codeName": "WriteConflict", "errorLabels": ["TransientTransactionError"]}
 _STUBS_PER_TRY = (16, 32, 64, 128, 256, 256)
-"""Several stubs cost little more than one, and what is recalled together is inserted in the order of `_id`."""
+"""How many stubs each attempt at a page recalls.
+
+Several stubs cost little more than one, and documents that are recalled together are inserted in the order of `_id`.
+"""
 _TRANSACTIONS_MAX = 10_000
 _RECEIVE_BYTES = 100_000
 
@@ -72,7 +75,7 @@ class MessageSocket:
 
 
 class OpenTransactions:
-    """`StubKeeper.recalls` as it was when each transaction began: its snapshot lacks what was recalled later."""
+    """Remembers `StubKeeper.recalls` at the start of each transaction, whose snapshot lacks later recalls."""
 
     def __init__(self) -> None:
         self._began: dict[str, Mapping[str, int]] = {}
@@ -83,6 +86,7 @@ class OpenTransactions:
         key = repr(command.get("lsid"))[:200]
         with self._lock:
             if command.get("startTransaction"):
+                # Reinsert the key, so that the dictionary's first entry is always the oldest transaction.
                 self._began.pop(key, None)
                 self._began[key] = recalls
                 if len(self._began) > _TRANSACTIONS_MAX:
@@ -140,11 +144,17 @@ class ClientSession:
             return
         if message.opcode != wire.OP_MSG:
             raise wire.Malformed("legacy opcodes are supported only for the handshake and the login; update the driver")
+
+        # Hide the markers' collection, so that the application's own exports do not include it.
         if name == "listCollections" and not (self._knows_stubs or self._is_restoring):
             unmarked = {"$and": [command.get("filter") or {}, {"name": {"$ne": MARKERS}}]}
             request = codec.edit_message(message, filter=unmarked)
+
+        # An empty name stands for an ambiguous command, which could be any command.
         if name in ("logout", ""):
             self._may_use.clear()
+
+        # Register the command before querying the stubs, so that a concurrent trim sees it; see `RunningCommands`.
         self._traffic.begin(self, command)
         recall = CommandRecall(self._keeper, self._budget, command)
         try:
@@ -153,8 +163,10 @@ class ClientSession:
             reply = self._refuse(message, command, exc)
         if recall.counts:
             self._report(recall.describe())
+
         if message.flags & wire.MORE_TO_COME:
             self._server.send(request)
+            # An unacknowledged write has no reply. The reply to a ping behind it shows that the write has finished.
             self._run_as_client(command, ping=1)
         else:
             reply = reply or self._exchange(request)
@@ -188,11 +200,12 @@ class ClientSession:
     def _recall_for_command(
         self, name: str, message: wire.WireMessage, command: Document, recall: CommandRecall
     ) -> bytes | None:
-        """Recall what a command needs. Return the server's reply if that took running it."""
+        """Recall the documents that a command needs. Return the reply if the command had to be run for that."""
         if self._knows_stubs or (name in READS_NO_DOCUMENTS and "startTransaction" not in command):
             return None
         if self._keeper.guard.mismatches and not self._is_restoring:
             self._keeper.guard.admit(command, self._keeper.catalog(), lambda ns: self._is_allowed(ns, command))
+
         catalog = self._keeper.catalog()
         is_repeatable = not (message.flags & wire.MORE_TO_COME or message.sequences)
         page = parse_page(command, catalog) if is_repeatable else None
@@ -202,6 +215,7 @@ class ClientSession:
         if page and reach:
             request = codec.edit_message(message, **page.batch_options)
             return self._try_page(request, command, page, lambda: reach, recall)
+
         total = parse_total(command, catalog) if reach and is_repeatable else None
         if total and total.namespace in reach:
             counting = TotalFromStubs(
@@ -209,6 +223,7 @@ class ClientSession:
             )
             if reply := counting.answer(message, reach[total.namespace], recall):
                 return reply
+
         if reach and isinstance(concern := command.get("readConcern"), dict) and "atClusterTime" in concern:
             cause = "a read at a past cluster time cannot see recalled documents"
             raise errors.Unsupported("read", min(reach), cause, "Use a transaction, or stay within the hot window.")
@@ -232,17 +247,23 @@ class ClientSession:
         for limit in _STUBS_PER_TRY:
             recall_count = keeper.recalls.get(page.namespace)
             self._server.send(request)
-            if reach is None:  # while the server works
+
+            # The analysis runs between send and receive, so that it overlaps with the server's work.
+            if reach is None:
                 reach = analyse().get(page.namespace, [])
             reply = self._server.receive()
             if not reach:
                 return reply
+
             answer = codec.decode_exactly(body := wire.parse(reply).body)
+
+            # An ambiguous or incomplete result cannot be compared with the stubs, so the whole reach is recalled.
             if answer is None or (answer["ok"] and answer["cursor"]["id"]):
                 self._discard(command, codec.decode(body))
                 break
             if not answer["ok"]:
                 return reply
+
             contenders = page.contenders(answer["cursor"]["firstBatch"])
             needed = reach if contenders is None else intersect_reaches(reach, contenders)
             if not needed:
@@ -250,6 +271,8 @@ class ClientSession:
             if not recall.recall_nearest(page.namespace, needed, limit, page.direction):
                 if contenders is None:
                     return None  # nothing is trimmed, but the single batch may have been cut short
+
+                # If another client has recalled documents since the read began, the reply may lack them.
                 if keeper.recalls.get(page.namespace) == recall_count:
                     return reply
         if reach:
@@ -263,7 +286,10 @@ class ClientSession:
             self._run_as_client(command, database, killCursors=collection, cursors=[cursor["id"]])
 
     def _is_allowed(self, namespace: str, command: Document) -> bool:
-        """Ask the server whether this client has any privilege in a database. If not, it refuses the command too."""
+        """Return whether this client has any privilege in a database.
+
+        Nothing is recalled for a client without one: the server will refuse its command anyway.
+        """
         database = namespace.partition(".")[0]
         if database not in self._may_use:
             answer = self._run_as_client(
@@ -294,7 +320,7 @@ class ClientSession:
         return wire.op_msg(codec.encode(body), message.request_id)
 
     def _run_as_client(self, template: Document, database: str = "admin", **command: Any) -> Document:
-        """Run a command of our own as the client."""
+        """Run a command of the gateway on the client's connection, with the client's login."""
         command |= {"$db": database} | {name: template[name] for name in _STABLE_API if name in template}
         return codec.decode(wire.parse(self._exchange(wire.op_msg(codec.encode(command)))).body)
 

@@ -47,7 +47,7 @@ class GatewayStatus:
 
     @property
     def unreachable(self) -> int:
-        """The trimmed documents that no gateway is there to recall."""
+        """The number of trimmed documents that cannot be recalled because no gateway is running."""
         return 0 if self.running else sum(item.trimmed for item in self.collections)
 
 

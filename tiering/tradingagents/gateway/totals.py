@@ -19,7 +19,10 @@ _SUBTOTALS_BYTES_MAX = 8 << 20
 
 
 class TotalFromStubs:
-    """One such command. `exchange` sends a request as the client, and `discard` closes the cursor of an answer."""
+    """Answers one count or group command.
+
+    `exchange` sends a request as the client, and `discard` closes the cursor of an answer.
+    """
 
     def __init__(
         self, keeper: StubKeeper, total: Total, exchange: Callable[[bytes], bytes], discard: Callable[[Document], None]
@@ -38,6 +41,8 @@ class TotalFromStubs:
         recall.put_back(namespace, uncounted, UNUSED)
         if reply := self._run(message, counted):
             return reply
+
+        # Another client's recall may have invalidated the first attempt.
         with recall.excluding_others(namespace):
             counted, uncounted = self._read_stubs(reach)
             return None if uncounted else self._run(message, counted)
@@ -74,11 +79,15 @@ class TotalFromStubs:
         is_reencodable = codec.encode(codec.decode(message.body)) == message.body
         if not is_reencodable or len(codec.encode({"rows": subtotals})) > _SUBTOTALS_BYTES_MAX:
             return None
+
         changed: dict[str, Any] = {"pipeline": total.pipeline_with(subtotals)} if total.name == "aggregate" else {}
         reply = self._exchange(codec.edit_message(message, **changed))
         answer = codec.decode(wire.parse(reply).body)
         if not answer["ok"]:
             return reply
+
+        # A recall removes the census before it inserts. If every stub still has its census, the server has counted none
+        # of their documents.
         still_absent = self._keeper.state.count_documents(id_filter(stubs) | {"census": {"$exists": True}})
         result = total.result_with(answer, subtotals)
         if result is None or still_absent != sum(stub["count"] for stub in stubs):

@@ -19,7 +19,7 @@ _SERVERS = ("NetworkInterface", "MongoDB Internal Client")
 class RunningCommands:
     """The sessions' running commands. Each change is one operation on a dict or list, and needs no lock.
 
-    A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `reach_in_use`.
+    A session registers a command before it queries the stubs, and a trim claims its stubs before `reach_in_use`.
     So at least one of the two sees the other.
 
     Attributes:
@@ -51,7 +51,7 @@ class RunningCommands:
         self._failed_at.append(time.monotonic())
 
     def recent_failures(self) -> int:
-        """Count those of the last RECENT_SECONDS."""
+        """Count the commands that were refused in the last RECENT_SECONDS."""
         since = time.monotonic() - RECENT_SECONDS
         return sum(at > since for at in self._failed_at.copy())
 
@@ -77,10 +77,12 @@ class RunningCommands:
             commands = [*running, *(cursor.get("originatingCommand", {}) for cursor in cursors)]
             client_commands = [command for command in commands if command.get("comment") != OWN_SCAN]
             return unite_reaches(reach_of(command, catalog).get(namespace, []) for command in client_commands)
+
+        # No listing was conclusive, so every document may be in use.
         return EVERYTHING
 
     def direct_clients(self, operations: Sequence[Document]) -> list[str]:
-        """List the hosts of the drivers that are connected to the server itself, other than ours and its replicas'."""
+        """List the hosts of the clients that bypass the gateway, except Tiering's processes and the replicas."""
         gateway_ids = set(self.connections.copy().values())
         hosts = set()
         for operation in operations:
@@ -98,7 +100,10 @@ class RunningCommands:
         return bool(dump_ids - {None, *self.connections.copy().values()})
 
     def _is_opaque(self, operation: Document, namespace: str) -> bool:
-        """Recognise a transaction, and a command on the collection from a direct client or a killed gateway."""
+        """Return whether the documents that an operation may use are unknown.
+
+        That applies to any transaction, and to a command on the collection from a direct client or a killed gateway.
+        """
         if operation.get("transaction", {}).get("parameters", {}).get("autocommit") is False:
             return True
         is_foreign = operation.get("connectionId") not in self.connections.copy().values()

@@ -51,10 +51,11 @@ def propose_stubs(
 
 
 def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
-    """Yield the documents of each future stub. Those that a stub lists already were recalled, and are still in use."""
+    """Yield the documents of each future stub."""
     state = GatewayState(server)
     for _, series in groupby(server.find_older(window, stubs.trim_cutoff(now, window.length)), itemgetter("series")):
         for ids in _batch_ids(islice(series, window.keep, None)):
+            # A document that is on the server although a stub lists it was recalled, and is still in use.
             if unlisted_ids := set(ids) - state.listed_ids(window.namespace, ids):
                 yield server.read(window.namespace, list(unlisted_ids))
 
@@ -92,7 +93,9 @@ def stub_of(
         document = codec.decode_exactly(original.document)
         if document is None or (pairs := stubs.hashable_values(document, window.time, fields)) is None:
             continue
-        if not times or type(document[window.time]) is type(times[0]):  # it may have changed since the scan
+
+        # The scan grouped the documents by the type of their time, but a document may have changed since.
+        if not times or type(document[window.time]) is type(times[0]):
             members.append(original)
             documents.append(document)
             ids.append(document["_id"])
@@ -100,7 +103,9 @@ def stub_of(
             values.update(pairs)
     if not members:
         return None
-    is_personal = any(original.ref.subject for original in members)  # an erasure does not reach stubs
+
+    # An erasure does not reach stubs, so the census must contain no value that could identify a person.
+    is_personal = any(original.ref.subject for original in members)
     shared = [name for name in (*window.series, *(() if is_personal else window.lookups)) if name not in window.subject]
     return {
         "ns": window.namespace,

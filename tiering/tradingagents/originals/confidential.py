@@ -18,7 +18,7 @@ from tiering.tradingagents.originals.stores.documents import identity_of, split_
 PREFIX = "originals/"
 TIMEOUT_SECONDS = 60
 OBJECT_BYTES_MAX = PART_BYTES + (17 << 20)
-"""A part, whose last document may have MongoDB's maximum size."""
+"""The size of a full batch, whose last document may have MongoDB's maximum of 16 MiB."""
 
 
 class ConfidentialObjects:
@@ -29,7 +29,7 @@ class ConfidentialObjects:
 
     @cached_property
     def vault(self) -> Vault | None:
-        """None if no backup key is configured."""
+        """The vault, or None if no backup key is configured."""
         backups = self._stores.open_backups(TIMEOUT_SECONDS)
         return Vault(*backups) if backups else None
 
@@ -45,7 +45,10 @@ class ConfidentialObjects:
         return hmac.digest(self._hash_key, document, "sha256")[:16].hex() if self._hash_key else WITHHELD
 
     def put(self, part: Iterable[Original]) -> Iterator[Original]:
-        """Store documents and yield their rows. Each person gets an object, which their erasure leaves unused."""
+        """Store documents in the vault, and yield their rows.
+
+        Each person gets a separate object, so that no row names the object after that person's erasure.
+        """
         by_subject = defaultdict[str | None, list[Original]](list)
         for original in part:
             by_subject[original.ref.subject].append(original)
@@ -57,7 +60,7 @@ class ConfidentialObjects:
             yield from (Original(original.ref._replace(vault=name), b"") for original in originals)
 
     def read(self, refs: Iterable[VersionReference]) -> Iterator[Original]:
-        """Yield those of these versions whose objects exist. Raises SettingsError without the backup key."""
+        """Yield the given versions, except those whose object is gone. Raises SettingsError without the backup key."""
         by_object = defaultdict[str, dict[str, VersionReference]](dict)
         for ref in refs:
             if ref.vault:

@@ -51,7 +51,7 @@ class CollectionRequest:
     """How to read a collection.
 
     Attributes:
-        only: a filter for the documents that may have changed. Without one, deletions are found too.
+        only: a filter for the documents that may have changed. Deletions are detected only without a filter.
         is_retained: the documents stay in the index, for the caller to read.
     """
 
@@ -65,7 +65,7 @@ class MirrorCounts:
     """Counts of documents.
 
     Attributes:
-        new, changed: those that were saved, or would be.
+        new, changed: the documents that were saved, or would be in a dry run.
         deleted: those that were marked as deleted, by collection.
         withheld: confidential ones that cannot be saved without a backup key.
         lost: trimmed ones that the store lacks.
@@ -101,7 +101,7 @@ def uuids_of(shapes: Iterable[CollectionShape], database: str | None = None) -> 
 
 @dataclass
 class OriginalsMirror:
-    """One run. Unless it `is_dry`, the caller holds the lock `writing`. It can be killed and repeated.
+    """One pass over a server. It can be killed and repeated. Unless `is_dry`, the caller holds `lock_originals`.
 
     Attributes:
         known, present: the definitions in the store and on the server.
@@ -141,6 +141,8 @@ class OriginalsMirror:
             raise errors.PermanentError("follow", self.server.name, "a restore into it has not finished", hint)
         for name in self.server.names:
             known_uuids = uuids_of(self.known.values(), name)
+
+            # `tiering adopt restore` gives the collections new UUIDs too, but records them on the server.
             if known_uuids and (known_uuids | restored).isdisjoint(uuids_of(self.present.values(), name)):
                 hint = (
                     "Nothing was changed. If it was lost, `tiering adopt restore` rebuilds it. If you replaced it, "
@@ -155,13 +157,20 @@ class OriginalsMirror:
         load_index(self.store, self.index, unfiltered, self.now)
         for namespace, request in requests.items():
             self._mirror_collection(namespace, request)
+
+        # Start new counters, so that the catalog's entries, which are saved below, do not count as documents.
         counts = self._counts
         self._counts = MirrorCounts()
         if not self.is_dry:
+            # Every unseen document is about to be marked as deleted. A collection that was dropped during the pass
+            # would have read as empty.
             self._require_no_drop()
             for namespace in unfiltered:
                 if count := self._mark_deleted(namespace, requests[namespace].layout):
                     counts.deleted[split_namespace(namespace)[1]] += count
+
+            # The definitions are saved last, so that they describe the last complete pass. Those of other databases are
+            # included, or they would be unseen and marked as deleted.
             other_shapes = [shape for shape in self.known.values() if shape.database not in self.server.names]
             self._save_changed(
                 CATALOG,
@@ -172,13 +181,17 @@ class OriginalsMirror:
         return counts
 
     def compare_range(self, namespace: str, layout: CollectionLayout, ids: IdRange) -> None:
-        """Do what `run` does for a range of one collection, before it. The index retains nothing."""
+        """Mirror one `_id` range of a collection, including its deletions.
+
+        Call this before `run`: it ends by removing the collection from the index.
+        """
         self._require_matching_stubs()
         stores = self.store.stores
         bounds = table.bounds_of_range(namespace, ids)
         self.index.add_stored(table.read_refs(stores, self.store.dataset, bounds, self.now))
         for resolved in StubResolver(stores, namespace, self.now).resolve(self._differing_stubs(namespace, ids)):
             self.index.add_trimmed(namespace, (ref for ref in resolved.refs() if ids.includes(ref.id)))
+
         self._save_collection(namespace, CollectionRequest(layout), self.server.documents_in(namespace, ids))
         self._require_no_drop()
         if count := self._mark_deleted(namespace, layout):
@@ -186,7 +199,7 @@ class OriginalsMirror:
         self.index.forget(namespace)
 
     def retain_saved(self, namespace: str, since: int) -> None:
-        """Add to the index what was saved since a time, before `run`: documents, and marks for `retain_deleted`."""
+        """Add the documents and deletion marks that were saved since a time to the index. Call this before `run`."""
         read_refs = partial(table.read_refs, self.store.stores, self.store.dataset)
         bounds = [
             BoundFilter("namespace", "=", (namespace,)),
@@ -194,6 +207,8 @@ class OriginalsMirror:
         ]
         for rows in batch_by_size(read_refs(bounds, self.now), lambda _: 0):
             self.index.add_stored(rows)
+
+            # `retain_deleted` needs each deleted document's last version, which may have been saved before `since`.
             if marks := [ref for _, ref, _ in rows if ref.version == DELETED]:
                 self.index.add_stored(
                     read_refs(table.bounds_around(namespace, marks), self.now, [ref.id for ref in marks])
@@ -212,7 +227,10 @@ class OriginalsMirror:
             yield {original.ref.id: original.document for original in self.store.find(namespace, part, self.now)}
 
     def _differing_stubs(self, namespace: str, ids: IdRange) -> Iterator[Manifest]:
-        """Yield the stubs that do not name the last versions. The documents of the others count as seen, unread."""
+        """Yield the manifests that name anything other than the latest stored versions.
+
+        The documents of the other manifests are marked as seen without being read.
+        """
         for manifest in self.server.manifests_around(namespace, ids):
             members = [member for member in manifest.members if ids.includes(member.id)]
             if self.index.are_latest(namespace, members):
@@ -230,7 +248,7 @@ class OriginalsMirror:
         return self.server.stubs.read_uuids(STATE_DATABASE, ["stubs"])[0]
 
     def _require_matching_stubs(self) -> None:
-        """Refuse a collection whose stubs are lost or of another time: its trimmed documents would seem deleted."""
+        """Refuse a collection whose stubs were lost or restored separately: trimmed documents would seem deleted."""
         if self._are_stubs_checked:
             return
         stubs = self.server.stubs
@@ -250,13 +268,19 @@ class OriginalsMirror:
         self._save_collection(namespace, request, self.server.documents(namespace, request.only))
 
     def _save_collection(self, namespace: str, request: CollectionRequest, on_server: Iterable[bytes]) -> None:
-        """Save what differs of some documents of the server, and of the trimmed ones in the index."""
+        """Save the new and changed documents among `on_server` and among the index's trimmed documents."""
         for documents in batch_by_size(on_server, len):
             self._save_changed(namespace, request, documents)
+
+        # A trimmed document is the version that its stub names. After a restore of the server, that may not be the
+        # latest stored version, and is then saved again.
         for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
             self._save_changed(
                 namespace, request, [original.document for original in self.store.find(namespace, part, self.now)]
             )
+
+        # Trimmed documents that are still unseen are in no tier. The application has not deleted them, so they count as
+        # seen and get no deletion mark.
         for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
             self.index.add_seen(namespace, dict.fromkeys(ref.id for ref in part))
             lost_refs = [ref for ref in part if not (ref.subject and self._registry.covers(ref.subject, ref.at))]
@@ -267,33 +291,38 @@ class OriginalsMirror:
             self._write(namespace, request.layout, rows)
 
     def _save_changed(self, namespace: str, request: CollectionRequest, part: Sequence[bytes]) -> None:
-        """Save those documents whose last stored version is another."""
+        """Save the documents that differ from their latest stored version."""
         store = self.store
         counts = self._counts
         by_id = {identity_of(document): document for document in part}
 
+        # For a filtered request, `run` has not loaded the collection's stored versions into the index.
         if request.only:
             groups = store.classify(request.layout, part, self._registry)
             refs = [original.ref for group in groups for original in group]
             if refs:
                 bounds = table.bounds_around(namespace, refs)
                 self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, list(by_id)))
+
         stored = self.index.versions(namespace, by_id)
         differing = (document for identity, document in by_id.items() if stored.get(identity) != digest_of(document))
         ordinary, confidential = store.classify(request.layout, differing, self._registry)
         counts.withheld += sum(original.ref.version == WITHHELD for original in confidential)
-        # Without the key, a version that was saved with it stays.
+        # Confidential versions have a keyed hash, which the comparison above cannot match. Without the backup key they
+        # are WITHHELD, and must not supersede a version that was saved with the key.
         confidential = [
             original
             for original in confidential
             if original.ref.id not in stored or original.ref.version not in (stored[original.ref.id], WITHHELD)
         ]
+
         was_stored = [
             original.ref.id in stored for original in (*ordinary, *confidential) if original.ref.version != WITHHELD
         ]
         counts.documents += len(by_id)
         counts.new += was_stored.count(False)
         counts.changed += was_stored.count(True)
+
         if not self.is_dry:
             self._write(namespace, request.layout, [*ordinary, *store.confidential.put(confidential)])
         self.index.add_seen(namespace, by_id if request.is_retained else dict.fromkeys(by_id))

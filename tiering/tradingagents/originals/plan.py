@@ -21,7 +21,7 @@ from tiering.tradingagents.plan.originals import digest_of as digest_of
 T = TypeVar("T")
 
 UNDATED = EPOCH.replace(day=2)
-"""The time of a document that should have one. `EPOCH` itself is that of current state."""
+"""The time of a dated collection's document that has no usable time. `EPOCH` itself marks current state."""
 
 PART_DOCUMENTS = 20_000
 PART_BYTES = 8 << 20
@@ -65,13 +65,18 @@ class IdRange(NamedTuple):
 def locate_document(
     layout: CollectionLayout, identity: str, values: Mapping[str, Any], document: bytes
 ) -> VersionReference:
-    """Place a document, given also as decoded `values`. If its time is unusable, that of its ObjectId counts."""
+    """Build the reference of a document, whose decoded form is `values`.
+
+    If the time field is unusable, the time in the document's ObjectId is used.
+    """
     if layout.time:
         at = _parse_timestamp(_first_value(values, (layout.time,))) or created_at(values) or UNDATED
     else:
         at = EPOCH
     key = _first_value(values, layout.keys)
     person = _first_value(values, layout.subjects)
+
+    # PostgreSQL's text cannot contain NUL.
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")
     series = storable_key(key) if isinstance(key, str) else ""
     return VersionReference(series, at, identity, digest_of(document), len(document), subject)
@@ -90,7 +95,7 @@ def storable_key(text: str) -> str:
 
 
 def has_secret(value: Any) -> bool:
-    """Return whether a field at any depth is named like a password, key or token, and has more than a number."""
+    """Return whether a field at any depth is named like a secret, and has a non-empty string, binary or container."""
     if isinstance(value, list):
         return any(map(has_secret, value))
     if isinstance(value, dict):

@@ -75,7 +75,11 @@ def restore(
         if at is None:
             load_index(store, index, shapes, now)
         if ref := index.any_confidential():
-            list(store.confidential.read([ref]))  # a missing or wrong key fails here, before anything is written
+            # A missing or wrong backup key fails here, before anything is written.
+            list(store.confidential.read([ref]))
+
+        # While the restore is recorded as unfinished, `follow` refuses the half-filled server, and a repeated restore
+        # accepts the collections that exist.
         server.record_restore(None)
         results = {}
         for name, shape in sorted(shapes.items()):
@@ -84,11 +88,15 @@ def restore(
                 dump.create_collection(server, name, shape.options, late_options=LATE_OPTIONS)
             if shape.kind == "collection":
                 _load_collection(store, server, index, results[name], now, progress)
+
         for name, shape in shapes.items():
             progress(0, f"indexes of {name}")
             _finish_collection(server, shape, results[name])
         for name in dropped:
             results[name].problems.append("it was dropped later, and its options and indexes are not kept")
+
+        # The restored collections include their trimmed documents. Without this record, the gateway would refuse them
+        # for having lost their stubs.
         record = StubRecord(store.stores.warm)
         for name in record.identities().keys() & shapes.keys():
             record.put_complete(name, *server.stubs.read_uuids(shapes[name].database, [shapes[name].name]))
@@ -97,9 +105,10 @@ def restore(
 
 
 def _load_index_at(store: Originals, index: VersionIndex, at: datetime, now: datetime) -> set[str]:
-    """Add the rows that count at a time to the index, and return the collections that had documents.
+    """Add the rows that were saved by a time to the index, and return the collections that had documents.
 
-    Of current state only the last version is kept. It counts, and if it is a later deletion, as a missing document.
+    A collection of current state keeps only each document's last version, which is used whenever it was saved. If that
+    is a deletion after `at`, the document counts as missing.
     """
     require_unexpired(store, at)
     until = (at - EPOCH) // MICROSECOND
@@ -154,18 +163,21 @@ def _load_collection(
         result.documents += len(documents)
         result.missing += len(part) - len(documents)
         progress(len(part), name)
+
+    # A sum of hashes does not depend on the order in which the server returns the documents.
     if checksum != sum(int(digest_of(document), 16) for document in server.documents(name)):
         hint = "Stop whatever writes to this server, drop the collection, and run the restore again."
         raise errors.VerificationError("restore", name, "it does not contain exactly the kept documents", hint)
 
 
 def _finish_collection(server: SourceServer, shape: CollectionShape, result: RestoredCollection) -> None:
-    """Build the indexes. Following takes no snapshot, so a unique one can fail; that must not stop the others."""
+    """Build a collection's indexes, and set its late options."""
     for definition in shape.indexes:
         try:
             dump.create_indexes(server, shape.namespace, [definition], shape.options)
             result.indexes += 1
         except errors.PermanentError as exc:
+            # `follow` takes no snapshot, so the documents can violate a unique index. Build the others anyway.
             result.problems.append(f"index {definition['name']} on {dict(definition['key'])}: {exc.cause}")
     dump.set_late_options(
         server, shape.namespace, {key: shape.options[key] for key in LATE_OPTIONS if key in shape.options}

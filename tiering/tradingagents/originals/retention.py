@@ -50,9 +50,9 @@ class _SupersededRow(NamedTuple):
 
 
 def expire_superseded(store: Originals, server: SourceServer, span: Span, now: datetime) -> int:
-    """Delete the versions in a time range that were replaced before every backup, and that no stub names. Count them.
+    """Delete and count a time range's versions that were superseded before every backup and that no stub names.
 
-    The caller holds `lock_originals`, so no trim names one meanwhile. Raises like `deletion.delete`.
+    The caller holds `lock_originals`, so no trim creates a stub meanwhile. Raises like `deletion.delete`.
     """
     stores = store.stores
     dataset = store.dataset
@@ -63,6 +63,7 @@ def expire_superseded(store: Originals, server: SourceServer, span: Span, now: d
     by_namespace = defaultdict[str, list[_SupersededRow]](list)
     for at, namespace, *rest in select_rows(stores, dataset, select_list, bounds, now, clauses=clauses):
         by_namespace[namespace].append(_SupersededRow(EPOCH + at * MICROSECOND, namespace, *rest))
+
     keys = []
     for namespace, rows in by_namespace.items():
         for row in _without_named(store, server, namespace, rows, now):
@@ -70,14 +71,18 @@ def expire_superseded(store: Originals, server: SourceServer, span: Span, now: d
             keys.append((line.removesuffix(b"\n"), row.ts))
     if not keys:
         return 0
+
     selection = deletion.select_rows(stores, dataset, lambda _: keys)
     deletion.require_unprotected(stores, selection, now)
+
+    # Record the horizon before deleting. After a crash in between, a restore to an earlier time is refused instead of
+    # silently lacking versions.
     ledger.put_value(stores, ledger.ALL, _EXPIRED_UNTIL, max(horizon, _expired_until(store) or horizon).isoformat())
     return deletion.delete(stores, selection, now, "adopt", "superseded versions").row_count
 
 
 def require_unexpired(store: Originals, at: datetime) -> None:
-    """Raise NotFound if versions that counted at a time may have expired."""
+    """Raise NotFound if versions that were current at a time may have expired."""
     if (until := _expired_until(store)) and at < until:
         hint = f"Nothing was changed. Choose {until.isoformat()} or a later time."
         raise errors.NotFound("restore to", at.isoformat(), "versions of that time have expired", hint)
@@ -89,7 +94,10 @@ def _expired_until(store: Originals) -> datetime | None:
 
 
 def _find_horizon(store: Originals, now: datetime) -> datetime:
-    """Return a time before every backup of MongoDB. The application's server may be any of their sources."""
+    """Return a time that is at least `SUPERSEDED_KEPT_FOR` ago, and before every backup of MongoDB.
+
+    Backups of all sources count, because any of them may be the application's server.
+    """
     vault = store.confidential.vault
     backups = Catalogue(vault).list_backups(StoreName.MONGODB) if vault else []
     starts = [parse_start_time(backup.backup_id) - CLOCK_AHEAD_MAX for backup in backups if backup.exists]
@@ -118,17 +126,22 @@ def _without_named(
 
 
 def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
-    """Delete the objects that no row has named for some time, and count them. The caller holds the lock `writing`.
+    """Delete and count the vault's objects that no row has named for `kept_for`. The caller holds `lock_originals`.
 
     `kept_for` is the retention of backups, because a restored database names the objects of its time.
     """
     stores = store.stores
     vault = store.confidential.vault
+
+    # Until restored stores are reconciled, the rows that name an object may be missing.
     if vault is None or marks.find_divergences(stores):
         return 0
+
     used_keys = {
         ref.vault for _, ref, _ in table.read_refs(stores, store.dataset, [BoundFilter("vault", ">", ("",))], now)
     }
+
+    # The waiting period begins when an object is first seen unused, and is reset if a row names the object again.
     previous = ledger.read_value(stores, ledger.ALL, "unused") or {}
     unused_at = {
         stat.key: previous.get(stat.key, now.timestamp())
@@ -136,6 +149,7 @@ def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
         if stat.key not in used_keys
     }
     ledger.put_value(stores, ledger.ALL, "unused", unused_at)
+
     expired_keys = [name for name, at in unused_at.items() if at <= (now - kept_for).timestamp()]
     vault.discard(expired_keys)
     return len(expired_keys)

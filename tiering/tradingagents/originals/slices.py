@@ -1,6 +1,6 @@
 """Compare a large collection in ranges of `_id`, some in each round, so that no round holds the lock for long.
 
-A range is one of the column `id` as text, so every document and every row belongs to exactly one.
+A range compares the column `id` as text, so every document and every row belongs to exactly one range.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tiering.tradingagents.originals.plan import IdRange
 from tiering.tradingagents.originals.stores import ledger
 
 _POSITIONS = "comparisons"
-"""The ledger's value: namespace → where its comparison continues, and the start of another one if that is due."""
+"""The name of a ledger value: namespace → the `_id`s at which its running and queued comparisons continue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,12 +34,16 @@ def compare_slices(
     deadline = time.monotonic() + limits.seconds
     positions: dict[str, list[str]] = ledger.read_value(stores, ledger.ALL, _POSITIONS) or {}
     for namespace in due:
-        # A running comparison may have passed the change. Restarting it could keep it from ever ending.
+        # A running comparison may already have passed the change, so another one is queued ("" is the first position).
+        # Restarting the running comparison instead could keep it from ever ending.
         if "" not in positions.setdefault(namespace, []):
             positions[namespace].append("")
+
     for namespace, begins in positions.items():
         request = requests.get(namespace)
-        while begins and request and request.only:  # without a filter, this pass reads all of it anyway
+
+        # A request without a filter reads the whole collection anyway.
+        while begins and request and request.only:
             ids = _next_range(mirror, namespace, begins[0], limits.documents)
             mirror.compare_range(namespace, request.layout, ids)
             begins[:1] = [ids.end] if ids.end else []

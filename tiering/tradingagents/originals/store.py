@@ -61,7 +61,7 @@ def lock_originals(stores: Stores, wait_seconds: float = 0) -> Iterator[None]:
 
 
 class Originals:
-    """The store. Thread-safe. Reads raise like `query`, and what saves needs the lock `lock_originals`.
+    """The store of originals. Thread-safe. Reads raise like `query`, and writes need `lock_originals`.
 
     Raises:
         BadArgument: the policy lacks the dataset.
@@ -97,6 +97,8 @@ class Originals:
         """
         assert layout.time, "current state is overwritten, so a reference to it would not last"
         marks.require_reconciled(self.stores, "keep originals")
+
+        # From now on, `follow` refuses a login that cannot read the stubs: it would take trimmed documents for deleted.
         ledger.note_trimming(self.stores)
         registry = erased.read_registry(self.stores)
         verified = list[Original]()
@@ -129,7 +131,7 @@ class Originals:
             raise errors.VerificationError("read", namespace, f"no tier has {plural(lost_count, 'original')}", hint)
 
     def find(self, namespace: str, part: Sequence[VersionReference], now: datetime) -> list[Original]:
-        """Return those versions of one part that are stored and intact, in the order of `_id`."""
+        """Return the stored and intact versions among a batch of references, in the order of `_id`."""
         originals = list(self.confidential.read(part))
         if table_refs := [ref for ref in part if not ref.vault]:
             originals += table.read_documents(self.stores, self.dataset, namespace, table_refs, now)
@@ -148,6 +150,8 @@ class Originals:
             times = (ref.at, created_at(values or {}) or ref.at) if ref.subject and registry.requests else ()
             if any(registry.covers(ref.subject or "", at) for at in times):
                 continue
+
+            # A document that cannot be decoded cannot be checked for secrets, so it counts as confidential.
             if values is None or layout.is_confidential or has_secret(values):
                 confidential.append(Original(ref._replace(version=self.confidential.version_of(document)), document))
             else:

@@ -31,9 +31,9 @@ _UPSERT = """INSERT INTO hot.originals SELECT * FROM pg_temp.saved
 
 
 def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Original], *, keeps_older: bool) -> int:
-    """Save rows in one transaction, as the latest of their documents. Return that time, in microseconds.
+    """Save rows in one transaction as their documents' latest versions. Return their `saved_at` in microseconds.
 
-    A version that comes again gets another row: stubs and restores to a time rely on the first one's `saved_at`.
+    A version that is saved again gets a new row, because stubs and `restore --at` rely on the first `saved_at`.
     """
     keys, times, ids, versions, sizes, subjects, vaults = zip(*(row.ref for row in rows), strict=True)
     units = sorted(set(map(read_grid(stores, dataset).unit_at, set(times))))
@@ -42,6 +42,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
     count = len(rows)
     refs = [row.ref for row in rows]
     repeated = read_saved_times(stores, dataset, namespace, refs, datetime.now(UTC)) if keeps_older else {}
+
     with closing(stores.hot.connect(f"save {namespace}")) as connection, map_errors("save", namespace):
         saved_at: datetime = fetch_value(connection, "SELECT now()")
         saved = (saved_at - EPOCH) // timedelta(microseconds=1)
@@ -51,6 +52,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
             "series": keys,
             "ts": times,
             "id": ids,
+            # `version` is part of the key, so a constant makes the upsert overwrite current state.
             "version": names if keeps_older else [""] * count,
             "digest": [None if keeps_older and ref not in repeated else ref.version for ref in refs],
             "saved_at": [saved_at] * count,
@@ -62,10 +64,13 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
         }
         schema = arrow_schema(columns)
         batch = pa.record_batch([values.get(name, [None] * count) for name in schema.names], schema=schema)
+
         execute(connection, "CREATE TEMP TABLE saved (LIKE hot.originals) ON COMMIT DROP")
         write_rows(connection, "saved", columns, [batch])
         bypass_guard(connection)
         execute(connection, _UPSERT)
+
+        # Record this before the commit, so that a crash cannot leave rows that the next pass does not know to convert.
         if keeps_older:
             ledger.note_unconverted(stores, namespace, saved)
         connection.commit()
@@ -121,7 +126,7 @@ def read_saved_times(
 def read_documents(
     stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[VersionReference], now: datetime
 ) -> Iterator[Original]:
-    """Yield those of these versions that are at their place in any tier and have their hash."""
+    """Yield the given versions from any tier, omitting those that are missing or fail their hash."""
     pending = {(ref.key, ref.at, ref.version): ref for ref in refs}
     versions = VERSION, [ref.version for ref in refs]
     rows = select_rows(

@@ -1,4 +1,4 @@
-"""The gateway's stubs as every feature sees them: references from another server to the only copy of its documents.
+"""The gateway's stubs: references on the application's server to the only copy of its trimmed documents.
 
 A stub's *manifest* names its originals. A *marker* of each stub is in the application's own database, and so in its
 dumps. The ledger has a *record* of the manifests, from which the stubs of any dump can be rebuilt.

@@ -42,7 +42,7 @@ class UnresolvedStubs:
 def resolve_stubs(
     stores: Stores, stubs: ServerStubs | None, now: datetime, is_wanted: ManifestFilter = lambda *_: True
 ) -> Iterator[tuple[str, ResolvedStub]]:
-    """Resolve the stubs of a server, or without one those that the ledger has recorded."""
+    """Resolve a server's stubs or, if `stubs` is None, the stubs that the ledger has recorded."""
     record = StubRecord(stores.warm)
     for name in sorted(stubs.namespaces() if stubs else record.identities()):
         manifests = stubs.manifests(name, ABSENT) if stubs else record.manifests(name, record.names(name))
@@ -57,6 +57,8 @@ def find_unresolved(stores: Stores, stubs: ServerStubs | None, now: datetime) ->
     for name, resolved in resolve_stubs(stores, stubs, now):
         if missing := resolved.missing:
             count = len(missing) + (unresolved[name].documents if name in unresolved else 0)
+
+            # The ledger's manifests may have a hash in place of an `_id`, so their example is a date.
             example = f"_id {missing[0].id}" if stubs else f"one of {missing[0].at:%F}"
             unresolved[name] = UnresolvedStubs(name, count, example)
     return list(unresolved.values())
@@ -65,7 +67,10 @@ def find_unresolved(stores: Stores, stubs: ServerStubs | None, now: datetime) ->
 def trimmed_refs(
     stores: Stores, stubs: ServerStubs, namespace: str, now: datetime, only: Document | None = None
 ) -> Iterator[VersionReference]:
-    """Yield the versions that are trimmed or about to be, except erased ones. One that is in no tier has no hash."""
+    """Yield the versions that are trimmed or about to be.
+
+    Erased versions are omitted. A version that is in no tier has an empty hash.
+    """
     if namespace in stubs.namespaces([namespace.partition(".")[0]]):
         for resolved in StubResolver(stores, namespace, now).resolve(stubs.manifests(namespace, only)):
             yield from resolved.refs()
@@ -82,7 +87,10 @@ def check_stubs(stores: Stores, now: datetime) -> list[FsckFinding]:
 
 
 def reconcile_stubs(stores: Stores, now: datetime, *, dry_run: bool) -> list[Loss]:
-    """Record the stubs that a restored ledger lacks, and return the losses. The application's server may be away."""
+    """Record the stubs that a restored ledger lacks, and return the losses.
+
+    If the check fails, for example because the application's server is unreachable, this only logs a warning.
+    """
     try:
         _, unresolved = _check_configured_server(stores, now, is_dry=dry_run)
     except errors.TieringError as exc:
@@ -98,6 +106,7 @@ def require_resolvable(stubs: ServerStubs, subject: str, now: datetime) -> None:
         with open_current_stores() as stores:
             problems += [f"{lost.namespace}: {lost}" for lost in find_unresolved(stores, stubs, now)]
     except errors.TieringError as exc:
+        # A failure of the configured stores says nothing about the backup, so the error must be transient.
         raise errors.StoreUnavailable("resolve the stubs in", subject, str(exc)) from exc
     if problems:
         raise errors.VerificationError("verify", subject, problems[0], "Run `tiering fsck`, and back up again.")
@@ -106,7 +115,7 @@ def require_resolvable(stubs: ServerStubs, subject: str, now: datetime) -> None:
 def named_rows(stores: Stores, begin: datetime, end: datetime, now: datetime) -> Iterator[tuple[str, VersionReference]]:
     """Yield the namespace and version of at least all trimmed documents of a time range.
 
-    Without the server, or if it has lost its stubs, the ledger's record counts.
+    The ledger's record is read too, because the server may be unconfigured or may have lost its stubs.
     """
     resolved_names = set[tuple[str, str]]()
 
@@ -115,6 +124,7 @@ def named_rows(stores: Stores, begin: datetime, end: datetime, now: datetime) ->
         return is_new and any(begin <= member.at < end for member in manifest.members)
 
     with open_stubs(stores.platform_url) if stores.platform_url else nullcontext() as stubs:
+        # The source None is the ledger's record. Without a server, `stubs` is None too, and the record is read once.
         for source in dict.fromkeys((stubs, None)):
             for namespace, resolved in resolve_stubs(stores, source, now, is_wanted):
                 resolved_names.add((namespace, resolved.manifest.name))
@@ -124,11 +134,14 @@ def named_rows(stores: Stores, begin: datetime, end: datetime, now: datetime) ->
 def _check_configured_server(
     stores: Stores, now: datetime, *, is_dry: bool
 ) -> tuple[dict[str, str], list[UnresolvedStubs]]:
-    """Ask the server even if the ledger knows of no trim: it may have been restored to a time before the first."""
+    """Return the mismatched collections and the unresolved stubs of the application's server."""
     if not any(is_originals(dataset.name, dataset.key) for dataset in stores.policies.datasets):
         return {}, []
     if stores.platform_url is None:
         return {}, find_unresolved(stores, None, now)
+
+    # The server is checked even if the ledger knows of no trim: the ledger may have been restored to a time before the
+    # first trim.
     identities = StubRecord(stores.warm).identities()
     with open_stubs(stores.platform_url) as stubs:
         try:
@@ -136,8 +149,11 @@ def _check_configured_server(
         except errors.TieringError as exc:
             if identities:
                 raise
-            log.warning("TIERING_PLATFORM_URL was not checked for stubs: %s", exc.cause)  # it may have been retired
+
+            # No trim is recorded, so the server may simply have been retired after its adoption.
+            log.warning("TIERING_PLATFORM_URL was not checked for stubs: %s", exc.cause)
             return {}, []
+
         if not is_dry:
             require_matching(stubs, StubRecord(stores.warm), "reconcile", stubs.namespaces() - mismatches.keys())
         return mismatches, find_unresolved(stores, stubs, now)

@@ -21,9 +21,10 @@ _STUBS_AT_ONCE = 200
 def compare_collection(
     stubs: ServerStubs, namespace: str, recorded: RecordedIdentity | None
 ) -> tuple[CollectionEvidence, str]:
-    """Return what the server says of a collection, and why it cannot be served, or an empty text.
+    """Return a collection's evidence, and why the collection cannot be served (empty if it can).
 
-    A stub can seem to differ while it is trimmed and while it is recalled, but not in three readings.
+    The evidence is not a snapshot, so a healthy stub can differ from its marker once during its trim and once during
+    its recall. Only a stub that differs in three consecutive readings counts as a mismatch.
     """
     suspects = None
     for _ in range(_READINGS):
@@ -47,7 +48,7 @@ def find_mismatches(stubs: ServerStubs, identities: Mapping[str, RecordedIdentit
 
 
 def list_trimmed(stubs: ServerStubs, record: StubRecord, databases: Sequence[str]) -> list[str]:
-    """List the collections of some databases that either side knows to be trimmed."""
+    """List the collections of some databases that are trimmed according to the server or the ledger."""
     recorded = (namespace for namespace in record.identities() if namespace.partition(".")[0] in databases)
     return sorted({*recorded, *stubs.namespaces(databases)})
 
@@ -57,14 +58,17 @@ def require_matching(
 ) -> None:
     """Raise PermanentError if a collection and its stubs do not belong together. If they do, record the stubs.
 
-    The record can be behind them, as after a restore of the ledger.
+    The ledger's record can lag behind the server's stubs, for example after a restore of the ledger.
     """
     identities = record.identities()
     for namespace in namespaces:
-        recorded_names = set(record.names(namespace))  # first, so that a stub that is made meanwhile is not ended
+        # Read the record before the server. In the other order, a stub that is created in between would be in the
+        # record but not in the evidence, and would be recorded as ended.
+        recorded_names = set(record.names(namespace))
         evidence, cause = compare_collection(stubs, namespace, identities.get(namespace))
         if cause:
             raise mismatch_error(operation, namespace, cause)
+
         if not is_dry and (evidence.bound or evidence.trimmed):
             record.put_identity(namespace, evidence.uuids.stubs)
             names = {marker["_id"]: marker["manifest"] for marker in evidence.markers}

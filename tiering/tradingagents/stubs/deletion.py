@@ -19,7 +19,10 @@ def require_untrimmed(stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[
     selected = set[bytes]()
     for fields in (key.split(b"\t") for unit_keys in keys.values() for key in unit_keys):
         namespace, identity, version = (fields[place] for place in places)
+
+        # A version that was saved again has the key `hash@time`, but a resolved stub names only the hash.
         selected.add(b"%s\t%s\t%s\n" % (namespace, identity, version.partition(b"@")[0]))
+
     namespaces = [
         name
         for name, ref in named_rows(stores, min(keys).begin, max(keys).end, now)

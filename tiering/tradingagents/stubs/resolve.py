@@ -32,20 +32,20 @@ MEMBERS_AT_ONCE = 20_000
 
 @dataclass(slots=True)
 class ResolvedStub:
-    """The members of a manifest that were found and that are in no tier. The others were erased."""
+    """A manifest's members, split into found and missing. Erased members are omitted."""
 
     manifest: Manifest
     found: list[Original] = field(default_factory=list)
     missing: list[StubMember] = field(default_factory=list)
 
     def refs(self) -> list[VersionReference]:
-        """List the versions of both kinds of members. One that is in no tier has no hash."""
+        """List the versions of the found and the missing members. A missing member has an empty hash."""
         lost_refs = [VersionReference(lost.key, lost.at, lost.id, "", 0, lost.subject) for lost in self.missing]
         return [original.ref for original in self.found] + lost_refs
 
 
 class StubResolver:
-    """Resolves the manifests of one collection. Without `has_documents`, it reads only their references."""
+    """Resolves the manifests of one collection. Document bodies are read only with `has_documents`."""
 
     def __init__(self, stores: Stores, namespace: str, now: datetime, *, has_documents: bool = False) -> None:
         self._stores = stores
@@ -54,7 +54,7 @@ class StubResolver:
         self._in_namespace = BoundFilter("namespace", "=", (namespace,))
 
     def resolve(self, manifests: Iterable[Manifest]) -> Iterator[ResolvedStub]:
-        """Yield a result for each manifest, in order, with one query for many. Raises like `query`."""
+        """Yield a result for each manifest, in order. Manifests are queried in batches. Raises like `query`."""
         part = list[Manifest]()
         count = 0
         for manifest in manifests:
@@ -71,23 +71,29 @@ class StubResolver:
         named, latest = self._match_rows([member for manifest in part for member in manifest.members])
         for manifest in part:
             result = ResolvedStub(manifest)
-            # After a restore, the same version may have been saved again. Only the digest can tell.
+            # A member names its row by the time of saving. After a restore of PostgreSQL, the same version may have
+            # been saved again at a later time, so a later row is accepted if the manifest's digest confirms it.
             candidates = [row for member in manifest.members if (row := named.get(member) or latest.get(member))]
             if digest_versions(row.ref for row in candidates) == manifest.digest:
                 result.found = candidates
             elif absent_members := [member for member in manifest.members if member not in named]:
+                # The digest covers all members together, so it cannot confirm any later row now.
                 result.found = [named[member] for member in manifest.members if member in named]
                 result.missing = [member for member in absent_members if not self._is_erased(member)]
             else:
+                # Every member has a row, yet the digest differs. Any of the rows could be the wrong one.
                 result.missing = list(manifest.members)
+
+            # A restore can bring back an erased person's rows, and a recall must not return them to the server.
             result.found = [row for row in result.found if not self._is_erased(row.ref)]
             yield result
 
     def _match_rows(self, members: Sequence[StubMember]) -> tuple[dict[StubMember, Original], ...]:
-        """Return the row that each member names, and the latest other row of its document."""
+        """Return two mappings by member: the row that it names, and the newest row that was saved after it."""
         by_place = defaultdict[tuple[str, datetime], list[StubMember]](list)
         for member in members:
             by_place[member.id, member.at].append(member)
+
         named = {}
         latest = {}
         latest_saved = dict[StubMember, int]()
@@ -97,6 +103,7 @@ class StubResolver:
             # One manifest may name a document by its `_id`, and another by its mask.
             masked_members = by_place.get((mask_id(ref.id), ref.at), []) if has_masked_ids else []
             for member in by_place.get((ref.id, ref.at), []) + masked_members:
+                # The stubs of release 0.3.0 have the version's hash instead of its time of saving.
                 if saved == member.saved or ref.version == member.version:
                     named[member] = row
                 elif saved > latest_saved.get(member, member.saved):
@@ -111,6 +118,8 @@ class StubResolver:
             if not relation_exists(connection, dataset.hot_table):
                 return
 
+        # The ledger's manifests have hashes (masks) in place of series and of some `_id`s. A masked series is
+        # expanded to every stored series with that hash. A masked `_id` cannot be used in a filter.
         keys = set[str]()
         for key in {member.key for member in members}:
             if key.startswith(MASK):
@@ -120,11 +129,13 @@ class StubResolver:
         ids = [member.id for member in members]
         if any(identity.startswith(MASK) for identity in ids):
             ids = []
+
         times = [member.at for member in members]
         bounds = [self._in_namespace, BoundFilter("ts", ">=", (min(times),)), BoundFilter("ts", "<=", (max(times),))]
         for column, values in (("series", keys), ("id", ids)):
             if 0 < len(values) <= VALUES_LISTED_MAX:
                 bounds.append(BoundFilter(column, "=", tuple(values)))
+
         select_list = "document" if self._has_documents else "NULL"
         select_list += f", epoch_us(saved_at), series, epoch_us(ts), id, {VERSION}, size, subject"
         rows = select_rows(self._stores, dataset, select_list, bounds, self._now, ("id", ids))
@@ -135,7 +146,8 @@ class StubResolver:
                 yield row, saved
 
     def _is_erased(self, member: StubMember | VersionReference) -> bool:
-        """A masked member says only that it is about somebody, so any erasure explains its absence."""
+        """Return whether an erasure covers a member."""
+        # A masked member does not say which person it belongs to, so any erasure may explain its absence.
         if member.subject == MASK:
             return bool(self._registry.requests)
         return member.subject is not None and self._registry.covers(member.subject, member.at)

@@ -47,6 +47,7 @@ def split(documents: bytes) -> Iterator[bytes]:
     """Split concatenated documents."""
     offset = 0
     while offset < len(documents):
+        # The smallest document has 5 bytes. A malformed length of 0 would otherwise loop forever.
         end = offset + max(5, int.from_bytes(documents[offset : offset + 4], "little"))
         yield documents[offset:end]
         offset = end
@@ -60,6 +61,7 @@ def command_of(message: wire.WireMessage) -> Document:
     """
     command = decode_exactly(message.body)
     if command is None:
+        # This raises for invalid BSON. A body that passes is valid, but ambiguous.
         decode(message.body)
         return {}
     if any(name in command or "." in name for name in message.sequences):

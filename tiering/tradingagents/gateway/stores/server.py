@@ -95,7 +95,10 @@ class UpstreamServer:
 
     @cached_property
     def _tls(self) -> ssl.SSLContext | None:
-        """The URL's TLS options, without a client certificate: any client could log in as its subject."""
+        """The TLS context for clients' connections, from the URL's options.
+
+        It omits the client certificate, with which any client could log in as the gateway.
+        """
         options = {name.lower(): value for name, value in parse_uri(self._url.get_secret_value())["options"].items()}
         if not options.get("tls", options.get("ssl", "tlscafile" in options)):
             return None
@@ -106,7 +109,7 @@ class UpstreamServer:
         return context
 
     def operations(self) -> list[dict[str, Any]]:
-        """List the connections, operations, cursors and transactions of everybody else."""
+        """List the connections, operations, cursors and transactions of all other applications."""
         options = dict.fromkeys(("allUsers", "idleConnections", "idleCursors", "idleSessions"), True)
         fields = ("type", "active", "ns", "appName", "client", "connectionId", "cursor", "clientMetadata.driver.name")
         stages: list[Document] = [
@@ -199,7 +202,7 @@ class UpstreamServer:
             return [document for batch in iter_raw_batches(cursor.sort("_id")) for document in codec.split(batch)]
 
     def existing_ids(self, namespace: str, ids: Sequence[Any]) -> set[Any]:
-        """Return those of the `_id`s that the collection has."""
+        """Return the given `_id`s that exist in the collection."""
         collection = self._collection(namespace)
         starts = range(0, len(ids), _IDS_AT_ONCE)
         with map_errors("read", namespace):
@@ -226,6 +229,8 @@ class UpstreamServer:
                 write_errors = exc.details["writeErrors"]
                 if not write_errors or any(error["code"] != DUPLICATE_KEY for error in write_errors):
                     raise
+
+                # A duplicate `_id` is harmless: an interrupted recall or a direct client has written the document.
                 ids = [codec.decode(documents[error["index"]])["_id"] for error in write_errors]
                 return list(set(ids) - self.existing_ids(namespace, ids))
         return []

@@ -53,7 +53,7 @@ ANY_DOCUMENT = StubSummary(
         INTEGER: (-(2**63), 2**63),
     },
 )
-"""The summary of stubs of which nothing is known."""
+"""A summary that matches every document, for a collection whose stubs are unknown."""
 
 
 def ids_of(stub: Stub) -> list[Any]:
@@ -102,12 +102,12 @@ class GatewayState:
             yield from stubs.find(query, ["_id", *fields], limit=limit, sort=order, batch_size=limit or 100)
 
     def listed_ids(self, namespace: str, ids: Sequence[Any]) -> set[Any]:
-        """Return at least those of the `_id`s that a stub lists."""
+        """Return all `_id`s of the stubs that may list one of the given `_id`s."""
         stubs = self.find({"ns": namespace, "ids": {"$in": entries_for(ids)}}, "ids")
         return {key for stub in stubs for key in ids_of(stub)}
 
     def origin(self, namespace: str) -> dict[str, bytes]:
-        """Return the UUIDs that a stub keeps, by which it shows whether it or its collection was restored."""
+        """Return the UUIDs to store in a stub. A later difference shows that stub or collection was restored."""
         uuids = ServerStubs(self._server).uuids(namespace)
         return {"documents": bytes.fromhex(uuids.documents), "stubs": bytes.fromhex(uuids.stubs)}
 
@@ -155,7 +155,7 @@ class GatewayState:
         return result.matched_count > 0
 
     def delete_stubs(self, query: Document) -> None:
-        """Delete stubs that stand for no absent document."""
+        """Delete the matching stubs that are proposed or recalled. Stubs of absent documents are never deleted."""
         with self._open("write") as stubs:
             stubs.delete_many({"$and": [query, {"state": {"$in": [PROPOSED, RECALLED]}}]})
 

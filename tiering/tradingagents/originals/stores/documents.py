@@ -26,6 +26,7 @@ _OBJECT_ID_FIRST = b"\x07_id\0"
 
 def identity_of(document: bytes) -> str:
     """Return a document's `_id` as the text of the column `id`."""
+    # The usual document begins with its length (4 bytes), the type and name of `_id` (5), and an ObjectId (12).
     if document.startswith(_OBJECT_ID_FIRST, 4):
         return document[9:21].hex()
     return storable_key(format_id(edit.split_fields(document)[b"_id"]))

@@ -46,7 +46,7 @@ class VersionIndex:
         self._database.executemany("INSERT OR REPLACE INTO trimmed VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
     def add_seen(self, namespace: str, documents: Mapping[str, bytes | None]) -> None:
-        """Note that documents exist, with their bytes if `documents` is to yield them."""
+        """Record that documents exist. Those that are given with their bytes are later yielded by `self.documents`."""
         rows = ((namespace, *item) for item in documents.items())
         self._database.executemany("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, NULL)", rows)
 
@@ -58,7 +58,7 @@ class VersionIndex:
         )
 
     def versions(self, namespace: str, ids: Iterable[str]) -> dict[str, str]:
-        """Return the last version of those of these documents that are stored and not deleted."""
+        """Return the latest version by `_id`, omitting documents that are not stored or are marked as deleted."""
         select = """SELECT id, version FROM latest
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
@@ -72,7 +72,7 @@ class VersionIndex:
         return all((member.version or member.saved) in names.get(member.id, ()) for member in members)
 
     def forget(self, namespace: str) -> None:
-        """Remove all that was added of a collection."""
+        """Remove a collection's entries from the index."""
         for table in ("stored", "trimmed", "seen"):
             self._database.execute(f"DELETE FROM {table} WHERE namespace = ?", (namespace,))
 
@@ -105,7 +105,10 @@ class VersionIndex:
             yield from self._database.execute(select.format(condition), (namespace,))
 
     def _select_refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
-        """Select by year, so that a part needs few files. Sorting reads all rows first, so the caller may write."""
+        """Yield unseen references, ordered by year so that a batch needs few lake files.
+
+        SQLite reads all rows to sort them, so the caller may write to the index while it iterates.
+        """
         select = f"""SELECT {_REF} FROM {table} r WHERE namespace = ? AND {condition} AND {_UNSEEN}
                      ORDER BY substr(at, 1, 4), key, at, id"""
         return map(_row_to_ref, self._database.execute(select, (namespace,)))

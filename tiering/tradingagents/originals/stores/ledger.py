@@ -53,7 +53,10 @@ def note_unconverted(stores: Stores, namespace: str, saved: int) -> None:
 
 
 def read_unconverted(stores: Stores) -> dict[str, int]:
-    """Return since when each collection has rows that no pass has converted: of a slice, a trim or a killed pass."""
+    """Return, by collection, the earliest time of saving of the rows that no pass has converted.
+
+    A slice, a trim or a killed pass leaves such rows.
+    """
     return read_value(stores, ALL, "unconverted") or {}
 
 

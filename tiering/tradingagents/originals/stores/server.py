@@ -60,7 +60,9 @@ class SourceServer(MongoServer):
                     yield from split_documents(data)
 
     def documents_in(self, namespace: str, ids: IdRange) -> Iterator[bytes]:
-        """Yield the raw documents in a range. A negated comparison also matches `_id`s of every other type."""
+        """Yield the raw documents in a range of `_id`s."""
+        # MongoDB compares only values of the same type. A negated comparison also matches the `_id`s that are not
+        # ObjectIds, and those are then filtered by their text.
         outside = (("$lt", ids.begin), ("$gte", ids.end))
         tests = [{"_id": {"$not": {operator: bson.ObjectId(bound)}}} for operator, bound in outside if bound]
         documents = self.documents(namespace, {"$and": tests} if tests else None)
@@ -71,7 +73,8 @@ class SourceServer(MongoServer):
         if self.has_stubs(namespace):
             bounds = {"$gte": bson.ObjectId(ids.begin or "0" * 24), "$lte": bson.ObjectId(ids.end or "f" * 24)}
             other_types = [{f"summary.ids.{kind}": {"$exists": True}} for kind in ("text", "date", "integer")]
-            # Each bound may be met by another end of the stub's range.
+            # The field is the array [lowest, highest]. Each bound may be met by a different element, so the filter
+            # matches the stubs whose range overlaps.
             yield from self.stubs.manifests(namespace, {"$or": [{"summary.ids.objectId": bounds}, *other_types]})
 
     def find_later_id(self, namespace: str, after: str, count: int) -> str:
@@ -82,7 +85,7 @@ class SourceServer(MongoServer):
         return str(document["_id"]) if document else ""
 
     def has_stubs(self, namespace: str) -> bool:
-        """Return whether a collection has stubs that the login may read. An index answers that."""
+        """Return whether a collection has stubs that the login may read."""
         with suppress(AccessDenied), map_errors("read", STUBS):
             return self.collection(STUBS).count_documents({"ns": namespace}, limit=1) > 0
         return False
@@ -113,10 +116,10 @@ class SourceServer(MongoServer):
             self.collection(RESTORES).replace_one({"_id": "restore"}, record, upsert=True)
 
     def _find_internal(self, namespace: str, query: Mapping[str, Any], fields: list[str]) -> Iterator[dict[str, Any]]:
-        """Read one of our collections. A login that is confined to the application's databases finds nothing."""
+        """Read one of Tiering's collections. A login that is confined to the application's databases finds nothing."""
         if self._may_read(namespace):
             with map_errors("read", namespace):
-                # By `_id`, which never changes: in another index, a stub could move past the cursor.
+                # `_id` never changes. In another index, a concurrent update could move a stub past the cursor.
                 yield from self.collection(namespace).find(query, fields, batch_size=100).hint("_id_")
 
     def _may_read(self, namespace: str) -> bool:
@@ -131,7 +134,9 @@ class SourceServer(MongoServer):
 
 
 def encode_shape(shape: CollectionShape) -> bytes:
-    """Make a document of a definition. It is opaque, or a validator that names a password would be confidential."""
+    """Encode a collection's definition as a document."""
+    # The definition is nested as bytes. Otherwise a validator with a field such as `password` would make the document
+    # confidential.
     return bson.encode({"_id": shape.namespace, "shape": bson.encode(asdict(shape), codec_options=CODEC)})
 
 

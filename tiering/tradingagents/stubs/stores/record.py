@@ -11,7 +11,7 @@ from tiering.tradingagents.stubs.plan.manifest import Manifest, pack_manifest, u
 
 
 class StubRecord(StubTables):
-    """The record in one ledger. It is empty if that is not installed."""
+    """The stubs that one ledger has recorded. The record is empty if the ledger is not installed."""
 
     def identities(self) -> dict[str, RecordedIdentity]:
         """Return the collections that are being trimmed."""
@@ -19,7 +19,8 @@ class StubRecord(StubTables):
         return {namespace: RecordedIdentity(stubs, complete) for namespace, stubs, complete in rows if stubs}
 
     def add(self, namespace: str, manifests: Iterable[tuple[Manifest, datetime]]) -> None:
-        """Record that stubs exist, each since a time."""
+        """Record that stubs exist, each with the time of its creation."""
+        # The record outlives erasures, so it must contain no text that could name a person.
         rows = {manifest.name: (at, pack_manifest(manifest.masked())) for manifest, at in manifests}
         self.add_packed(namespace, rows)
 

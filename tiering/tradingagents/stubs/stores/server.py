@@ -87,8 +87,9 @@ class ServerStubs:
         return namespaces
 
     def find(self, namespace: str, only: Document, *fields: str) -> Iterator[dict[str, Any]]:
-        """Yield stubs by `_id`, which never changes: in another index, a stub could move past the cursor."""
+        """Yield the stubs that match a filter, in the order of `_id`."""
         with self._open("read", STUBS) as stubs:
+            # `_id` never changes. In another index, a concurrent update could move a stub past the cursor.
             yield from stubs.find({"ns": namespace, **only}, ["_id", *fields], batch_size=500).hint("_id_")
 
     def manifests(self, namespace: str, only: Document | None = None) -> Iterator[Manifest]:
@@ -96,7 +97,7 @@ class ServerStubs:
         return map(manifest_of, self.find(namespace, {"state": {"$ne": RECALLED}, **(only or {})}, "manifest", "refs"))
 
     def evidence(self, namespace: str) -> CollectionEvidence:
-        """Read all that a comparison needs. It is no snapshot."""
+        """Read a collection's stubs, markers, header and UUIDs. The reads are not one snapshot."""
         database, name = split_namespace(namespace)
         stubs = list(self.find(namespace, {}, "state", "count", "origin", "recalled_at"))
         with self._open("read", f"{database}.{MARKERS}") as collection:
@@ -106,7 +107,7 @@ class ServerStubs:
         return CollectionEvidence(self.uuids(namespace), bound, header.get("rebuilding", ""), stubs, markers)
 
     def uuids(self, namespace: str) -> CollectionUuids:
-        """Read the present UUIDs."""
+        """Read the current UUIDs of a collection, of its markers' collection and of the stubs' collection."""
         database, name = split_namespace(namespace)
         return CollectionUuids(*self.read_uuids(database, [name, MARKERS]), *self.read_uuids(STATE_DATABASE, ["stubs"]))
 
@@ -120,6 +121,7 @@ class ServerStubs:
     def headers(self, database: str) -> list[dict[str, Any]]:
         """Read the headers of a database's collections."""
         with self._open("read", f"{database}.{MARKERS}") as markers:
+            # MongoDB compares only values of the same type, so this matches string `_id`s and skips the markers.
             return list(markers.find({"_id": {"$gte": ""}}))
 
     def count(self, namespace: str) -> int:
@@ -138,11 +140,13 @@ class ServerStubs:
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             markers.create_index("_id")  # creates the collection, whose UUID is needed
+
+            # The random token makes every binding a change of the header, which `StubGuard.check` detects.
             header = {"uuids": list(self.uuids(namespace)), "token": secrets.token_hex(8), "rebuilding": rebuilding}
             markers.replace_one({"_id": name}, header, upsert=True)
 
     def unbind(self, namespace: str) -> None:
-        """Remove the markers and header of a collection that is complete, and their collection if that empties it."""
+        """Remove the markers and header of a fully recalled collection, and drop `tiering_trimmed` if it is empty."""
         database, name = split_namespace(namespace)
         self.remove_markers(namespace, {})
         with self._open("write", f"{database}.{MARKERS}") as markers:
@@ -158,7 +162,7 @@ class ServerStubs:
             return markers.bulk_write(writes).upserted_count if writes else 0
 
     def set_recalled(self, namespace: str, only: Document, is_recalled: bool) -> None:
-        """Say whether some markers are kept only for a running dump."""
+        """Set or clear the flag of markers that are kept only for a running dump."""
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             markers.update_many({"collection": name, **only}, {"$set": {"recalled": is_recalled}})
