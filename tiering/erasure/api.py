@@ -93,9 +93,15 @@ def erase_people(
         for dataset in subject_datasets(stores):
             if affected_people := {item.person for item in rounds.erasable_places(plans, dataset)}:
                 effects_of(dataset).require_no_conflict(stores, dataset, list(affected_people))
+
+        # Holds, locks and conflicts are refused before this first write. Erasures that a restored ledger has lost are
+        # put back before new ones are opened, so that an open erasure is resumed.
         erased.synchronize_records(stores)
         old_registry = erased.read_registry(stores, is_synchronized=True)
         certificate.restore_erasure_rows(stores, old_registry, actor)
+
+        # A later reapplication erases only rows dated up to `until`, because the ID may be reused. Rows that exist now
+        # with a future date are therefore recorded by their times.
         until = min(now, server_time(stores.warm))
         later_times = rounds.times_after(stores, plans, locator, until)
         salts = certificate.salts_for(old_registry, [person.name for person in plans])
@@ -105,6 +111,8 @@ def erase_people(
             subject_hash = keyed_hash(salt, person.name)
             request = ErasureRequest(0, salt.hex(), subject_hash, reason, actor, until, until, later, backup_days)
             erasures[person] = certificate.open_erasure(stores, request)
+
+        # A round of `tiering adopt` that began before the requests were recorded can still copy the people's documents.
         wait_for_adoption(stores, wait_seconds)
         certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)
         return [certificates[person] for person in people]
@@ -120,7 +128,10 @@ def _erase_and_certify(
     actor: str,
     wait_seconds: float,
 ) -> dict[DataSubject, dict[str, Any]]:
-    """Erase and search for traces. If these show something that can be erased, do both once more."""
+    """Erase, search for traces, and issue the certificates.
+
+    If the search finds rows or manifests that can be erased, erasure and search are repeated once.
+    """
     registry = ErasureRegistry([*old_registry.requests, *(erasure.request for erasure in erasures.values())])
     plans = rounds.run_rounds(stores, plans, locator, erasures, now, actor, wait_seconds)
     purge_result = _purge_regions(stores, registry, erasures.values())
@@ -128,9 +139,12 @@ def _erase_and_certify(
     remaining_places = {(item.person, item.place) for item in rounds.all_places(plans)}
     unclean_places = {place for _, place in remaining_places} | {item.place for item in missing_places}
     _record_clean_objects(stores, old_registry, registry, unclean_places)
+
     subject_hashes = {erasure.request.subject_hash for erasure in erasures.values()}
     trace_search = TraceSearch(stores, locator, erasures.values())
     proofs = trace_search.run(purge_result.unfinished_regions(subject_hashes))
+
+    # The rounds reread only the row positions of their first scan, so they can miss rows that were written since.
     has_new_rows = not trace_search.subject_tables <= remaining_places
     stale_datasets = _datasets_with_manifest_hits(
         stores, [proofs[person] for person in plans if not plans[person].found]
@@ -143,6 +157,7 @@ def _erase_and_certify(
     if has_new_rows or stale_datasets:
         purge_result = _purge_regions(stores, registry, erasures.values())
         proofs = TraceSearch(stores, locator, erasures.values()).run(purge_result.unfinished_regions(subject_hashes))
+
     certificates = {}
     for person, erasure in erasures.items():
         outstanding = [*missing_places, *purge_result.outstanding(erasure.request.subject_hash)]
@@ -168,7 +183,8 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
     if not registry.requests:
         return []
     with _lock_erasures(stores):
-        if not dry_run:  # a restore may have brought traces back to where an interrupted search found none
+        # A restore may have brought traces back to pieces that an interrupted search recorded as clean.
+        if not dry_run:
             erasure_ledger.forget_scanned_pieces(stores.warm)
         messages = certificate.restore_erasure_rows(stores, registry, actor, dry_run=dry_run)
         erased_keys = erased.read_erased_objects(stores, is_synchronized=not dry_run)
@@ -178,6 +194,7 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
             *lake.list_missing_objects(stores, subject_datasets(stores), erased_keys if dry_run else ()),
             *search_result.unreadable,
         ]
+
         was_restored = bool(messages or search_result.names)
         for dataset in subject_datasets(stores):
             messages += lake.purge_manifests(
@@ -187,6 +204,7 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
             messages += _reapply_together(stores, requests, search_result.skipped, missing_places, now, actor, dry_run)
         messages += samples.erase_restored_samples(stores, registry, dry_run=dry_run)
         messages += [f"Erasures cannot be applied to {place.place}: {place.text}." for place in missing_places]
+
         has_redis = not any(place.store == "redis" for place in missing_places)
         if has_redis and (count := erasure_redis.purge_stale_cache(stores.heat, registry.digest, dry_run=dry_run)):
             messages.append(f"Redis has not seen every erasure, so it loses {plural(count, 'cached result')}.")
@@ -213,7 +231,7 @@ def _lock_erasures(stores: Stores) -> AbstractContextManager[object]:
 
 
 def _group_by_run(registry: ErasureRegistry, names: Iterable[str]) -> list[dict[DataSubject, ErasureRequest]]:
-    """Group the people whose erasures cover the same times, as those of one run do. Each has their first request."""
+    """Group the people whose erasures cover the same times, and map each person to their first request."""
     subjects = [(subject, name) for name in names if (subject := registry.find(name))]
     groups: dict[object, dict[DataSubject, ErasureRequest]] = {}
     for subject, name in sorted(subjects, key=lambda pair: pair[0].first.erasure_id):
@@ -231,7 +249,8 @@ def _reapply_together(
     actor: str,
     dry_run: bool,
 ) -> Iterator[str]:
-    locator = RowLocator(list(requests), scan_rate=0)  # a recovery waits for this
+    # The scans are not paced, because a recovery is waiting for them.
+    locator = RowLocator(list(requests), scan_rate=0)
     plans = {}
     new_obstacles = {}
     for person, plan in plan_erasures(stores, locator, skipped_keys).items():
@@ -239,6 +258,7 @@ def _reapply_together(
         new_obstacles[person] = [obstacle for obstacle in plan.obstacles if obstacle.place not in kept_places]
         if plan.erasable or new_obstacles[person]:
             plans[person] = plan
+
     endings = dict.fromkeys(plans, "")
     if plans and not dry_run:
         if len(plans) < len(requests):  # the others get no new certificate
@@ -255,6 +275,7 @@ def _reapply_together(
                 stores, erasure, proof, outstanding, now, actor, stays_open=bool(remaining[person].erasable)
             )
             endings[person] = f"; the certificate is {document['object']}"
+
     for person, plan in plans.items():
         title = f"Erasure {requests[person].erasure_id}"
         row_count = sum(item.row_count for item in plan.erasable)
@@ -288,6 +309,9 @@ def _record_clean_objects(
     """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` can skip them."""
     keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
     clean_keys = {key for key in keys if stores.location(key) not in unclean_places}
+
+    # This run searched only for its own people. An object is clean only if it was also checked for all earlier ones,
+    # and likewise Redis below.
     if old_registry.requests:
         clean_keys &= erasure_ledger.checked_keys(stores.warm, old_registry.digest)
     erasure_ledger.put_checked_keys(stores.warm, clean_keys, new_registry.digest)
@@ -306,7 +330,7 @@ def _finish_erasures(
     *,
     dry_run: bool = False,
 ) -> list[str]:
-    """Issue a new certificate for each erasure of which less is outstanding now.
+    """Issue a new certificate for each erasure that has a place which is no longer outstanding.
 
     `missing_places` lists the lake objects that could not be searched; None if the lake was not searched at all.
     """
@@ -326,6 +350,7 @@ def _finish_erasures(
             outstanding = list(missing_places)
         else:
             outstanding = [item for item in old_places if item.store != "region"]
+        # A region that is no longer configured was not purged, so it stays outstanding.
         outstanding += [item for item in old_places if item.store == "region" and item.place not in region_names]
         outstanding += purge_result.outstanding(old_certificate["subject_hash"])
         if {(item.store, item.place) for item in old_places} <= {(item.store, item.place) for item in outstanding}:
@@ -333,6 +358,7 @@ def _finish_erasures(
         if dry_run:
             messages.append(f"Erasure {old_certificate['follows'] or old_certificate['erasure_id']} can be continued.")
             continue
+
         erasure = certificate.open_erasure(stores, replace(requests[old_certificate["subject_hash"]], asked_by=actor))
         kept_places = [place for place in old_certificate["places"] if place["state"] == "KEPT"]
         erasure_ledger.restore_places(stores.warm, erasure.erasure_id, kept_places)

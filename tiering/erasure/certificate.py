@@ -30,6 +30,7 @@ CERTIFICATE_PREFIX = "erasure/"
 
 def salts_for(registry: ErasureRegistry, names: Sequence[str]) -> list[bytes]:
     """Return the salt of each person's earlier erasure, or else the one that all new erasures share."""
+    # With a shared salt, a search hashes each subject value once instead of once for each erasure.
     shared_salt = registry.requests[0].salt if registry.requests else secrets.token_hex(32)
     return [bytes.fromhex(subject.first.salt if subject else shared_salt) for subject in map(registry.find, names)]
 
@@ -45,6 +46,8 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
         request = replace(
             request, erasure_id=erasure_ledger.next_erasure_id(stores.warm), opened_at=server_time(stores.warm)
         )
+
+    # The compliance record goes first, because the ledger's row can be rebuilt from it after a crash or restore.
     compliance_records.add_records(stores, [request], requires_lake=True)
     if row is None:
         erasure_ledger.put_erasure(stores.warm, _open_row(request), request.asked_by, "erase-begun")
@@ -83,11 +86,13 @@ def issue_certificate(
         "backups_until": f"{closed_at + timedelta(request.backup_days):%Y-%m-%d}" if request.backup_days else None,
     }
     certificate["text"] = certificate_text(certificate)
+
     data = json.dumps(certificate, sort_keys=True, ensure_ascii=False).encode()
     sha256 = hashlib.sha256(data).hexdigest()
     key = f"{CERTIFICATE_PREFIX}{erasure.erasure_id:08d}-{sha256[:16]}.json"
     with suppress(errors.AlreadyExists):
         stores.objects.put_new(key, io.BytesIO(data), len(data), sha256)
+
     if stays_open:
         with stores.warm.transaction("note", "erasure") as connection:
             append_audit(
@@ -105,6 +110,7 @@ def issue_certificate(
 
 def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, *, dry_run: bool = False) -> list[str]:
     """Put the erasures and certificates that the ledger has lost back into it. Return a sentence for each erasure."""
+    # A restored ledger issues the same ids again, so an erasure is identified by its person and its start.
     rows = {(row.subject_hash, row.opened_at): row for row in erasure_rows(stores.warm)}
     requests = {(request.subject_hash, request.opened_at): request for request in registry.requests}
     unclosed_keys = [key for key in requests if key not in rows or rows[key].closed_at is None]
@@ -113,6 +119,7 @@ def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, 
         records = compliance_records.read_records(stores, ErasureCertificate, is_synchronized=not dry_run)
     certificates = {(record.subject_hash, record.opened_at): record.certificate for record in records}
     lost_keys = [key for key in unclosed_keys if key not in rows or key in certificates]
+
     for key in [] if dry_run else lost_keys:
         row = rows.get(key)
         if row:

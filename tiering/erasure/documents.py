@@ -107,6 +107,7 @@ class DocumentErasure:
             if not begins and None not in item.counts:
                 continue
             with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
+                # Documents without a time belong to no unit. The placeholder still finds a hold on the whole dataset.
                 for begin in begins or [datetime.min]:
                     erasure_ledger.require_no_hold(ledger, Unit(dataset.name, begin, begin))
                 for begin in begins:

@@ -22,7 +22,7 @@ class ErasureEffects(Protocol):
         """Find the places that contain the people's rows, and count them per unit."""
 
     def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
-        """Refuse if a part of one of the people's rows would stay, because it does not name them."""
+        """Refuse if part of a person's data would remain because that part lacks the subject field."""
 
     def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
         """Pass all subject values to `match`, some at a time, and return the names that it has chosen."""

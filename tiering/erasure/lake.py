@@ -70,7 +70,7 @@ def open_object(stores: Stores, objects: Bucket, key: str) -> Iterator[IO[bytes]
     """Open an object or, if a delete marker hides it, its newest version. Raise NotFound if it has none."""
     with ExitStack() as stack:
         try:
-            # Without the read-ahead, which would download the columns between those that are wanted.
+            # Use the raw file: the buffer's read-ahead would also download the columns between the wanted ones.
             buffered = cast(io.BufferedReader, stack.enter_context(objects.open(key)))
             file = cast(IO[bytes], buffered.raw)
         except errors.NotFound:
@@ -87,7 +87,7 @@ def find_person_rows(
 ) -> list[PersonRows]:
     """Find the objects of a dataset that contain the people's rows, including superseded and unknown ones.
 
-    A damaged superseded object cannot be shown to lack them. It counts as having one such row, and so is deleted.
+    A damaged superseded object may contain anybody's rows. It counts as having one row of each person, and is deleted.
 
     Raises:
         CorruptCopy: another object is damaged.
@@ -104,12 +104,14 @@ def find_person_rows(
             return Counter()
         if key in locator.lake_counts:
             return locator.lake_counts[key]
+
         try:
             with open_object(stores, stores.objects, key) as file:
                 counts = matcher.count_rows(file)
             if not counts and location in trash_locations and _is_damaged(stores.objects, key):
                 return Counter(locator.people)
-            # Its rewrite would fail, but only after the superseded copy, which can replace it, has been changed.
+            # Refuse a damaged live object now. Its rewrite would fail too, but only after the erasure has changed the
+            # superseded copy from which the object could be repaired.
             if counts and location not in trash_locations and _is_damaged(stores.objects, key):
                 raise errors.CorruptCopy("search", location, "it differs from what was written")
             locator.lake_counts[key] = counts
@@ -230,6 +232,8 @@ def _swap_files(
     """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
+
+        # The files were rewritten without the lock. A unit that has changed since is found again in the next round.
         records = {record.unit.begin: record for record in read_units(connection, dataset.name)}
         swaps = [r for r in rewrites if records.get(r.old.unit.begin) == r.old]
         for item in swaps:
@@ -238,6 +242,7 @@ def _swap_files(
             kind_of(dataset).read_copies.forget(stores, connection, dataset, item.old.unit.begin)
         if not swaps:
             return
+
         new_records = [item.new for item in swaps if item.new]
         swap_cold(stores, connection, dataset, [item.old for item in swaps], new_records)
         row_counts = defaultdict(list)
@@ -248,6 +253,8 @@ def _swap_files(
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
+
+            # The place stays FOUND until its old object is purged, so that a rerun after a crash completes the purge.
             for place in places[item.old.location]:
                 erasure_ledger.record_outcome(
                     connection, erasures[place.person].erasure_id, place.place, details, "FOUND"
@@ -258,7 +265,8 @@ def _swap_files(
             append_audit(connection, actor, "erase-rewrite", dataset.name, None, details)
     for item in swaps:
         if not item.new:
-            with suppress(errors.CommitConflict):  # the old files must still be purged; the guard only stays stricter
+            # A conflict must not prevent the purge of the old files. It only leaves the write guard stricter.
+            with suppress(errors.CommitConflict):
                 kind_of(dataset).forget_emptied_unit(stores, dataset, item.old.unit)
 
 
@@ -277,6 +285,8 @@ def purge_old_objects(
             erasure_ledger.require_no_hold(connection, Unit(dataset.name, begin, begin))
             reset_for_erasure(connection, dataset.name, begin)
         lock_holds(connection)
+
+        # Objects that Iceberg or the ledger still names stay, such as those of the units that the swap skipped.
         referenced = _expire_snapshots(stores, dataset)
         records = {record.unit.begin: record for record in read_units(connection, dataset.name, fingerprints=False)}
         referenced |= {record.location for record in records.values()}
@@ -287,11 +297,15 @@ def purge_old_objects(
             stores.key(location): _successor_key(stores, items, records) for location, items in old_locations.items()
         }
         successors |= {key: None for key, _ in manifests if stores.location(key) not in referenced}
-        if successors:  # before the deletion, so that no mirror copies them back
-            request = next(iter(erasures.values())).request  # the record protects everybody, whoever it names
+
+        # Record the keys before deleting the objects, so that no mirror copies them back.
+        if successors:
+            # The record applies to the objects whichever person it names, so any request will do.
+            request = next(iter(erasures.values())).request
             compliance_records.add_records(
                 stores, [ErasedObjects(request.subject_hash, successors)], requires_lake=True
             )
+
         stores.objects.delete([stores.key(place) for place in old_locations])
         stores.objects.delete_versions(manifests)
         for place in old_locations:
@@ -310,7 +324,7 @@ def purge_manifests(
 ) -> list[str]:
     """Delete the unreferenced manifests, if a restore has brought back one that an erasure had deleted.
 
-    Also if the stores `went_back` to before an erasure: their repair withdraws erased objects from the table once more,
+    They are also deleted if the stores `went_back` to before an erasure: reconciling removes the erased objects again,
     and the manifest that records this repeats their column bounds.
     """
     listing = stores.objects.versions(stores.lake.metadata_prefix(dataset.name))
@@ -343,7 +357,10 @@ def _successor_key(stores: Stores, places: Sequence[PersonRows], records: Mappin
     begin = parse_unit_begin(key)
     if begin is None:
         return None
-    if begin not in records:  # emptied, unless it has other rows too: the superseded object of a unit that is hot again
+
+    # The erasure has emptied the unit (""), unless the object has other rows too. It is then the superseded object of a
+    # unit that is hot again, and has no successor (None).
+    if begin not in records:
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
             return "" if read_footer(file)[1] == sum(item.row_count for item in places) else None
         return None

@@ -1,7 +1,7 @@
 """Locate the rows of some people in a table, and remember for the rest of a run where they were.
 
-An index on the subject is used each time. Any other table is scanned once, and the later steps read only the positions
-that this found. They cannot see a row that has been written since, so the search for traces reads the subject too.
+A table with an index on the subject is queried each time. Any other table is scanned once, and later steps read only
+the positions found. Those miss rows that were written since, so the search for traces reads the subject column too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tiering.stores.progress import Progress
 
 
 class RowLocator:
-    """The people of one run, and what it has learned about their rows.
+    """The people of one erasure run, and a cache of where their rows are.
 
     Attributes:
         people: distinct. Several people must have the same `until` and `later`.
@@ -40,7 +40,7 @@ class RowLocator:
     def query_rows(
         self, database: Postgres, dataset: Dataset, table: PersonTable, query: Callable[..., list[Result]]
     ) -> list[Result]:
-        """Join the results of `query(connection, scope=...)` for each scope, in a transaction that has the names.
+        """Run `query(connection, scope=...)` for each scope with the people's names bound, and concatenate the results.
 
         Raises:
             TableReplaced: the table must be listed again.
@@ -87,6 +87,8 @@ class RowLocator:
                     results += query(connection, scope=scope)
             progress.advance(1)
             self.pacer.wait(blocks.size_bytes)
-        if table.schema != "tiering_stage":  # a move may still be filling it
+
+        # A move may still be filling a stage table, so its positions are not cached.
+        if table.schema != "tiering_stage":
             self._scopes[database.name, table.heap.file_id] = scopes
         return results

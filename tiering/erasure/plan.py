@@ -84,7 +84,7 @@ class DataSubject:
 
 @dataclass(frozen=True, slots=True)
 class RunningErasure:
-    """A running erasure. `follows` is the id of the person's first one, if this is not it."""
+    """A running erasure. `follows` is the id of the person's first erasure, or None if this is the first."""
 
     request: ErasureRequest
     follows: int | None

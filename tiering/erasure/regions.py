@@ -31,7 +31,7 @@ class PurgeResult:
 
     Attributes:
         deleted: region → the number of objects.
-        left: each with the keyed hashes of the people that it concerns, or None if it may concern all.
+        left: the outstanding places, each with the keyed hashes of the people concerned, or None for all people.
     """
 
     deleted: dict[str, int] = field(default_factory=dict)
@@ -42,7 +42,7 @@ class PurgeResult:
         return {item.place for item, hashes in self.left if hashes is None or subject_hashes <= hashes}
 
     def outstanding(self, subject_hash: str) -> list[OutstandingPlace]:
-        """List what is left of one person."""
+        """List the places that are outstanding for one person."""
         return [place for place, hashes in self.left if hashes is None or subject_hash in hashes]
 
 
@@ -92,20 +92,27 @@ class _MirroredDataset:
 
     def purge(self, registry: ErasureRegistry, erased_keys: Collection[str]) -> None:
         prefixes = (f"lake/{self.dataset.name}/", self.stores.lake.metadata_prefix(self.dataset.name))
-        # The mirror first: an object that is written and mirrored in between must not count as deleted here.
+        # List the mirror first. In the other order, an object that is written and mirrored between the listings would
+        # seem to have been deleted in this region.
         versions = [version for prefix in prefixes for version in self.bucket.versions(prefix)]
         local_keys = {stat.key for prefix in prefixes for stat in self.stores.objects.list(prefix)}
         surplus_keys = sorted({version.key for version in versions if not version.is_delete_marker} - local_keys)
         files = [key for key in surplus_keys if key.startswith(prefixes[0])]
+
         with ThreadPoolExecutor(lake.PARALLEL_READS, "erase-region") as pool:
             people = dict(zip(files, pool.map(lambda key: self._people_in(key, registry), files), strict=True))
+            # None stands for an unreadable object, which may contain anybody.
             affected_files = {key: hashes for key, hashes in people.items() if hashes != set()}
             keys_to_delete = self._deletable_keys(affected_files, local_keys)
+            # The column bounds in Iceberg's manifests contain values.
             keys_to_delete += [key for key in surplus_keys if key.endswith(".avro")]
             if not keys_to_delete:
                 return
+
+            # Copy the successors before deleting, or a failover in between would lose the other people's rows.
             mirror_keys = {version.key for version in versions if version.is_latest and not version.is_delete_marker}
             list(pool.map(self._copy_to_mirror, [key for key in local_keys - mirror_keys if key not in erased_keys]))
+
         with suppress(errors.ObjectLocked):
             self.bucket.delete(keys_to_delete)
         listed_keys = {version.key for prefix in prefixes for version in self.bucket.versions(prefix)}

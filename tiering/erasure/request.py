@@ -32,7 +32,9 @@ def run_erasure_request(
     certificates = erase_people(
         stores, people, reason, actor, now, except_locked=except_locked, backup_days=backup_days, scan_rate=scan_rate
     )
-    try:  # on other hosts, the clients do this themselves
+
+    # On other hosts, the clients erase from their own files.
+    try:
         erase_from_files(load_settings().journal_dir, stores.policies, *(person.name for person in people))
     except errors.StoreUnavailable as exc:
         warn(f"The next client erases the person from its rejected rows: {exc}")

@@ -89,7 +89,7 @@ def plan_erasures(stores: Stores, locator: RowLocator, skipped_keys: Collection[
 
 
 def all_places(plans: ErasurePlans) -> list[PersonRows]:
-    """List what was found of everybody."""
+    """List the places of all people's rows."""
     return list(chain.from_iterable(plan.found for plan in plans.values()))
 
 
@@ -170,14 +170,21 @@ def run_rounds(
         for attempt in retrying:
             with attempt:
                 _run_round(stores, plans, locator, erasures, now, actor)
-                if locator.people[0].until:  # when an erasure is applied again, this search is its only proof
+
+                # Only a reapplied erasure has `until`. No search for traces follows it, so the next search must scan
+                # the tables in full.
+                if locator.people[0].until:
                     locator.forget_positions()
                 plans = plan_erasures(stores, locator, skipped_keys)
         if not any(plan.erasable for plan in plans.values()):
             break
+
     samples.erase_samples(stores, erasures.values())
-    invalidate_cache(stores)  # also results that do not name the person, and reads that were in progress
+
+    # This also covers cached results that do not name the person, and reads that were in progress.
+    invalidate_cache(stores)
     marks.advance_marks(stores)
+
     changed_tables: set[str] = set()
     for person, erasure in erasures.items():
         _record_outcomes(stores, erasure, plans[person])
@@ -200,11 +207,14 @@ def _run_round(
     stores: Stores, plans: ErasurePlans, locator: RowLocator, erasures: RunningErasures, now: datetime, actor: str
 ) -> None:
     """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
+    # A lake place that is still FOUND may be from a run that was killed during its purge. No search finds its rows any
+    # longer, but its manifests may remain.
     unpurged: dict[str, dict[DataSubject, RunningErasure]] = defaultdict(dict)
     for person, erasure in erasures.items():
         for place in erasure_ledger.list_places(stores.warm, erasure.erasure_id):
             if place["store"] == "lake" and place["state"] == "FOUND":
                 unpurged[place["dataset"]][person] = erasure
+
     for dataset in subject_datasets(stores):
         places = erasable_places(plans, dataset)
         if places and dataset.is_tiered:
@@ -218,18 +228,20 @@ def _run_round(
         for blocked_units, in_databases in by_blocked_units.items():
             spared_ranges = list(map(read_grid(stores, dataset).unit_at, blocked_units)) if blocked_units else []
             effects_of(dataset).erase(stores, dataset, in_databases, locator, erasures, spared_ranges, actor)
+
         if in_lake := [item for item in places if item.store == "lake"]:
             lake.erase_from_lake(
                 stores, dataset, in_lake, {item.person: erasures[item.person] for item in in_lake}, actor
             )
         elif dataset.name in unpurged:
             lake.purge_old_objects(stores, dataset, [], unpurged[dataset.name], actor)
+
     keys = list(chain.from_iterable(all_user_keys(person.name) for person in erasures))
     erasure_redis.remove_keys(stores.heat, keys, locator.finder.find_people)
 
 
 def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:
-    """Raise CommitConflict while a lock keeps a move from finishing. It needs the file that an erasure destroys."""
+    """Raise CommitConflict if a committed move has not retired its source: it needs the file to be erased."""
     for move in stores.ledger.moves(dataset.name, [State.COMMITTED]):
         if move.details.has_unretired_source:
             raise errors.CommitConflict("erase from", move.unit.name, "its last move has not finished", "Run it again.")

@@ -45,6 +45,8 @@ def erase_restored_samples(stores: Stores, registry: ErasureRegistry, *, dry_run
     They can be back without any row, for example if only the ledger's database was restored.
     """
     ends = [row.closed_at for row in erasure_rows(stores.warm)]
+
+    # While an erasure is open, a sample of any age may quote the person's rows.
     until = None if None in ends else max([*filter(None, ends), *(request.opened_at for request in registry.requests)])
     with stores.warm.transaction("erase", validations.SAMPLES, read_only=dry_run) as connection:
         if not validations.can_read_table(connection, validations.SAMPLES):

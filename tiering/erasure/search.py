@@ -84,6 +84,8 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
             result.skipped.add(key)
             return
         result.names.update(names or ())
+
+        # None means that the object is gone. It was not read, so it must not be recorded as clean.
         if names == set():
             result.clean.add(key)
 
@@ -95,6 +97,7 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
         keys = set(lake.object_keys(stores, dataset)) - result.skipped
         result.skipped |= archived_keys
         for key in keys:
+            # No erasure covers the rows of a unit that begins after the last erased time.
             begin = parse_unit_begin(key)
             if begin and begin > max(last_time, on_clock(dataset, last_time)):
                 result.skipped.add(key)
@@ -117,7 +120,11 @@ def erased_names_in(
 
 
 def _match_in_dataset(registry: ErasureRegistry, dataset: Dataset, subjects: Subjects) -> set[str]:
-    """Take the earlier reading of wall clock times: an erasure's `until` is an instant, but its `later` are not."""
+    """Return the erased people among a dataset's subject values.
+
+    An erasure's `until` is an instant, but its `later` times are on the dataset's wall clock. Each row's time is read
+    both ways, and the earlier reading is compared.
+    """
     return _match_erased_names(registry, ((name, at and min(at, off_clock(dataset, at))) for name, at in subjects))
 
 

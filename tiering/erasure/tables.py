@@ -63,7 +63,7 @@ class TableErasure:
         return places
 
     def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
-        """Do nothing: a late row is complete."""
+        """Do nothing: unlike an upserted document, a late row always has the subject column."""
 
     def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
         """Return the names that `match` chooses from the subject values of a dataset's tables."""
@@ -117,6 +117,7 @@ class TableErasure:
                     by_table[item.place].append(item)
             with database.transaction("find a person in", dataset.name, read_only=True) as connection:
                 tables = [table for table in _list_person_tables(stores, dataset, connection) if table.name in by_table]
+
             warm = {r.location: r for r in stores.ledger.units(dataset.name) if r.tier is Tier.WARM}
             for table in tables:
                 table_erasures = {item.person: erasures[item.person] for item in by_table[table.name]}
@@ -182,6 +183,7 @@ def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[date
             erasure_ledger.require_no_hold(connection, unit)
             reset_for_erasure(connection, dataset.name, begin)
     if None in begins:
+        # Rows without a unit are covered only by a hold on the whole dataset, which any placeholder unit finds.
         erasure_ledger.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
 
 
@@ -195,7 +197,10 @@ def _delete_rows(
     erasures: RunningErasures,
     spared_ranges: SparedRanges,
 ) -> int:
-    """Delete and count the rows. The ledger's transaction encloses the table's: it commits last and can be repeated."""
+    """Delete the people's rows from a table, and count them.
+
+    The ledger's transaction encloses the table's and commits last, so it never records a deletion that did not commit.
+    """
     people = list(erasures)
     removed_counts: Counter[DataSubject] = Counter()
     for scope in scopes:
@@ -214,6 +219,7 @@ def _delete_rows(
             removed_counts += counts
             if scope is not scopes[-1]:
                 continue
+
             if table.schema == "tier_trash" and not partitions.has_rows(connection, table.name):
                 # The unit may be removed and created again, and an empty trash table would then block its names.
                 partitions.drop(connection, table.name)

@@ -98,6 +98,8 @@ class TraceSearch:
         self._hits: dict[DataSubject, list[SubjectMention]] = {person: [] for person in locator.people}
         self._limits: list[str] = []
         self._is_resumable = bool(erasures)
+
+        # A piece is clean only for these erasures, so their identity is part of every piece's hash.
         requests = sorted((erasure.request.subject_hash, erasure.request.opened_at.timestamp()) for erasure in erasures)
         self._search_id = hashlib.sha256(repr(requests).encode()).hexdigest()
         self._clean_pieces = erasure_ledger.list_scanned_pieces(stores.warm) if erasures else set()
@@ -161,7 +163,9 @@ class TraceSearch:
                 with read_heap(database, heap) as connection:
                     piece_counts = table_traces.count_mentions(connection, table, blocks, self._finder)
                 counts += piece_counts
-                if not piece_counts and blocks.end is not None:  # new rows mostly go to the last range
+
+                # The open-ended last range receives most new rows, so a rerun must read it again.
+                if not piece_counts and blocks.end is not None:
                     self._record_clean(piece_hash)
                 self._pacer.wait(blocks.size_bytes)
             progress.advance(1, blocks.size_bytes)
@@ -223,6 +227,7 @@ class TraceSearch:
         return len(bodies) - archived_count
 
     def _describe_object(self, bucket: Bucket, version: ObjectVersion) -> str:
+        # The description goes into the certificate, which must not contain the person's name.
         if self._finder.find_people(version.key.encode()):
             return "bucket"
         return bucket.location(version.key) + ("" if version.is_latest else f" version {version.version_id}")
@@ -244,6 +249,7 @@ class TraceSearch:
                     return None
                 return [(person, "in deep archive, which cannot be scanned") for person in self._finder.people]
             except errors.CorruptCopy as exc:
+                # The download is complete despite its wrong checksum, so the stored bytes can still be scanned.
                 if _is_repaired(bucket, version):
                     return []
                 log.warning("scanning a damaged object: %s", exc)
@@ -256,7 +262,10 @@ class TraceSearch:
 
 
 def _is_repaired(bucket: Bucket, damaged: ObjectVersion) -> bool:
-    """Return whether a lake file has been written again. Its name is its hash, so the current version has its rows."""
+    """Return whether a damaged version of a lake file has been replaced.
+
+    The key contains the file's hash, so the current version has the same rows and is scanned instead.
+    """
     if damaged.is_latest or not damaged.key.endswith(".parquet"):
         return False
     return any(version.is_latest and not version.is_delete_marker for version in bucket.versions_of(damaged.key))

@@ -58,14 +58,19 @@ def erase_from_unit(
         _erase_in_place(
             stores, dataset, record, table, locator.list_scopes(stores.warm, dataset, table), erasures, actor
         )
-        if table.is_compressed:  # the rewritten segments have moved, and may have rows of the locator's other people
+
+        # The rewritten segments have new positions, and may still have rows of the locator's other people.
+        if table.is_compressed:
             locator.forget_table(stores.warm, table)
     else:
         _rebuild_warm_unit(stores, dataset, record, erasures, actor)
 
 
 def _take_unit(connection: Connection, record: UnitRecord) -> bool:
-    """Lock a unit's table and reset its move. Return False if another run has moved it; the next round finds it."""
+    """Lock a unit's table and reset its move.
+
+    Return False if another run has changed the unit meanwhile. The next round finds the rows in their new place.
+    """
     unit = record.unit
     partitions.lock_table(connection, record.location, "ACCESS EXCLUSIVE")
     erasure_ledger.require_no_hold(connection, unit)
@@ -90,16 +95,19 @@ def _erase_in_place(
             pin_heap(connection, table.heap)
             if not _take_unit(connection, record):
                 return
+
             bind_people(connection, people)
             if table.is_compressed:
                 counts = _erase_from_segments(connection, dataset, table, people, scope)
             else:
                 counts = remove_rows(connection, dataset, table, people, (), scope)
+
             record = replace(record, row_count=record.row_count - counts.total(), fingerprint=None)
             stores.ledger.put_unit(connection, record)
             for person, count in counts.items():
                 details = {"erasure": erasures[person].erasure_id, "rows": count}
                 append_audit(connection, actor, "erase-rows", dataset.name, unit.begin, details)
+
             is_emptied = record.row_count <= 0 and not partitions.has_rows(connection, table.name)
             if is_emptied:
                 _remove_unit(stores, connection, dataset, record, _trash_name(unit, erasures))
@@ -150,6 +158,7 @@ def _rebuild_warm_unit(
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not _take_unit(connection, record):
             return
+
         parent = partitions.warm_parent(dataset.name)
         columns = warm_columns(connection, dataset.name)
         types = {column.name: column.pg_type for column in columns}
@@ -166,14 +175,18 @@ def _rebuild_warm_unit(
         counts = {people[0]: erased_part.row_count}
         if len(people) > 1:
             counts = erasure_postgres.count_by_person(connection, dataset, rows, condition, people)
+
         stage = partitions.stage_table(unit, "erased")
         partitions.drop(connection, stage)
         partitions.create_like(connection, stage, parent, unit, dataset)
         listed = column_list([c.name for c in columns])
+
+        # Unlike NOT, IS NOT TRUE keeps the rows for which the condition is NULL.
         insert = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2} WHERE ({3}) IS NOT TRUE")
         execute(connection, insert.format(identifier(stage), listed, rows, condition))
         after = postgres_fingerprint.fingerprint(connection, identifier(stage), columns, dataset.key)
         require_equal_fingerprints(str(unit), before - erased_part, after)
+
         _swap_warm_table(stores, connection, dataset, record, stage, after.row_count, _trash_name(unit, erasures))
         details = {
             "before": _fingerprint_digest(before),
@@ -208,6 +221,8 @@ def _swap_warm_table(
     new_record = swap_warm(
         stores, connection, dataset, record, UnitRecord(unit, Tier.WARM, stage, False, rows, 0), trash_table
     )
+
+    # The old table has the people's rows, so it does not stay in the trash for an undo.
     partitions.drop(connection, trash_table)
     if record.is_compressed:
         compressed_table = warm.compress(connection, dataset, new_record, unit, columns)
