@@ -103,9 +103,11 @@ def open_drill(
     try:
         kit = build_drill_kit(settings)
     except errors.KeyMissing:
+        # If backups are readable, the key was replaced and the heartbeat has not saved a baseline with it yet.
         if Catalogue(open_vault(settings)).readable_entries():
             _try_update_baseline()
         kit = build_drill_kit(settings)
+
     is_good = None if check is None else partial(_finds_no_rows, kit.vault, check)
     with ThreadPoolExecutor(1, "describe") as background:
         recount = cache(partial(_try_update_baseline, recount=True))
@@ -118,7 +120,7 @@ def open_drill(
 
 
 def describe_missing_tier(tier: int) -> str:
-    """Say that this machine's policy file has no such recovery tier; return "" if it has, or if there is no file."""
+    """Return a message if this machine's policy file lacks a recovery tier; "" if it has the tier or is unusable."""
     with suppress(errors.PolicyError, errors.SettingsError):
         file = load_settings().policies
         load_policies(file)
@@ -135,7 +137,8 @@ def _has_other_policy(vault: Vault) -> bool:
         try:
             return baseline.read_newest(vault).site.get("policies") != text
         except errors.NotFound:
-            return bool(Catalogue(vault).readable_entries())  # an empty or mistyped backup location stays untouched
+            # True makes the caller write a baseline, which must not go to an empty or mistyped backup location.
+            return bool(Catalogue(vault).readable_entries())
     return False
 
 
@@ -186,12 +189,14 @@ def choose_destinations(
     sources = _open_sources()
     if not sources:
         raise errors.NotFound("recover from", incident, "there are no backups", "Check the backup location and key.")
+
     recoveries: Mapping[Incident, Recovery] = RECOVERIES
     with suppress(errors.TieringError):  # a recovery needs neither a baseline nor recovery tiers
         recoveries = build_drill_kit(load_recovery_settings()).objectives.recoveries
     settings = None
     with suppress(errors.SettingsError):
         settings = load_settings()
+
     to_inspect = [backups for backups in sources if backups.store in stores or not (stores or into)]
     with ThreadPoolExecutor(len(sources), "inspect") as pool:  # each unreachable server costs a timeout
         statuses = list(pool.map(partial(inspect_source, settings), to_inspect))

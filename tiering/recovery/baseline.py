@@ -32,7 +32,7 @@ NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"
 ABSENT_STORES_KEY = "without"
 """The key in `site` that names the stores which the platform does not have, separated by spaces."""
 FILE_KEY_PREFIX = "file:"
-"""Followed by a path as the policy file writes it, the key in `site` of the text of that suite or SQL file."""
+"""The prefix of the keys in `site` that hold a suite or SQL file. The path follows as the policy file writes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +102,7 @@ def read_around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, Pri
     before = _first_readable(vault, names[:index][-1:])
     after = _first_readable(vault, names[index:])
     if before is None and after is None:
+        # Fall back to any baseline that can be decrypted. If there is none, the last read raises KeyMissing.
         before = _first_readable(vault, names[::-1]) or _read_baseline(vault, names[-1])
     return before, after
 

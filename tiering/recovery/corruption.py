@@ -50,6 +50,7 @@ def find_last_good(
     """
     if window.moments:
         return _search_snapshots(backups, window, latest, check)
+
     with backups.restore_to_scratch(latest) as restored:
         beats = backups.heartbeats(restored, site) or []
         in_window = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
@@ -64,9 +65,11 @@ def find_last_good(
         else:  # never the oldest beat, so that there is a good point to find
             first_bad = in_window[1 + seeded_index(seed, "corruption", len(in_window) - 1)]
         verdicts = {len(in_window) - 1: _is_data_good(backups, restored, site, check, first_bad)}
+
     while (index := next_candidate(len(in_window), verdicts)) is not None:
         with backups.restore_to_scratch(_time_before_next_beat(in_window, index)) as restored:
             verdicts[index] = _is_data_good(backups, restored, site, check, first_bad)
+
     good_index = last_good_index(verdicts)
     if good_index == len(in_window) - 1:
         return SearchResult(latest, None, "the latest recovery point is good: the data is not corrupt")
@@ -89,6 +92,7 @@ def _search_snapshots(backups: StoreBackups, window: Window, latest: datetime, c
     while (index := next_candidate(len(times), verdicts)) is not None:
         with backups.restore_to_scratch(times[index]) as restored:
             verdicts[index] = check(restored)
+
     good_index = last_good_index(verdicts)
     candidates = plural(len(times), "backup")
     if good_index is None:

@@ -145,6 +145,7 @@ class RecoveryDrill:
         run = self._run
         with self._enter_stage() as defects:
             for probe in (probe for probe in run.scope.probes if probe.component == component):
+                # `_matching_lake` may restore further stores, so only the lake's probes evaluate it.
                 restored = self._matching_lake if StoreName.LAKE in probe.stores else self._restored[Pick.LATEST]
                 restored.probe([probe])
         if component in run.failed and not defects:
@@ -193,7 +194,7 @@ class RecoveryDrill:
 
     @cached_property
     def _matching_lake(self) -> RestoredPoint:
-        """The stores for the probes of the lake: at the latest point, or if units have moved since, at its inventory.
+        """The stores for the lake's probes: at the latest point or, if units have moved since, at the lake's inventory.
 
         Objects from after the inventory are in no backup. That is the loss which the RPO measures, and not a defect.
         """
@@ -201,6 +202,7 @@ class RecoveryDrill:
         latest = self._restored[Pick.LATEST]
         if (lake := latest.find_outdated_lake()) is None:
             return latest
+
         needed_stores = {
             store for probe in run.scope.probes if StoreName.LAKE in probe.stores for store in probe.stores
         }
@@ -210,6 +212,7 @@ class RecoveryDrill:
         if lake.at < drill.earliest_common_time(windows) or drill.find_hole(windows, lake.at):
             run.notes.append(f"{note}, which the other stores cannot reach: run `tiering backup lake`")
             return latest
+
         run.notes.append(f"{note}, so it was probed with the other stores as of that time")
         earlier = self._restored_point(RecoveryPoint(Pick.INVENTORY, lake.at))
         earlier.copies[f"{lake.store}/{lake.source}"] = lake
@@ -291,6 +294,8 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
         try:
             newest_at = backups.newest_entry().backup.began_at
             window = backups.window()
+
+            # Without an archive of the WAL or oplog, only the end of the window is restored.
             if backups.store in run.kit.unarchived and not backups.is_logical:
                 run.ends[subject] = window.ends
                 window = Window(window.store, window.source, window.ends, window.ends, (window.ends,))
@@ -301,11 +306,13 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
         except errors.TieringError as exc:
             run.add_defect(defect_code(exc), subject, str(exc))
             continue
+
         interval = run.kit.cadence.get(backups.store)
         overdue_by = drill.overdue_duration(newest_at, interval, run.began_at, GRACE) if interval else None
         if overdue_by is not None:
             text = f"the newest backup is from {format_time(newest_at)}; the next one is overdue by {overdue_by}"
             run.add_defect("stale_backup", subject, text)
+
     for store in run.scope.stores:
         if not any(backups.store is store for backups in run.kit.sources):
             run.add_defect("missing_backup", store, "the bucket has no backup of it")
@@ -333,6 +340,8 @@ def _find_last_good_time(
         # Writes after the corruption are discarded on purpose, so they do not count as lost.
         run.loss_until = result.corrupted_at or run.loss_until
         return result.at
+
+    # This is reached when `phase` has recorded an error as a defect and suppressed it.
     return latest
 
 

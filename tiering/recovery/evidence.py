@@ -40,7 +40,7 @@ SEARCHED_RECORDS_MAX = 20
 """The search for the last passed drill reads at most this many records."""
 
 _UNREADABLE = "unreadable "
-"""With the previous record's name, this replaces the hash of a record whose key was missing."""
+"""Followed by the previous record's name, this replaces that record's hash if it could not be decrypted."""
 
 _PURPOSE = b"tiering evidence ed25519"
 
@@ -89,6 +89,8 @@ def store_record(
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch(mode=0o600)
         file.write_bytes(data)
+
+        # `touch` does not change the mode of an existing file.
         os.chmod(file, 0o600)
     record: dict[str, Any] = json.loads(data)
     return record
@@ -130,6 +132,8 @@ def read_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tuple[str, d
         CorruptCopy: a record was modified or removed.
     """
     records: list[tuple[str, dict[str, Any]]] = []
+
+    # The accepted values of the next record's `previous`. After a record that cannot be decrypted, they are unknown.
     links: set[str] | None = {""}
     for stat in vault.list_objects(PREFIX):
         if (data := _read_record(vault, stat.key)) is None:
@@ -155,7 +159,9 @@ def last_passed_at(vault: Vault, trusted_keys: Sequence[str]) -> datetime | None
         if (data := _read_record(vault, stat.key)) is None:
             continue
         document = verify_record(data, trusted_keys)
-        if document["passed"] and document.get("incident") != RegionIncident.REGION_OUTAGE:  # it restores no backup
+
+        # A failover drill restores no backup, so it does not count.
+        if document["passed"] and document.get("incident") != RegionIncident.REGION_OUTAGE:
             return datetime.fromisoformat(document["began_at"])
     return None
 
@@ -166,6 +172,7 @@ def newest_by_tier(vault: Vault, trusted_keys: Sequence[str]) -> dict[int, dict[
     Raises:
         CorruptCopy: a record was modified.
     """
+    # Names begin with the drill's time and are listed in order, so the last name of each tier is its newest.
     names = {}
     for stat in vault.list_objects(PREFIX):
         if match := re.search(r"-tier(\d+)-", stat.key):

@@ -41,6 +41,7 @@ COMPARED_BEATS = 7200
 """Heartbeats compared at startup. Stores that are more than two hours apart need manual action."""
 
 KEEP_FOR = timedelta(days=2)
+# One day of heartbeats.
 PENDING_MAX = 86_400
 FORGET_EVERY = 3600
 ALARM_SECONDS = 60.0
@@ -58,8 +59,8 @@ class HeartbeatLane:
     """One store's queue of heartbeats, and its status.
 
     Attributes:
-        pending: the heartbeats that it has not acknowledged.
-        acknowledged: the newest one that it has.
+        pending: the heartbeats that the store has not acknowledged.
+        acknowledged: the newest heartbeat that the store has.
         problem: why the last write failed; empty if it succeeded.
     """
 
@@ -159,20 +160,24 @@ class HeartbeatWriter:
                 tails[lane.ledger.name] = lane.ledger.read(COMPARED_BEATS) if lane.ledger.every <= _SECOND else []
             except errors.TransientError as exc:
                 lane.problem = exc.cause
+
         now = _now()
         newest, missing, disagreement = plan_resume(tails)
         if disagreement and not self._new_chain:
             hint = "After restores to different times, run `tiering heartbeat --new-chain`; otherwise find the writer."
             raise errors.VerificationError("continue", "heartbeat", disagreement, hint)
+
         if self._new_chain or newest is None:
             self.last = first_beat(secrets.token_hex(4), now)
             for lane in self.lanes:
                 lane.pending.append(self.last)
             return
+
         self.last = newest
         newest_tail = max(tails.values(), key=lambda beats: (beats[-1].at, beats[-1].seq) if beats else (_EPOCH, 0))
         for lane in self.lanes:
             if lane.ledger.every <= _SECOND:
+                # An unreachable store may lack any heartbeat, so it gets all of them and ignores the duplicates.
                 lane.pending.extend(missing.get(lane.ledger.name, newest_tail))
             else:
                 lane.pending.append(newest)
@@ -190,7 +195,11 @@ class HeartbeatWriter:
     def _write_lane(self, lane: HeartbeatLane) -> None:
         alarm = RefusalAlarm(lane.ledger, self._send)
         beat_count = 0
+
+        # On shutdown, the queue is flushed unless the store is failing.
         while not self._ending.is_set() or (lane.pending and not lane.problem):
+            # Read by index, because iterating a deque fails if another thread appends. Heartbeats leave the queue only
+            # after their write has succeeded.
             batch = [lane.pending[index] for index in range(min(BATCH, len(lane.pending)))]
             try:
                 if batch:

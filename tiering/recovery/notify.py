@@ -74,11 +74,14 @@ def send_to_channels(channels: Iterable[tuple[str, apprise.NotifyBase | None]], 
     kind = apprise.NotifyType.SUCCESS if notice.is_good else apprise.NotifyType.FAILURE
     title = one_line(notice.title)
     body = lines(resolve_citations(notice.body))
+
+    # A `with` block would wait for a channel that hangs.
     pool = ThreadPoolExecutor(len(channel_list), "notify")
     futures = [
         pool.submit(channel.notify, body=body, title=title, notify_type=kind) if channel else None
         for _, channel in channel_list
     ]
+
     deliveries = []
     for (name, _), future in zip(channel_list, futures, strict=True):
         if future is None:
@@ -87,6 +90,7 @@ def send_to_channels(channels: Iterable[tuple[str, apprise.NotifyBase | None]], 
         try:
             failure = future.exception(timeout=SECONDS_MAX)
             if failure:
+                # Only the type is reported, because the message could contain the channel's URL.
                 problem = type(failure).__name__
             elif future.result():
                 problem = ""

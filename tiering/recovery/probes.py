@@ -69,9 +69,13 @@ class RestoredPlatform:
 def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore]) -> Iterator[Stores]:
     """Open restored servers the way the platform opens its own."""
     urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
+
+    # Settings falls back to the environment, which may name the primary's servers and the real backup location. These
+    # addresses are therefore overridden, also for the stores that were not restored.
     values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
     values |= {"backup_dir": None, "backup_s3_url": None}
     values |= {"hot_mongo_url": None, "warm_mongo_url": None, "redis_url": None}
+
     for tier in ("hot", "warm"):
         url = urls.get("postgresql/main") or urls.get(f"postgresql/{tier}")
         values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else UNREACHABLE_URL
@@ -85,6 +89,7 @@ def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore
         if copy.store is StoreName.LAKE:
             values |= {key: copy.facts[key] for key in ("s3_url", "s3_access_key", "s3_secret_key")}
     values |= {key: site[key] for key in ("lake_bucket", "files_bucket") if key in site}
+
     settings = Settings(_env_file=None, **values)  # type: ignore[call-arg]
     with open_stores(settings, parse_policies(site["policies"], "the vault's policy file")) as stores:
         # Each store is restored to a slightly different point, and the probes only read.
@@ -187,7 +192,9 @@ def _probe_lake(platform: RestoredPlatform) -> str:
     """Compare the lake with the ledger. MongoDB is not read: if it is restored at all, it may be at another time."""
     postgres = platform.copies[StoreName.POSTGRESQL]
     report = fsck(platform.stores, postgres.at, deep=True, skips_mongo=True)
-    expected_codes = {FindingCode.DIVERGED}  # of stores that were restored to different points
+
+    # The stores were restored to different points, so their marks are expected to differ.
+    expected_codes = {FindingCode.DIVERGED}
     if postgres.databases:
         expected_codes.add(FindingCode.OVERDUE_TRASH)  # the sweep keeps more for dumps than the policy shows
     findings = [finding for finding in report.findings if not finding.is_note and finding.code not in expected_codes]

@@ -1,7 +1,7 @@
 """Disaster recovery: restore stores to the destinations that the platform will use, all to one recovery target.
 
 A destination that is not empty is overwritten only after approval with a phrase that names the stores and the time.
-A recovery of the configured stores ends by reconciling them (`live.py`). See docs/runbooks/restore.md.
+A recovery of the configured stores ends by reconciling them (`return_to_service.py`). See docs/runbooks/restore.md.
 `RecoveryRun` has the stages, which `api.run_recovery` calls for the command, and `flows/drill.py` as tasks.
 """
 
@@ -132,6 +132,7 @@ def plan_recovery(
     points = choose_points(windows, 0)
     if not points:
         raise errors.BadArgument("recover to", to, "these stores have no common recoverable time")
+
     newest = points[0].at
     oldest = points[-1].at
     at = target or newest
@@ -151,6 +152,7 @@ def plan_recovery(
         raise errors.BadArgument(
             "recover to", to, cause + _describe_timelines(windows), "Name a time, or use --timeline."
         )
+
     steps = tuple(
         RecoveryStep(
             backups.store,
@@ -211,6 +213,9 @@ class RecoveryRun:
         self._recovered: dict[str, Recovered] = {}
         self.sources = tuple(sorted(self._chosen, key=lambda source: not source.startswith(StoreName.POSTGRESQL)))
         self._live = return_to_service.find_live_destinations(pairs)
+
+        # Both steps precede the first restore. A sweep must not act on half-restored stores, and the hook needs the
+        # data that PostgreSQL is about to lose.
         if self._live:
             self._live.pause_lifecycle(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
             if not plan.is_side_copy and any(step.store is StoreName.POSTGRESQL for step in plan.steps):
@@ -244,7 +249,7 @@ class RecoveryRun:
         return self._recovered[source]
 
     def _require_postgres_recovered(self, source: str) -> None:
-        """Overwrite nothing more once the ledger has failed to reach the target."""
+        """Raise HeldError instead of overwriting a destination after the recovery of PostgreSQL has failed."""
         is_occupied = any(step.occupant for step in self._plan.steps if f"{step.store}/{step.source}" == source)
         failed_stores = {
             result.store for name, result in self._recovered.items() if name != source and not result.is_good
@@ -281,6 +286,8 @@ def open_recovery(
         except errors.TieringError as exc:  # a recovery kit may only be allowed to read
             if not all(backups.is_logical for backups, _ in pairs):  # a dump overwrites nothing
                 log.warning("make sure that no other recovery is running: its lease cannot be written: %s", exc.cause)
+
+        # An approval can take long, and covers only the destinations that the plan showed as occupied.
         for backups, place in pairs:
             step = steps[backups.store, backups.source]
             contents = backups.describe_contents(place)
@@ -289,6 +296,7 @@ def open_recovery(
                 raise errors.HeldError("recover", backups.store, f"{step.place} is not empty: {contents}", hint)
             if contents:
                 backups.require_replaceable(place)
+
         approval = f"approved by {approved_by}" if approved_by else "needs no approval: all destinations are empty"
         log.warning("recovery to %s %s", plan.moment, approval)
         yield RecoveryRun(pairs, plan, approved_by)
@@ -309,6 +317,7 @@ def _finish_recovery(
         if any(result.is_good and result.store in return_to_service.RECONCILED_STORES for result in results):
             return RecoveryOutcome(results, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",))
         return RecoveryOutcome(results)
+
     try:
         with return_to_service.open_configured_stores(live.settings) as stores:
             if live.has_dump:
@@ -339,6 +348,7 @@ def _pair_with_destinations(
         if timeline and source.store is StoreName.POSTGRESQL:
             backups = replace(source, timeline=str(timeline))
         by_name |= {str(backups.store): backups, f"{backups.store}/{backups.source}": backups}
+
     if timeline and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
         hint = "For MongoDB, use `tiering restore --timeline`."
         raise errors.BadArgument("recover", f"timeline {timeline}", "PostgreSQL is not among the stores", hint)

@@ -67,6 +67,8 @@ class RestoredPoint:
         with self._run.phase("restore", backups.subject), ExitStack() as stack:
             at = self._run.ends.get(backups.subject, self._point.at)
             copy = stack.enter_context(backups.restore_to_scratch(at))
+
+            # Sources are restored in parallel, so only the handover to the shared ExitStack takes the lock.
             with self._lock:
                 self._servers.push(stack.pop_all())
                 self.copies[backups.subject] = copy
@@ -91,6 +93,7 @@ class RestoredPoint:
                 if old_shape is not None:
                     for defect in compare_schemas(source, old_shape, new_shape, shape):
                         run.add_defect(defect.code, defect.subject, defect.text)
+
             beats = backups.heartbeats(copy, nearest.site)
             if beats is None:
                 self._record_restored_until(copy, copy.at)
@@ -115,10 +118,12 @@ class RestoredPoint:
                 run.add_defect("no_common_point", " and ".join(chains), problem)
         if self._is_latest:
             return self.common
+
         for source, beats in chains.items():
             expected = {beat.seq: beat for beat in latest.chains.get(source, ())}
             if mismatches := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
                 run.add_defect("other_history", source, f"heartbeat {mismatches[0]} differs from the latest restore")
+
         name = f"{self._point.pick} point"
         moment = format_time(self._point.at, TimeStyle.SECOND)
         if len(run.defects) == self._defects_before:
@@ -155,6 +160,7 @@ class RestoredPoint:
         at = self._point.at
         with self._lock:
             if self._baselines is None:
+                # If the read fails, this value stays, so the defect is recorded once and not for each source.
                 self._baselines = None, None
                 with run.phase("expectations"):
                     run.kit.await_baseline()
@@ -165,7 +171,7 @@ class RestoredPoint:
             return self._baselines
 
     def _record_restored_until(self, copy: RestoredStore, at: datetime) -> None:
-        """Record up to when a store has its data, for the RPO: that of the latest point, and of its oldest source."""
+        """Record up to when a store was restored, for the RPO. Of several sources, the one furthest behind counts."""
         if self._is_latest:
             with self._run.lock:
                 self._run.reached[copy.store] = min(self._run.reached.get(copy.store, at), at)
@@ -225,6 +231,7 @@ def _run_and_record_probe(run: DrillRun, platform: RestoredPlatform, probe: Prob
             text = _check_probe_answer(
                 run, probe, answer, min(platform.copies[store].at for store in probe.stores), pick
             )
+
     if not text:
         run.failed.add(probe.component)
         return
@@ -244,7 +251,9 @@ def _check_probe_answer(run: DrillRun, probe: Probe, answer: QueryAnswer, at: da
     rows = plural(answer.rows, "row")
     if query is None or answer.rows >= query.rows_min:
         return answer.summary or rows
-    if pick is Pick.INVENTORY:  # it may be hours old, so a later count alone says nothing about it
+
+    # The inventory may be hours old, so a count that was taken only after it proves nothing.
+    if pick is Pick.INVENTORY:
         before, _ = baseline.read_around(run.kit.vault, at)
         if before is None or key_of_query(query) not in before.probe_rows:
             return f"{rows}; the primary's were not counted before the lake's backup"

@@ -1,4 +1,4 @@
-"""Put restored stores back into service: brake, start the embedded PostgreSQL, reconcile, and reset the heartbeat.
+"""Put restored stores back into service: pause the lifecycle, start PostgreSQL, reconcile, and reset the heartbeat.
 
 Only destinations that are the configured stores are live. A restore to any other place touches no live store.
 """
@@ -62,11 +62,16 @@ class LiveDestinations:
     has_dump: bool = False
 
     def pause_lifecycle(self, reason: str) -> None:
-        """Hold back sweep and expiry before a live store is written. Without the lake, the marks do that later."""
+        """Hold back the sweep and expiry before a live store is overwritten.
+
+        If the lake bucket is unreachable, the high-water marks reveal the restore later.
+        """
         if self.stores & set(RECONCILED_STORES):
             try:
                 marks.declare_in_bucket(open_bucket(self.settings, self.settings.lake_bucket), reason)
             except errors.NotOwner as exc:
+                # A copy of the database must not overwrite the stores that it shares with their owner. The empty
+                # database that is about to receive a dump is not the owner either, but may be recovered alone.
                 if not self.has_dump:
                     raise
                 if self.stores != {StoreName.POSTGRESQL}:
@@ -188,7 +193,10 @@ def resume_service(stores: Stores, now: datetime, actor: str, erase_again: Erase
 def _start_new_chain(stores: Stores) -> None:
     """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills."""
     ledgers = open_beat_ledgers(stores)
+
+    # An installation that has no heartbeats needs no chain.
     if ledgers[0].read(1):
+        # Entering the writer queues the first heartbeat, and leaving it flushes the queues.
         with suppress(errors.LeaseHeld), HeartbeatLock(stores.hot), HeartbeatWriter(ledgers, new_chain=True):
             return
         log.warning("the heartbeat service is running; stop it, then run `tiering heartbeat --new-chain --seconds 5`")

@@ -123,6 +123,7 @@ class DrillRun(DrillFindings):
 
 def defect_code(error: errors.TieringError) -> str:
     """Return the defect code for an error."""
+    # The first match wins, so a subclass must precede its base class.
     kinds: tuple[tuple[type[errors.TieringError], str], ...] = (
         (errors.KeyMissing, "wrong_key"),
         (errors.CorruptCopy, "corrupt_backup"),

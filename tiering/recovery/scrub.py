@@ -52,6 +52,7 @@ def scrub(
         BadArgument: the budget is not positive, the dataset is unknown, or no live object has this location.
         NotReconciled: the stores diverge after a restore or failover, so a missing object need not be damage.
     """
+    # Unlike `<= 0`, this also refuses NaN.
     if not budget_gib > 0:
         raise errors.BadArgument("scrub", "the lake", f"a budget of {budget_gib} GiB is not positive")
     family = require_dataset(stores, dataset).family if dataset else ()
@@ -59,6 +60,7 @@ def scrub(
         marks.warn_if_diverged(stores)
     else:
         marks.require_reconciled(stores, "scrub", needs=[LAKE])
+
     objects = [live for live in _live_objects(stores) if location in (None, live.location)]
     if family:
         names = {member.name for member in family}
@@ -67,6 +69,8 @@ def scrub(
         raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
     prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})
     listing = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
+
+    # Suspects are checked regardless of the budget. Other objects in an archive storage class are not read.
     suspects = []
     queue = []
     for live in objects:
@@ -76,6 +80,7 @@ def scrub(
             queue.append(live)
     archived_count = len(objects) - len(suspects) - len(queue)
     to_check = suspects + queue[: count_within_budget([live.size_bytes for live in queue], budget_gib * (1 << 30))]
+
     damaged = _repair_objects(
         stores, actor, _check_objects(stores, to_check, progress, dry_run=dry_run), dry_run=dry_run
     )
@@ -108,6 +113,7 @@ def _check_objects(
                 logged_progress.advance(1, live.size_bytes)
                 progress(live.dataset, count, len(objects))
         finally:
+            # After an error or an interrupt, leaving the pool would otherwise wait for every queued read.
             readers.shutdown(cancel_futures=True)
     still_live = {live.location for live in _live_objects(stores)} if findings else set()
     return {live: finding for live, finding in findings.items() if live.location in still_live}

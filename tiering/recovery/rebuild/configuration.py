@@ -86,6 +86,9 @@ def read_saved_configuration(
         env_path = f"{INSTALLATION_PREFIX}{ENV_FILE}"
         env = read_files(catalogue.vault, snapshots[-1], [env_path]).get(env_path, b"")
         saved_at = at_target[0].began_at
+
+    # The heartbeat service saves the policy with each baseline, so a baseline can have an edit that the last backup of
+    # the configuration lacks.
     site: Mapping[str, str] = {}
     referenced: dict[str, bytes] = {}
     with suppress(errors.NotFound):
@@ -99,6 +102,7 @@ def read_saved_configuration(
                 if key.startswith(baseline.FILE_KEY_PREFIX):
                     file_path = _referenced_file_path(key.removeprefix(baseline.FILE_KEY_PREFIX))
                     referenced[file_path] = file_text.encode()
+
     if POLICIES not in files and not (Path(POLICIES).exists() or "TIERING_POLICIES" in inherited_environment()):
         hint = f"Put the installation's policy file at {POLICIES}. Another policy could expire data too early."
         raise errors.NotFound("rebuild", "the policy file", "the backups do not have it", hint)
@@ -137,7 +141,7 @@ def restore_files(saved: SavedConfiguration) -> list[str]:
     """Write the installation's own files, and return their paths. A different file of that name is moved aside.
 
     An override that equals the shipped file is left out, so that it follows upgrades. A file that the policy names
-    outside the working directory never replaces one there; if that place is taken or closed, it goes to `FALLBACK_DIR`.
+    outside the working directory never replaces another: if its path is taken or unwritable, it goes to `FALLBACK_DIR`.
     """
     paths = []
     for name, data in saved.files.items():
@@ -176,9 +180,11 @@ def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySetti
     old_text = without_variables(
         saved.env, lambda name: is_of_old_machine(name) or name in local_names or name in absent
     )
+
     new_values = _backup_location(kit, external) | {"TIERING_BACKUP_KEY": kit.backup_key.get_secret_value()}
     new_values |= {f"TIERING_{key.upper()}": name for key, name in plan.names.items() if key.endswith("_bucket")}
     new_values.update((APP_DATA, step.destination) for step in plan.steps if step.store is StoreName.APPLICATION_DATA)
+
     sections = dict.fromkeys(text.strip("\n") for text in (old_text, without_variables(local_text, is_of_old_machine)))
     write_private(
         ENV_FILE, "\n".join([*filter(None, sections), *(env_line(*item) for item in new_values.items())]) + "\n"
@@ -186,12 +192,13 @@ def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySetti
 
 
 def _backup_location(kit: RecoverySettings, external: Collection[str]) -> dict[str, str]:
-    """Name the backup location in a way that survives the stack's own TIERING_S3_* lines."""
+    """Return the variables of the backup location, independent of the TIERING_S3_* lines that the stack writes."""
     if kit.backup_dir:
         return {"TIERING_BACKUP_DIR": str(kit.backup_dir)}
     values = {"TIERING_BACKUP_BUCKET": kit.backup_bucket}
     if not kit.backup_s3_url and "s3" in external:
         return values
+
     has_keys = bool(kit.backup_s3_access_key.get_secret_value())
     shares_endpoint = kit.backup_s3_url in (None, kit.s3_url)
     keys = (kit.s3_access_key, kit.s3_secret_key) if shares_endpoint and not has_keys else None

@@ -37,7 +37,7 @@ def require_restorable(databases: list[DumpedDatabase], embedded_major: int) -> 
 
 
 def choose_names(databases: list[DumpedDatabase]) -> dict[str, str]:
-    """Keep the databases' names, unless the embedded server needs one itself, or its URLs cannot have it."""
+    """Choose the databases' names: the dumped ones, unless one is reserved or cannot be part of a URL."""
     names = [dumped.name for dumped in databases]
     if not all(map(_USABLE_NAME.fullmatch, names)):
         names = list(DATABASES[: len(names)])

@@ -1,4 +1,4 @@
-"""Fill the lake and files buckets of a rebuilt installation, and lock what an old inventory cannot."""
+"""Fill the lake and files buckets of a rebuilt installation, and restore the locks that an old inventory omits."""
 
 from __future__ import annotations
 
@@ -65,12 +65,14 @@ def lock_by_policy(stores: Stores, catalogue: Catalogue, plan: RebuildPlan, now:
     step = next((step for step in plan.steps if step.store is StoreName.LAKE), None)
     if not datasets or step is None or not stores.objects.is_lockable():
         return 0
+
     _, versions = read_inventory(catalogue.vault, catalogue.usable_entries(step.store, step.source, step.at)[-1].backup)
     keys = {
         version.key
         for version in versions
         if version.bucket == LAKE and version.is_current and version.attributes is None
     }
+
     lock_ends: dict[str, datetime] = {}
     for dataset in datasets:
         for record in stores.ledger.units(dataset.name):

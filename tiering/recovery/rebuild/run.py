@@ -140,7 +140,10 @@ def rebuild(
             require_no_installation(machine.directory, machine.given)  # another rebuild may have finished meanwhile
         if journal is None or journal.plan != plan:
             journal = _RebuildJournal(plan)
+
+        # Save the journal before any data exists. Without it, a rerun would refuse the directory as an installation.
         journal.save(machine.directory)
+
         run = _RebuildRun(machine, _open_stack(machine), journal)
         settings = run.restore()
         reconciled = journal.reconciled or run.reconcile(settings, actor, erase_again)
@@ -148,6 +151,8 @@ def rebuild(
             run.back_up(settings)
         if start:
             start()
+
+        # After a problem the journal stays, so that a rerun takes the backups that are missing.
         if not run.problems:
             restored.finish_journal(machine.directory)
     return RebuildResult(
@@ -179,9 +184,11 @@ class _RebuildRun:
             self.stack.prepare_programs()
             if not self.journal.plan.is_logical:
                 self._restore_postgres(next(step for step in steps if step.store is StoreName.POSTGRESQL))
+
         self.stack.up()
         self.stack.write_env(ENV_FILE, given=machine.given)
         settings = load_settings()
+
         if not self.journal.is_restored:
             if self.journal.plan.is_logical:
                 self._restore_dump(settings)
@@ -190,6 +197,8 @@ class _RebuildRun:
                 machine.report(step.name, f"restoring to {format_point(step.at)}")
                 self._record_step(step, self._restore_step(step, settings))
                 machine.report(step.name, f"restored {self.journal.details[step.name]}")
+
+            # Each store is at its own recovery point, so nothing may be destroyed until they are reconciled.
             marks.declare_in_bucket(buckets["lake"], "the installation was rebuilt from backups")
             self.journal.is_restored = True
             self.journal.save(machine.directory)
@@ -217,7 +226,10 @@ class _RebuildRun:
         report(step.name, f"restored {self.journal.details[step.name]}")
 
     def _restore_dump(self, settings: Settings) -> None:
-        """This precedes the other stores, to which only their owner may write."""
+        """Restore PostgreSQL from a logical backup, and make it the owner of the stores.
+
+        This precedes the other restores, because only the owner may write to those stores.
+        """
         plan = self.journal.plan
         step = next(step for step in plan.steps if step.store is StoreName.POSTGRESQL)
         if step.name not in self.journal.details:
@@ -237,10 +249,12 @@ class _RebuildRun:
                     self.machine.restorable_catalogue, settings, self.journal.plan, step, progress
                 )
             case StoreName.APPLICATION_DATA if backups.describe_contents(step.destination):
-                return "by the interrupted run"  # it was empty, and is filled by one rename
+                # The plan found the directory empty, and one rename fills it, so its contents are complete.
+                return "by the interrupted run"
             case StoreName.APPLICATION_DATA:
                 with restored.stage_directory(Path(step.destination)) as new_dir:
                     return backups.restore(self._restore_request(step, str(new_dir))).contents
+
         request = self._restore_request(step, sources_of(settings, step.store)[step.source].get_secret_value())
         try:
             return backups.restore(request).contents
@@ -258,7 +272,10 @@ class _RebuildRun:
             return text
 
     def _restore_request(self, step: RebuildStep, into: str) -> RestoreRequest:
-        """Overwriting is approved: the plan found the destination empty, so its data is from an interrupted run."""
+        """Build the restore request of a step.
+
+        Overwriting is approved: the plan found the destination empty, so any data there is from an interrupted run.
+        """
         to = LATEST if self.journal.plan.target is None else step.at.isoformat()
         return RestoreRequest(
             to, into, datetime.now(UTC), is_approved=True, progress=self._progress_callback(step.name)
@@ -293,6 +310,7 @@ class _RebuildRun:
             if StoreName.POSTGRESQL not in backup.read_strategy(settings).streamed:
                 yield
                 return
+
         stop = threading.Event()
         receiver = WalReceiver(self.machine.catalogue, settings.hot_pg_url, "main", report=log.info)
         with ThreadPoolExecutor(1, "wal") as pool:

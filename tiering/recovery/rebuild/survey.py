@@ -122,6 +122,7 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     sources = {store: current_sources(_newest_ids(machine.restorable_catalogue, store)) for store in StoreName}
     _require_no_archiver(machine)
     saved = configuration.read_saved_configuration(machine.restorable_catalogue, target, machine.cutoff)
+
     steps = []
     notes = []
     if machine.cutoff:
@@ -136,6 +137,7 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
                 raise
             notes.append(f"{store} is not restored: {exc.cause}")
             continue
+
         if target is None and store is StoreName.MONGODB and (timelines := backups.timelines()).unconfirmed:
             timelines.choose(None)  # raises the error that lists them
         at = choose_point(window, target)
@@ -147,10 +149,12 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
             steps.append(
                 RebuildStep(store, source, at, _choose_destination(machine, backups, sources[store], saved.variables))
             )
+
     expected = [StoreName.LAKE, *([StoreName.MONGODB] if _may_use_mongodb(saved) else [])]
     notes += [f"{store} has no backup" for store in expected if not sources[store]]
     if not find_logins(saved.variables):
         notes.append("the backups have no passwords, so applications need the new URLs from .env")
+
     names = _find_store_names(machine, saved, has_lake=any(step.store is StoreName.LAKE for step in steps))
     postgres = machine.backups(StoreName.POSTGRESQL)
     if postgres.is_logical:
@@ -179,6 +183,7 @@ def _may_use_mongodb(saved: configuration.SavedConfiguration) -> bool:
 
 
 def _newest_ids(catalogue: Catalogue, store: StoreName) -> dict[str, str]:
+    # Backup ids sort by time, so the last id of each source wins.
     ids = sorted((listed.backup_id, listed.source) for listed in catalogue.list_backups(store) if listed.exists)
     return {source: backup_id for backup_id, source in ids if source != PLATFORM}
 
@@ -195,12 +200,14 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     if machine.backups(StoreName.POSTGRESQL).is_pgbackrest:
         cause = "its backups are pgBackRest's, which the embedded stack cannot continue"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
+
     state = StackState(machine.directory)  # the other programs are downloaded once it is known that they are needed
     program = choose_program(state, "postgres", machine.report, may_download=True, unused=OPTIONAL_SERVICES)
     backups = machine.backups(StoreName.POSTGRESQL)
     if backups.is_logical:
         dump.require_restorable(dump.read_databases(backups, target), program.version[0])
         return machine
+
     cluster = backups.choose_cluster(target)
     if clusters := backups.clusters():
         machine = replace(machine, cluster=cluster, cutoff=find_cutoff(clusters, cluster))
@@ -261,7 +268,7 @@ def _require_empty_server(backups: StoreBackups, url: SecretStr) -> str:
 
 
 def _app_data_dir(backups: StoreBackups, old_env: Mapping[str, str]) -> Path:
-    """Use the directory in the environment; else the old one, if this machine has it empty; else a local one."""
+    """Choose the directory for application data: the configured one, else the old one if empty, else the default."""
     if directory := inherited_environment().get(configuration.APP_DATA):
         if contents := backups.describe_contents(directory):
             raise errors.HeldError(
