@@ -57,14 +57,20 @@ class FailoverAbort:
         lease = self.failover.lease
         journal = FailoverJournal(self.failover.lease.witness, plan.epoch)
         lease.require_exclusive()
+
+        # The append fails if the failover has added an entry since the read, such as a promotion request. The abort is
+        # then planned and checked again.
         while True:
             plan = self._plan(journal, entries := journal.entries())
             _require_approved(plan, approved_by, confirm)
             if is_aborted(entries) or journal.append_after(entries, JournalEntry(PromotionEvent.ABORTED, approved_by)):
                 break
+
+        # A requested promotion may still take effect. Wait until that region is fenced, and check again.
         if plan.pending:
             self._await_fencing(plan)
             _require_approved(self._plan(journal, journal.entries()), approved_by, confirm)
+
         tenure = lease.hand_back(plan.epoch, plan.old, now)
         for fence in fences:
             self._lift_fence(fence, tenure)
@@ -72,7 +78,7 @@ class FailoverAbort:
         self.failover.announce(f"The failover to {plan.to} was aborted", text)
 
     def _find_journal(self) -> FailoverJournal:
-        """Find the failover: it is about to take the lease, holds it, or has been aborted and given it back."""
+        """Find the journal of the failover, which is about to take the lease, holds it, or was aborted."""
         lease = self.failover.lease
         target = self.failover.to
         tenure = lease.current_tenure()
@@ -95,7 +101,9 @@ class FailoverAbort:
         status = self.failover.status(self.failover.policy.names)
         for region in {target, approval["old"]} - {region.name for region in status.regions}:
             raise errors.SettingsError(_OPERATION, target, f"{region} is not configured", f"Create .env.{region}.")
-        if not approval.get("has_entries"):  # an earlier release promotes without writing an entry first
+
+        # An earlier release promotes without writing an entry first, so any database may have been requested.
+        if not approval.get("has_entries"):
             event = PromotionEvent.PROMOTED if journal.read("open") else PromotionEvent.REQUESTED
             stores = [copy.store for copy in status.of(target).copies if copy.store.startswith(DATABASES)]
             entries = [*entries, *(JournalEntry(event, "", store) for store in stores)]

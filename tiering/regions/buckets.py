@@ -104,7 +104,7 @@ def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -
 
 
 def unmirrored_reason(name: str, origin: RegionSettings, remote: RegionSettings) -> str:
-    """Say why `remote` has no mirror of a bucket; nothing if both regions share backups at a separate endpoint."""
+    """Return why `remote` has no mirror of a bucket; "" if both regions share backups at a separate endpoint."""
     if name == "backups" and remote.backup_dir:
         return "its backup location is a directory, to which the mirror cannot copy"
     if name == "backups" and is_same_location(open_backup_location(origin), open_backup_location(remote)):

@@ -89,7 +89,9 @@ def open_candidate(
 def _promote_postgres(database: Postgres, region: RegionSettings, source: str, is_planned: bool) -> None:
     promoter = open_promoter(region, source)
     promote(database, promoter, is_planned=is_planned)
-    if read_role(database, promoter)[0] is not Role.PRIMARY:  # still fenced from its last tenure as the primary
+
+    # The server may still have the fence from its last tenure as the primary.
+    if read_role(database, promoter)[0] is not Role.PRIMARY:
         retry_on_conflict(partial(postgres_fence(region, source, database.url).allow_writes, lambda: None))
 
 
@@ -111,6 +113,8 @@ def _promote_redis(redis: RegionRedis, is_planned: bool) -> None:
     except errors.Unsupported:
         redis.stop_replicating()
         return
+
+    # A shard without a local replica is reported only after the other shards have been promoted.
     _, problem = redis.role()
     try:
         redis.take_over(is_planned=is_planned)
@@ -118,7 +122,9 @@ def _promote_redis(redis: RegionRedis, is_planned: bool) -> None:
         if not is_planned:
             raise
         redis.refresh()
-        redis.take_over()  # a master does not hand over, so its last writes are lost
+
+        # A master did not hand over, so the takeover is forced. Its last writes to the cache are lost.
+        redis.take_over()
     if problem:
         raise errors.StoreUnavailable("promote", "Redis", problem)
 

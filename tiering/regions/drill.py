@@ -52,7 +52,7 @@ DEFECTS_SHOWN_MAX = 10
 NOT_CLONED = "a clone of PostgreSQL was promoted; the MongoDB and Redis replicas are advancing and were not promoted"
 NOT_ATTEMPTED = StageOutcome("not attempted because of earlier defects", is_skipped=True)
 FILES = "application_data"
-"""It gets one heartbeat a minute. Having the newest is enough, because its objects are also compared one by one."""
+"""The store with one heartbeat a minute. Its newest is enough, because its objects are also compared one by one."""
 
 COMPONENTS = {
     "postgresql": Component.POSTGRESQL_PRIMARY,
@@ -225,6 +225,7 @@ def _check_replicas(run: DrillFindings, drill: _RegionDrill) -> dict[str, timede
         if problem := _replica_defect(copy, baseline.get(copy.store)):
             run.add_defect(*problem)
             lags[copy.store] = None
+
     while pending_copies := [copy for copy in status.of(drill.to).copies if copy.store not in lags]:
         for copy in pending_copies:
             if copy.lag is None or copy.lag > drill.policy.lag:
@@ -285,6 +286,7 @@ def _compare_mirror(run: DrillFindings, drill: _RegionDrill, mirror: BucketMirro
         count += 1
         if count <= DEFECTS_SHOWN_MAX:
             run.add_defect(f"object_{difference.kind}", f"{drill.to}, {pair.name}", difference.key)
+
     if archived_count:
         run.notes.append(
             f"{pair.name}: {plural(archived_count, 'object')} in deep archive cannot be copied until restored"
@@ -309,8 +311,10 @@ def _fail_over(
         _discard_message,
         _discard_message,
     )
+
     try:
         with clones as candidate:
+            # No guard renews or confirms the drill's lease, so the failover waits for its TTL as in a real outage.
             lease.take(drill.old, now)
             result = failover.run(failover.plan(), candidate, "a drill", now)
     finally:
@@ -323,7 +327,7 @@ def _fail_over(
 
 
 def _discard_message(*texts: str) -> None:
-    """A drill sends no failover notifications."""
+    """Discard a message: a drill sends no failover notifications."""
 
 
 def _with_region_lost(status: Picture, region: str) -> Picture:

@@ -84,6 +84,7 @@ def start_embedded_regions(stack: Stack, policy: RegionPolicy, env: Path, report
         stack = RegionStack(backup, policy.primary, report, stack.directory)
         stack.set_old_data_aside(tenure.epoch)
         stack.up()
+
     stack.write_env(env)
     backup.up()
     backup.write_env(env.with_name(f"{env.name}.{backup.name}"), {"TIERING_REGION": backup.name})

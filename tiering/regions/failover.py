@@ -188,7 +188,10 @@ class FailoverRun:
         failover = self._failover
         old_region = self._plan.old
         if self._incumbent and not failover.is_lease_taken(self._lease.current_tenure()):
-            _run_in_parallel(self._incumbent.drain)  # a rehearsal, which also does the slow copying before the fence
+            # Drain once before the fence. A stalled replica is then found, and the slow copying done, while the primary
+            # still accepts writes.
+            _run_in_parallel(self._incumbent.drain)
+
         tenure = self._lease.current_tenure()
         if tenure:
             if failover.is_lease_taken(tenure):
@@ -198,6 +201,7 @@ class FailoverRun:
             if not is_as_planned:
                 cause = "the lease has changed since the plan"
                 raise errors.HeldError("fail over to", self._to, cause, "Run this again.")
+
         epoch = tenure.epoch if tenure else 0
         if not failover.is_lease_taken(tenure):
             epoch += 1  # the journal belongs to the epoch that this failover will acquire
@@ -218,6 +222,8 @@ class FailoverRun:
                     self._stop_writes(self._incumbent, tenure)
                 else:
                     self._await_fence(tenure)
+
+                # Fencing can take long, and the failover may have been aborted meanwhile.
                 self._require_tenure()
                 self._lease.take(self._to, self._now, self._journal.epoch)
             self._end_step(Step.FENCED)
@@ -225,6 +231,7 @@ class FailoverRun:
     def drain(self) -> None:
         """In a switchover, wait until the replicas have everything. Record up to when each of them has its data."""
         with self._suggest_abort_on_error():
+            # A resumed run does not drain again, because the replicas may already be promoted.
             if self._incumbent and not self._journal.read("drained"):
                 _run_in_parallel(self._incumbent.drain)
             at = self._now.isoformat()
@@ -257,6 +264,8 @@ class FailoverRun:
         journal.record_once("open", lambda: {"at": datetime.now(UTC).isoformat()})
         self._end_step(Step.OPEN)
         approver = str(journal.read("approved")["by"])
+
+        # The notification precedes its record, so a crash in between repeats it instead of losing it.
         if not journal.read("told"):
             approval = f"Approved by {approver}, epoch {journal.epoch}."
             text = f"{approval} Programs in that region use .env.{self._to} as their .env."
@@ -265,6 +274,7 @@ class FailoverRun:
         if not self._warnings:
             self._try_cache_step(self._candidate.settle)
         self._end_step(Step.TOLD)
+
         times = self._drained["reached"]
         replica_times = tuple((store, datetime.fromisoformat(at) if at else None) for store, at in times.items())
         seconds = tuple(failover.seconds.items())
@@ -278,7 +288,8 @@ class FailoverRun:
             task = f"Set default_transaction_read_only = on in the server parameters of {store} in {self._plan.old}"
             self._await_person(task, is_done)
         if tenure is not None and not tenure.is_revoked:
-            self._lease.revoke(tenure, self._to)  # first, or its guard would undo the fencing below
+            # Revoke before fencing: a guard that can still renew the lease would lift the fences.
+            self._lease.revoke(tenure, self._to)
         _run_in_parallel(incumbent.fence)
         if tenure is not None:
             self._lease.confirm_fenced(tenure)
@@ -292,6 +303,8 @@ class FailoverRun:
                 self._failover.report(f"waiting until {tenure.region} is fenced or its lease expires")
             time.sleep(RETRY_SECONDS)
             tenure = self._require_tenure()
+
+        # An expired lease does not prove that the guard has fenced its region, so the servers are checked too.
         if refusals := split_brain_refusals(self._failover.status([old_region]), old_region):
             raise errors.HeldError("fence", old_region, refusals[0], "Then run this again.")
 
@@ -311,10 +324,14 @@ class FailoverRun:
         run = secrets.token_hex(8)
         is_manual = store in self._candidate.manual
         self._require_tenure()
+
+        # The entry precedes the request. Either an abort sees the entry, or this append fails because of the abort.
         self._journal.append(JournalEntry(PromotionEvent.ASKED if is_manual else PromotionEvent.REQUESTED, run, store))
         try:
             self._promote(store)
         except NotPromoted:
+            # Only a definite refusal closes the request. After any other error, or once a person was asked, the
+            # promotion may still happen.
             if not is_manual:
                 self._journal.append(JournalEntry(PromotionEvent.REFUSED, run, store))
             raise

@@ -1,7 +1,7 @@
 """The guard: it renews its region's lease, and fences the region when it cannot. This prevents split-brain.
 
     renewed     within `fence_after`: writes continue. Other regions wait for the lease's TTL, which is longer
-    lost        another region holds the lease, or ours was revoked: fence at once, and confirm that in the witness
+    lost        another region holds the lease, or it was revoked: fence at once, and confirm that in the witness
     unknown     the witness and at least one other region are unreachable: fence when `fence_after` has passed
 
 If the guard is killed or hangs, a second process (`FencingWatchdog`) fences the region at the same deadline.
@@ -117,6 +117,7 @@ class LeaseGuard:
 
     def check(self) -> None:
         """Renew the lease once, or fence the region."""
+        # Read the clock before the renewal, so that a slow response cannot move the deadline past the lease's expiry.
         started_at = uptime_seconds()
         config = self._config
         try:
@@ -128,16 +129,22 @@ class LeaseGuard:
             else:
                 self.state = "unsure"
             return
+
         if tenure and tenure.region == config.region and not tenure.is_revoked:
             self._act_as_primary(tenure, started_at)
             return
+
         reason = f"{tenure.region} holds the lease, epoch {tenure.epoch}" if tenure else "no region holds the lease yet"
         if tenure and tenure.is_revoked:
             reason = f"the lease of {tenure.region}, epoch {tenure.epoch}, was revoked"
         self._set_state("not the primary", f"not the primary: {reason}; its stores reject writes")
+
+        # A confirmation lets the successor skip the TTL, so it is written only when every store is fenced.
         if not config.fence():
             return
-        self._set_deadline(math.inf)  # only now: if this process hangs while fencing, the watchdog must finish
+
+        # Disarm the watchdog only now: it must finish the fencing if this process hangs.
+        self._set_deadline(math.inf)
         if tenure and tenure.region == config.region:
             with suppress(TieringError):
                 config.lease.confirm_fenced(tenure)
@@ -145,8 +152,12 @@ class LeaseGuard:
     def _act_as_primary(self, tenure: Tenure, started_at: float) -> None:
         config = self._config
         if self.state != "primary" or uptime_seconds() > self._until - config.fence_after.total_seconds() / 10:
-            self._lifts = 3  # the watchdog may have fenced the region, or may still be fencing it
-        self._extend_deadline(started_at)  # before unfencing, so that the watchdog fences again if this process hangs
+            # The watchdog may have fenced the region, or may still be doing so. The fences are therefore lifted in
+            # several consecutive checks.
+            self._lifts = 3
+
+        # Set the deadline before lifting the fences, so that the watchdog fences again if this process hangs.
+        self._extend_deadline(started_at)
         if self._lifts:
             self._lifts -= 1
             for fence in config.fences:
@@ -179,11 +190,13 @@ class LeaseGuard:
                 return tenure
             self._tenure = tenure
             self._is_published = False
+
         try:
             config.lease.renew(self._tenure)
         except LeaseHeld:
             self._tenure = None
             return config.lease.current_tenure()
+
         if not self._is_published:
             with suppress(TieringError):
                 config.lease.publish_epoch(self._tenure)
@@ -206,10 +219,12 @@ class FencingWatchdog:
         reader, self._pipe = os.pipe()
         self.pid = os.fork()
         if self.pid == 0:
+            # The child sees the guard's exit as end of file only if it holds no write end itself.
             os.close(self._pipe)
             try:
                 _run_watchdog(config, reader)
             finally:
+                # The child must neither return into the guard's code nor run its exit handlers.
                 os._exit(0)
         os.close(reader)
 
@@ -227,15 +242,20 @@ def _run_watchdog(config: GuardConfig, reader: int) -> None:
     deadline = uptime_seconds() + config.fence_after.total_seconds()
     has_parent = True
     is_fenced = False
+
+    # An infinite deadline means that the guard has fenced the region itself, so the watchdog can exit with it.
     while has_parent or deadline < math.inf:
         seconds_left = None if is_fenced or deadline == math.inf else max(0.0, deadline - uptime_seconds())
         if has_parent and select.select([reader], [], [], seconds_left)[0]:
             data = os.read(reader, _DEADLINE_FORMAT.size * 512)
             has_parent = bool(data)
             if data:
+                # Several deadlines may be queued in the pipe, and only the newest counts.
                 deadline = _DEADLINE_FORMAT.unpack(data[-_DEADLINE_FORMAT.size :])[0]
                 is_fenced = False
             continue
+
+        # The guard has exited. A restarted guard has until the deadline to renew the lease.
         if not has_parent:
             time.sleep(seconds_left or 0.0)
             if is_fenced or _is_guarded(config):
@@ -287,6 +307,7 @@ class RegionGuard(Service):
         try:
             config.lease.require_exclusive()
         except TieringError as exc:
+            # Keep running: an exit would fence a healthy primary, and failovers check the witness themselves.
             config.report(f"ALARM: no failover is possible: {exc}")
         if policy.decide is Decide.AUTOMATIC:
             failover = open_failover(settings, policy, config.region, config.report)

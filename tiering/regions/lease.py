@@ -92,6 +92,8 @@ class RegionLease:
         record = epochs.read(epoch, HELD)
         silent_for = state.time_since_renewal() or timedelta(0)
         is_revoked = CLOSED in state.objects
+
+        # A primary that is cut off from the witness renews in the other regions' buckets.
         if region and (in_region := self._region_epochs(region).read_state(epoch).time_since_renewal()) is not None:
             silent_for = min(silent_for, in_region)
         is_over = is_revoked and (_FENCED in state.objects or silent_for >= self.ttl)
@@ -119,25 +121,30 @@ class RegionLease:
         if tenure and tenure.region == region and not tenure.is_revoked:
             self.renew(tenure)
             return tenure
+
+        # The primary publishes its epoch to this region's bucket, so a higher epoch there exposes a witness that was
+        # emptied or restored.
         if (known_epoch := own_epochs.newest_epoch()[0]) > (tenure.epoch if tenure else 0):
             hint = "Run the primary's guard, which restores the records."
             raise VerificationError("take", SUBJECT, f"the witness has no record of epoch {known_epoch}", hint)
         if tenure:
             if tenure.is_revoked:
-                own_epochs.close(tenure.epoch, token)  # before reading, so that no later renewal in this bucket counts
+                # Close the epoch before reading it again, so that no renewal in this bucket can succeed after the read.
+                own_epochs.close(tenure.epoch, token)
                 tenure = self.current_tenure(region) or tenure
             if not tenure.is_over:
                 cause = f"{tenure.region} has been the primary since {format_time(tenure.since)}, epoch {tenure.epoch}"
                 if tenure.is_revoked:
                     cause += f", expiring in {(self.ttl - tenure.silent_for).total_seconds():.0f} s"
                 raise own_epochs.lease_held_error(cause)
+
         epoch = _epoch_log(self.witness).acquire_epoch(epoch or (tenure.epoch if tenure else 0) + 1, region, now, token)
         return Tenure(epoch, region, now, token, is_revoked=False, is_over=False, silent_for=timedelta(0))
 
     def hand_back(self, aborted_epoch: int, region: str, now: datetime) -> Tenure:
         """Give a region the epoch after that of an aborted failover, which that failover can then no longer take.
 
-        There is no wait, so no other region may be writable. Idempotent.
+        It does not wait for a TTL, so the caller must ensure that no other region accepts writes. Idempotent.
 
         Raises:
             LeaseHeld: another failover has taken or revoked the lease.
@@ -166,6 +173,7 @@ class RegionLease:
         """
         cause = "it ignores conditional writes (If-None-Match), so two regions could become the primary"
         try:
+            # The contents differ, because `put` accepts a repeated write of the same bytes.
             for _ in range(2):
                 self.witness.put(_PROBE, secrets.token_hex(8).encode())
         except AlreadyExists:
@@ -212,6 +220,7 @@ class RegionLease:
             raise
         except TieringError as exc:
             error = exc
+
         self._renew_in_others(tenure, error)
         if isinstance(error, NotFound):
             with suppress(TieringError):  # no other region knows a later epoch, so restore the lost record
@@ -242,6 +251,8 @@ class RegionLease:
 
         with ThreadPoolExecutor(len(other_buckets), "region-lease") as pool:
             failures = dict(zip(other_buckets, pool.map(renew, other_buckets.values()), strict=True))
+
+        # A majority is not enough: a successor revokes the epoch only in the witness and in its own bucket.
         for name, failure in failures.items():
             if isinstance(failure, LeaseHeld):
                 raise failure
@@ -258,6 +269,8 @@ class RegionLease:
 
 def _renew_epoch(epochs: EpochLog, epoch: int) -> bool:
     """Write a renewal, then check that the epoch is still open. Return False if this bucket has no record of it."""
+    # A successor closes the epoch and then reads the renewals. With the opposite order here, at least one of the two
+    # sees the other's write.
     epochs.write_renewal(epoch, name := secrets.token_hex(8))
     newest, objects = epochs.newest_epoch()
     if newest > epoch or CLOSED in objects:

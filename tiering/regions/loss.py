@@ -58,6 +58,7 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
     new_url = next((url for url in servers if system_id and _identify_server(url).system_id == system_id[1]), None)
     if new_url is None:
         raise errors.NotFound("count", str(old_dir), "no configured server has its system identifier")
+
     facts = WalServer(new_url).facts()
     wal_dir = old_dir / "pg_wal"
     segment_bytes = int(facts["wal_segment_bytes"])
@@ -69,6 +70,7 @@ def count_lost_rows(old_dir: Path, servers: Iterable[SecretStr]) -> list[Lost]:
     start_lsn = min(start_lsn for number, start_lsn in segments if number == timeline)
     if start_lsn > fork_lsn:
         raise errors.NotFound("count", str(old_dir), "its WAL does not reach back to the failover")
+
     programs = tools.of_version(int(facts["server_version"]), str(old_dir))
     total = _count_committed_rows(
         programs.read_wal_records(wal_dir, timeline, start_lsn, LSN_MAX - 1, "Heap", "Heap2", "Transaction"), fork_lsn

@@ -152,8 +152,10 @@ class BucketMirror:
         self._is_hurried = False
         self._tails: dict[str, _FolderTail] = {}
         self._archived: set[str] = set()
-        self._skipped: set[int] = set()  # hashes of the listing entries that get no further request until tomorrow
-        # Both buckets: after a failover, only the target may know of an erasure.
+
+        # The hashes of the listing entries that get no further request until the daily retry.
+        self._skipped: set[int] = set()
+        # Erasure records are read from both buckets: after a failover, only the target may know of an erasure.
         self._erasures = BucketRecords([pair.source, pair.target] if pair.name == "lake" else [])
         self._erased: dict[str, str | None] = {}
 
@@ -180,12 +182,15 @@ class BucketMirror:
         """Do what is due at a Unix time, and return the time of the next step."""
         short_delay = min(self._interval, listing_interval.MINUTE)
         may_run = self._may_run(now, short_delay)
-        if not may_run or now < self._stepped_at:  # or the clock was set back
+
+        # Start again with a full comparison after another region was the primary, or the clock was set back.
+        if not may_run or now < self._stepped_at:
             self._compare_at = 0.0
             self._tails = {}
         self._stepped_at = now
         if not may_run:
             return now + short_delay
+
         if now >= self._compare_at:
             started_at = time.monotonic()
             try:
@@ -200,6 +205,7 @@ class BucketMirror:
             self._compare_at = (
                 now + duration + listing_interval.comparison_pause(object_count, duration, self._interval)
             )
+
         for folder, tail in self._tails.items():
             if now >= tail.due_at:
                 self._copy_appended(folder, tail, now, stop)
@@ -218,6 +224,7 @@ class BucketMirror:
         if now >= self._retry_at:
             self._skipped = set()
             self._retry_at = now + _DAY_SECONDS
+
         deletions = list[ObjectStat]()
         erased_keys = list[str]()
         missing_keys = set[str]()
@@ -243,13 +250,17 @@ class BucketMirror:
                     erased_keys.append(copy.key)
                 if hash(copy.key) not in self._load_recorded_deletions() and hash(copy) not in self._skipped:
                     deletions.append(copy)
+
+        # A stop cuts the listing short, so nothing may be concluded from it.
         if stop and stop.is_set():
             return object_count
+
         self._archived -= archived_keys - missing_keys
         self.done.archived = len(self._archived)
         for folder, tail in self._tails.items():
             self._schedule_poll(folder, tail, now)
 
+        # An empty source is more likely misconfigured or lost than emptied on purpose, so nothing is deleted then.
         if source_data_count:
             self._apply_erasures(erased_keys)
             if deletions and now >= self._note_at:
@@ -303,6 +314,7 @@ class BucketMirror:
 
     def _copy_outdated(self, pairs: Iterable[StatPair], stop: threading.Event | None) -> Iterator[StatPair]:
         """Yield the pairs, copying in the background what is missing or outdated in the target."""
+        # The pool's queue is unbounded, so the semaphore keeps a large listing from piling up in memory.
         slots = threading.Semaphore(2 * LANES)
         can_replace = not isinstance(self.pair.source, BackupDirectory)  # a directory's files are written once
         with ThreadPoolExecutor(LANES, "mirror") as pool:
@@ -341,7 +353,7 @@ class BucketMirror:
             slots.release()
 
     def _change_class(self, origin: ObjectStat) -> None:
-        """Give an object's copy its storage class, inside the target. Where that fails, the copy is still good."""
+        """Change a copy's storage class to that of its source, within the target. After a failure it stays valid."""
         target = self.pair.target
         try:
             if (copy := target.stat(origin.key)).storage_class != origin.storage_class:
@@ -392,23 +404,28 @@ class BucketMirror:
         cutoff = datetime.fromtimestamp(now, UTC) - self._undo_window
         for note in [note for note in self._records.list_objects(_DELETIONS_PREFIX) if note.modified_at <= cutoff]:
             keys = self._read_deletion_record(note.key)
+
+            # An object may have been restored in the source since its deletion was recorded.
             deleted_keys = [key for key in keys if not object_exists(self.pair.source, key)]
             try:
                 self.pair.target.delete(deleted_keys)
                 self.done.add(deleted=len(deleted_keys))
             except ObjectLocked as exc:
                 log.info("kept: %s", exc)
+
+            # The record goes last, so that a crash repeats the deletions without starting a new undo window.
             self.pair.target.delete([note.key])
             self._load_recorded_deletions().difference_update(map(hash, keys))
 
     def _apply_erasures(self, keys: list[str]) -> None:
-        """Delete erased objects whose successors have arrived. Without one, the undo window applies as usual."""
+        """Delete erased objects at once, unless their successor has yet to arrive in the target."""
         source = self.pair.source
         target = self.pair.target
         due_keys = []
         for key in keys:
             if object_exists(source, key):
                 continue
+            # Until the successor arrives, the erased object is the target's only copy of the other people's rows.
             successor = self._erased[key]
             if not successor or object_exists(target, successor):
                 due_keys.append(key)

@@ -34,7 +34,7 @@ RELOADS_PER_SEARCH = 60
 
 
 class PrimaryCheck:
-    """Tells whether this region is the primary. The mirrors share it, so that they do not each poll the witness."""
+    """Checks whether this region is the primary. The mirrors share it, so that they do not each poll the witness."""
 
     def __init__(self, regions: RegionConfiguration) -> None:
         self._own = regions.own
@@ -44,7 +44,10 @@ class PrimaryCheck:
         self._lock = threading.Lock()
 
     def __call__(self, now: float, age_max: float) -> bool:
-        """Use an answer that is at most `age_max` seconds old or, while the witness is unreachable, its last one."""
+        """Return whether this region is the primary.
+
+        The witness's answer is cached for `age_max` seconds, and for as long as the witness is unreachable.
+        """
         with self._lock, suppress(TieringError):
             if abs(now - self._asked_at) >= age_max:
                 self._asked_at = now
@@ -102,7 +105,7 @@ class MirrorService(Service):
         self._finish_erasures()
 
     def _finish_erasures(self) -> None:
-        """Finish the erasures that could not reach a region. Only this needs the ledger, and it can wait for it."""
+        """Finish the erasures that could not reach a region. If the ledger is unreachable, the next call retries."""
         if not (self._is_primary and self._is_primary(time.time(), RELOAD_SECONDS)):
             return
         try:

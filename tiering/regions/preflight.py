@@ -39,7 +39,8 @@ def complete_plan(regions: Mapping[str, RegionSettings], lease: RegionLease, pla
     if plan.refusals:
         return plan
     if plan.old in regions and manual_stores(regions[plan.old]):
-        plan = replace(plan, is_guarded=False)  # its guard cannot fence those
+        # A guard cannot fence the stores that a person promotes.
+        plan = replace(plan, is_guarded=False)
     obstacles = find_obstacles(regions, lease, plan.old, plan.to, is_planned=plan.is_planned)
     return replace(plan, refusals=tuple(map(": ".join, obstacles)), manual=manual_stores(regions[plan.to]))
 
@@ -100,6 +101,8 @@ def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_plann
     with closing(Postgres(url, source)) as database:
         with database.transaction("inspect", source, read_only=True) as connection:
             [(user, may_insert, is_fenced)] = fetch(connection, _TARGET)
+
+        # The privilege is NULL if the heartbeat table does not exist.
         if may_insert is False:
             return f"{user} could not verify it: GRANT INSERT ON tiering.heartbeat TO {user}"
         if is_fenced and (cause := postgres_fence(region, source, url).fencing_obstacle()):
@@ -125,6 +128,8 @@ def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: 
     with closing(Postgres(url, source)) as database:
         if is_standby(database):
             return "it is a standby: resume or abort the failover to its region first"
+
+        # The drain has to flush the WAL after the fence, so check now that this works.
         if (promoter := open_promoter(target, source)) is None or promoter.streams_log:
             flush_wal(database)
     return postgres_fence(region, source, url).fencing_obstacle()

@@ -23,7 +23,10 @@ OLD_REGION_TIMEOUT_SECONDS = 10
 def reconcile_region(
     settings: Settings, policy: RegionPolicy, region: str, actor: str, report: Callable[[str], None]
 ) -> Reconciled | None:
-    """Reconcile a region's stores, from wherever this runs. On failure, report why, set the brake and return None."""
+    """Reconcile a region's stores; this process may run in any region.
+
+    On failure, report the cause, hold back moves and the sweep, and return None.
+    """
     # Imported here, so that the failover itself does not wait for Arrow and Iceberg to load.
     from tiering.erasure.api import reapply_erasures
     from tiering.lifecycle.integrity import marks
@@ -33,11 +36,13 @@ def reconcile_region(
     target = regions.pop(region)
     if not (target.hot_pg_url and target.s3_url):
         return None
+
     overrides = {name: getattr(target, name) for name in RegionSettings.model_fields}
     overrides |= {"warm_pg_url": target.warm_pg_url or target.hot_pg_url, "region": region}
     timeout = OLD_REGION_TIMEOUT_SECONDS
     buckets = {name: lake.with_timeout(timeout) for name, other in regions.items() if (lake := open_region_lake(other))}
     mirrors = {name: bucket for name, bucket in buckets.items() if regions[name].hot_pg_url}
+
     with open_stores(settings.model_copy(update=overrides), load_policies(settings.policies)) as base_stores:
         stores = replace(base_stores, open_mirrors=lambda: mirrors, open_regions=lambda: buckets)
         try:

@@ -50,7 +50,7 @@ def open_promoter(region: RegionSettings, source: str) -> Promoter | None:
 
 @dataclass
 class _ManualPromoter(Promoter):
-    """A person, for whom the failover waits. Our role then needs no privilege to promote."""
+    """A promotion by a person, for which the failover waits. Tiering's role then needs no privilege to promote."""
 
     streams_log: bool
 
@@ -58,7 +58,7 @@ class _ManualPromoter(Promoter):
         return ""
 
     def promote(self, *, is_planned: bool = False) -> None:
-        """Do nothing: the person has."""
+        """Do nothing: the person has already promoted the server."""
 
 
 @dataclass
@@ -86,7 +86,10 @@ def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> Write
 
 
 def database_fences(region: RegionSettings) -> list[WriteFence]:
-    """Open the fences of a region's databases. A provider that moves a replica set's primary also ends the old one."""
+    """Open the fences of a region's databases.
+
+    A manually promoted replica set needs none: its provider demotes the old primary.
+    """
     fences = [postgres_fence(region, source, url) for source, url in postgres_servers(region).items()]
     if "mongodb" not in region.manual_promotion:
         fences += [RegionMembers(url, f"mongodb/{source}") for source, url in mongo_servers(region).items()]

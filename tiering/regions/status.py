@@ -32,7 +32,7 @@ from tiering.stores.postgres.standby import read_role
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
 
 BEATS = 60
-"""A minute of heartbeats gives the lag to the second. For a replica that is further behind, its last one does."""
+"""A minute of heartbeats gives the lag to the second. A larger lag is measured from the replica's last heartbeat."""
 
 TIMEOUT_SECONDS = 15.0
 
@@ -98,7 +98,9 @@ def _region_probes(region: RegionSettings, exit_stack: ExitStack) -> Probes:
         name = f"mongodb/{source}"
         members = exit_stack.enter_context(closing(RegionMembers(url, name)))
         probes[name] = partial(inspect_mongo, name, members, is_manual="mongodb" in region.manual_promotion)
-    if region.redis_url and (not region.redis_operator or open_elasticache(region)):  # Opstree's cannot span regions
+
+    # A cluster that the Opstree operator manages cannot span regions, so it has no replication to inspect.
+    if region.redis_url and (not region.redis_operator or open_elasticache(region)):
         redis = exit_stack.enter_context(closing(RegionRedis(region.redis_url)))
         probes["redis/main"] = partial(_inspect_redis, "redis/main", redis, open_elasticache(region))
     if region.s3_url is not None:

@@ -69,8 +69,10 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
             if (promoter := open_promoter(target, source)) is None or promoter.streams_log:
                 drain[name] = partial(_drain_postgres, Postgres(url, name), standby)
 
+        # Only ElastiCache needs a fence. In a shared cluster, CLUSTER FAILOVER stops the writes itself.
         if primary.redis_url and open_elasticache(primary):
             fence["redis/main"] = partial(_fence_cache, redis_fence(primary, primary.redis_url))
+
         replicas = mongo_servers(target)
         for source, url in mongo_servers(primary).items():
             name = f"mongodb/{source}"
@@ -79,6 +81,7 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
             drain[name] = partial(drain_members, old_members, new_members)
             if "mongodb" not in primary.manual_promotion:
                 fence[name] = old_members.block_writes
+
         drain |= {
             f"bucket {mirror.pair.name}": partial(_drain_bucket, mirror) for mirror in open_mirrors(settings, old, to)
         }
@@ -100,7 +103,8 @@ def _drain_bucket(mirror: BucketMirror) -> None:
 
 def _drain_postgres(old: Postgres, standby: Postgres) -> None:
     """Wait until a standby has replayed every commit of its primary."""
-    with closing(old):  # the fence would terminate an idle session
+    # This runs before and after the fence, which would terminate a session that was kept open in between.
+    with closing(old):
         end = flush_wal(old)
     _await_replica(standby.name, lambda: replayed_lsn(standby), lambda at: at is None or at >= end)
 

@@ -47,10 +47,13 @@ def plan_abort(entries: Sequence[JournalEntry], status: Picture, to: str, old: s
         if entry.event in (PromotionEvent.REQUESTED, PromotionEvent.ASKED) and entry.run not in refused_runs
     ]
     requested_stores = {entry.store for entry in open_requests if entry.event is PromotionEvent.REQUESTED}
+
     remedy = "stop that server" if is_aborted(entries) else "resume the failover"
     refusals = [
         f"{entry.store} in {to} was promoted: {remedy}" for entry in entries if entry.event is PromotionEvent.PROMOTED
     ]
+
+    # A fenced primary also has the role COPY. Only `why_not` distinguishes it from a standby.
     for copy in (copy for region in status.regions for copy in region.copies if copy.store.startswith(DATABASES)):
         subject = f"{copy.store} in {copy.region}"
         if copy.region == old:
@@ -60,6 +63,7 @@ def plan_abort(entries: Sequence[JournalEntry], status: Picture, to: str, old: s
             refusals.append(f"{subject} was promoted: {remedy}")
         elif copy.region == to and copy.store in requested_stores and copy.role is not Role.SILENT:
             refusals.append(f"{subject} may still be promoted by an earlier request: stop that server first")
+
     stores = tuple(dict.fromkeys(entry.store for entry in open_requests))
     phrase = f"{old} stays primary"
     if open_requests:

@@ -33,10 +33,13 @@ def plan_failover(
         refusals.append(f"the stores of {to} are not configured: create .env.{to}")
     if not is_begun:
         refusals += [f"{copy.store}: {copy.why_not}" for copy in databases if copy.why_not]
+
     reached = tuple((copy.store, copy.reached) for copy in copies)
     is_planned = _is_region_up(status, old)
+    # Neither a switchover nor a guard will fence the old region, so its databases must already reject writes.
     if not (is_planned or is_guarded or is_begun):
         refusals += split_brain_refusals(status, old)
+
     lost_copies = [copy for copy in _region_copies(status, old) if copy.role is Role.SILENT]
     silent = tuple(f"{copy.store}: {copy.why_not}" for copy in lost_copies if not copy.is_cache)
     caches = [copy for copy in (*copies, *(lost_copies if is_planned else ())) if copy.is_cache and copy.why_not]

@@ -22,6 +22,7 @@ _UPLOAD_SECONDS = 2.0
 def comparison_pause(objects: int, duration: float, interval: float) -> float:
     """Return the pause after a comparison that listed this many objects in both buckets together."""
     listings = objects // PAGE_OBJECTS + 5  # two partial pages, the deletion records, and both erasure records
+    # A slow comparison lengthens the pause beyond `interval`, so that a large bucket is not listed continuously.
     return max(min(interval, listings * SECONDS_PER_LISTING), min(_REST_TIMES * duration, BILLED_INTERVAL))
 
 

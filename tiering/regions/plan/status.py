@@ -64,6 +64,7 @@ def evaluate_regions(
         if name in observations
     ]
     regions = [replace(region, why_not=_missing_stores_reason(region, primary_stores)) for region in regions]
+
     problems = [*_primary_problems(policy, writers), *_heartbeat_problems(primary, primary_stores, clock)]
     for region in regions:
         is_witness_alone = region.name == policy.witness and not region.copies
@@ -80,6 +81,9 @@ def replica_lag(replica: Sequence[Beat], primary: Sequence[Beat], clock: datetim
     last_beat = replica[-1]
     if primary[-1].chain == last_beat.chain and last_beat.seq >= primary[-1].seq:
         return timedelta(0)
+
+    # Only the primary's newest heartbeats were read. If the first missing one may be older than those, the replica's
+    # last heartbeat stands in for it.
     gap = [beat for beat in primary if beat.chain != last_beat.chain or beat.seq > last_beat.seq]
     is_next = gap[0].chain == last_beat.chain and gap[0].seq == last_beat.seq + 1
     since = gap[0].at if is_next or len(gap) < len(primary) else last_beat.at

@@ -25,7 +25,7 @@ from tiering.stores.redis.errors import connect_redis, map_redis_errors
 TIMEOUT_SECONDS = 5
 POLL_SECONDS = 0.02
 _FENCE_VALUE = "yes"
-"""Our spelling of `on`, which distinguishes a fence from a server that an administrator made read-only."""
+"""A synonym of `on`, which distinguishes a fence from a server that an administrator made read-only."""
 
 _LIFTER = "tiering lifts a fence"
 _PAUSE_MS = 60_000
@@ -52,14 +52,14 @@ class WriteFence(Protocol):
         """
 
     def allow_writes(self, confirm: Callable[[], None]) -> None:
-        """Remove our fence, if there is one. `confirm` is called immediately before, and may raise to prevent it."""
+        """Remove Tiering's fence, if any. `confirm` is called immediately before, and may raise to prevent that."""
 
 
 class PostgresFence(WriteFence):
     """Makes a server read-only and terminates all older sessions.
 
     ALTER SYSTEM survives a restart and is not replicated to the standbys, one of which will be promoted. A session that
-    explicitly requests READ WRITE can still write; neither our clients nor the usual drivers do that.
+    explicitly requests READ WRITE can still write; neither Tiering's clients nor the usual drivers do that.
 
     `allow_writes` connects before it confirms, and `block_writes` terminates that session. A process that is paused at
     any point therefore cannot remove a later fence.
@@ -77,6 +77,9 @@ class PostgresFence(WriteFence):
                 return "allow_alter_system is off: name its operator, or set TIERING_MANUAL_PROMOTION"
             if is_superuser:
                 return ""
+
+            # Privileges on parameters exist from PostgreSQL 15, and only a superuser can terminate a superuser's
+            # session.
             if connection.server_version < 150000 or fetch(connection, _SUPERUSER_SESSIONS):
                 return "only a superuser can fence it: use one, name its operator, or set TIERING_MANUAL_PROMOTION"
             return _missing_privileges(connection, _TO_TERMINATE | _TO_ALTER)
@@ -84,14 +87,18 @@ class PostgresFence(WriteFence):
     @override
     def block_writes(self) -> None:
         with _open_connection(self.name, self._url) as connection:
+            # End the sessions of `allow_writes` even if the server is fenced: one may be about to lift that fence.
             statement = "SELECT pg_terminate_backend(pid, %s) FROM pg_stat_activity WHERE application_name = %s"
             execute(connection, statement, (1000 * TIMEOUT_SECONDS, _LIFTER))
             [(is_copy, is_fenced)] = fetch(connection, _STATE)
             if is_copy or is_fenced:
                 return
+
             execute(connection, f"ALTER SYSTEM SET default_transaction_read_only = '{_FENCE_VALUE}'")
             execute(connection, "SELECT pg_reload_conf()")
             _await_read_only(connection, self.name, TIMEOUT_SECONDS)
+
+            # The setting is only a default for new transactions, so open transactions could still write.
             execute(
                 connection,
                 """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -108,7 +115,10 @@ class PostgresFence(WriteFence):
 
 
 class OperatedFence(WriteFence):
-    """Fences through an operator, where ALTER SYSTEM is unavailable. Superuser sessions, such as its own, stay."""
+    """Fences through an operator, where ALTER SYSTEM is unavailable.
+
+    Superuser sessions, such as the operator's own, are not terminated.
+    """
 
     def __init__(self, name: str, url: SecretStr, operator: PostgresOperator) -> None:
         self.name = name

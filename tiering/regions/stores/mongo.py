@@ -94,7 +94,7 @@ class RegionMembers:
         return self._url.get_secret_value().startswith("mongodb:") and len(hosts) > len(direct_urls(self._url))
 
     def fencing_obstacle(self) -> str:
-        """Return why our user could not fence the members; empty if it could."""
+        """Return why the configured user could not fence the members; empty if it could."""
         return denial_reason(self.most_advanced(), {"replSetStateChange"}, "fence it: grant the role clusterManager")
 
     def block_writes(self) -> None:
@@ -108,7 +108,9 @@ class RegionMembers:
                 member.command("replSetFreeze", FENCE_SECONDS)
 
     def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
-        """Make the members electable again. One that is down loses its fence; a user without privileges set none."""
+        """Make the members electable again."""
+        # Neither error leaves a fence: a member that is down loses it on restart, and a user without the privilege
+        # cannot have set one.
         with suppress(errors.StoreUnavailable, errors.AccessDenied):
             for member in filter(self.has_remote_members, self._reachable_members()):
                 confirm()
@@ -128,7 +130,10 @@ class RegionMembers:
             config = candidate.command("replSetGetConfig")["config"]
             voters = [str(member.hello["me"]) for member in members if member.hello.get("secondary")]
             if voters and (new_config := with_voters(config, voters)) != config:
+                # Without `force`, only a primary accepts a new configuration, and this region has none.
                 candidate.command("replSetReconfig", new_config, force=True)
+
+            # This region's guard may have frozen the members, and a frozen member cannot be elected.
             self.allow_writes()
             candidate.command("replSetStepUp", unless=_NOT_ELECTED)
             time.sleep(RETRY_SECONDS)
@@ -139,6 +144,8 @@ class RegionMembers:
         urls = direct_urls(self._url)
         with ThreadPoolExecutor(len(urls), "members") as pool:
             hellos = [pool.submit(self._hello, url) for url in urls]
+
+        # If no member has responded, `result` raises the first member's error.
         return [hello.result() for hello in hellos if not hello.exception()] or [hellos[0].result()]
 
     def _hello(self, url: SecretStr) -> ReplicaSetMember:
@@ -173,14 +180,16 @@ def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, A
 
 
 def election_obstacle(member: ReplicaSetMember) -> str:
-    """Return why our user cannot promote a member; empty if it can."""
+    """Return why the configured user cannot promote a member; empty if it can."""
     return denial_reason(member, RIGHTS, "promote it: grant the role clusterManager")
 
 
 def denial_reason(member: ReplicaSetMember, privileges: Collection[str], purpose: str) -> str:
-    """Return that our user may not do something if it lacks one of these privilege actions; otherwise nothing."""
+    """Return a message if the configured user lacks one of these privilege actions; otherwise an empty string."""
     login = member.command("connectionStatus", showPrivileges=True)["authInfo"]
     actions = {action for right in login.get("authenticatedUserPrivileges", ()) for action in right["actions"]}
+
+    # Without a login, the server is taken to run without access control.
     if login["authenticatedUsers"] and not actions.issuperset(privileges):
         return f"{login['authenticatedUsers'][0]['user']} may not {purpose}"
     return ""

@@ -108,6 +108,7 @@ class RegionRedis:
             self._configure(node, "cluster-replica-no-failover", "yes")
         for node in self._nodes:
             self._configure(node, "cluster-replica-no-failover", "no")
+
         started_at = time.monotonic()
         while {node.node_id: node.is_passive for node in self._nodes} != dict.fromkeys(local_ids, False):
             if time.monotonic() - started_at > GOSSIP_SECONDS:
@@ -169,7 +170,9 @@ class RegionRedis:
         nodes = [node for node in self._nodes if owner and owner.node_id in (node.node_id, node.master_id)]
         if not nodes:
             raise errors.StoreUnavailable("read", "Redis", f"slot {slot} is on no node of this region")
-        return max(nodes, key=lambda node: node is owner)  # a replica may be loading
+
+        # Prefer the master, because a replica may still be loading its data.
+        return max(nodes, key=lambda node: node is owner)
 
     def _client(self, node: ClusterNode) -> Any:
         if node.node_id not in self._clients:

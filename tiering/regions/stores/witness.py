@@ -45,7 +45,8 @@ class PlainRecords:
         try:
             _RETRY_ON_CONFLICT(self.objects.put_new, name, io.BytesIO(data), len(data), sha256)
         except AlreadyExists:
-            with suppress(NotFound):  # our first attempt may have succeeded, with its response lost
+            # An earlier attempt of this write may have succeeded, with its response lost.
+            with suppress(NotFound):
                 if self.objects.stat(name).sha256 == sha256:
                     return
             raise
