@@ -90,6 +90,7 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
     """
     marks.guard_move(stores, f"moves of {dataset.name}", (), advances=False)
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
+    # A delete stores neither its keys nor its condition, so its moves cannot be resumed.
     deletes = [record for record in moves if record.transition is Transition.DELETE]
     for record in (*deletes, *find_emptied_moves(stores, dataset, moves)):
         cancel_if_abandoned(MoveContext(stores, dataset, record, now, owner))
@@ -142,7 +143,7 @@ def _build_receipt(record: MoveRecord) -> Receipt:
 def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetime) -> Verdict:
     """Return the results of the checkpoints that the rows of a range take on leaving the hot tier. Read-only."""
     transitions = (Transition.HOT_TO_WARM, Transition.MERGE)
-    # Moves first: one that commits in between is then found in its new tier.
+    # The moves are read before the survey, so a unit whose move commits in between is found in its new tier.
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     checked_begins = {move.unit.begin for move in moves if move.transition in transitions and move.details.is_checked}
     residences, newest = survey_dataset(stores, dataset)

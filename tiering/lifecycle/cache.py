@@ -26,6 +26,7 @@ def invalidate_cache(stores: Stores) -> None:
     """Start a new cache epoch, and return once every connected client ignores the entries of earlier ones."""
     with stores.warm.transaction("invalidate", "the cache") as connection:
         advance_cache_epoch(connection)
+    # Clients are counted after the commit, because a client that connects later reads the new epoch.
     with stores.warm.transaction("invalidate", "the cache", read_only=True) as connection:
         statement = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %s"
         has_clients = fetch_value(connection, statement, (CLIENT_NAME,))

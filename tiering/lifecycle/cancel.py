@@ -27,7 +27,9 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     record = read_unit(connection, move.unit)
     if move.transition is not Transition.DELETE:
         effects.cancel(context, connection)
+    # The target of an ARCHIVE is the unit's own object, which must not become trash.
     if is_object_url(move.target) and move.target != (record and record.location):
+        # A target is recorded before its upload, so the object may not exist.
         with suppress(errors.NotFound):
             context.record_trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
     takeover.mark_undone(connection, [move.move_id], (record or move).unit.generation)
@@ -52,7 +54,7 @@ def cancel_if_class_is_refused(context: MoveContext) -> Iterator[None]:
 
 
 def find_emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-    """Return the open moves whose sealed table a delete has emptied and trashed, before it could tell the ledger."""
+    """Return the open moves whose sealed table a delete has emptied and trashed, without updating the ledger."""
     hot_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
     return kind_of(dataset).undo.emptied_moves(stores, dataset, hot_moves) if hot_moves else []
 
@@ -67,5 +69,6 @@ def cancel_if_abandoned(context: MoveContext) -> None:
         stores.warm.transaction("cancel", str(context.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
         takeover.take_leases(connection, context.unit, [context.record.move_id])
+        # The move may have committed before the lease was taken.
         if (record := stores.ledger.read_move(context.record.move_id)).state in OPEN_STATES:
             cancel_move(context.with_record(record), connection, "it was interrupted")

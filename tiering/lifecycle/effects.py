@@ -18,7 +18,7 @@ class TransitionEffects(Protocol):
     """
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Fix the source, so that it no longer changes unnoticed. Advances to SEALED."""
+        """Record the source and, where the store allows it, block writes to it. Advances to SEALED."""
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Make the new copy, which no reader sees yet. Advances to COPIED."""

@@ -128,6 +128,7 @@ def _list_objects_by_unit(stores: Stores, dataset: Dataset) -> dict[datetime, li
     for stat in stores.files.list(dataset.prefix):
         if stat.key.startswith(OWNER_PREFIX):
             continue
+        # A change of class resets an object's modification time, so a recorded object keeps its recorded time.
         record = known_records.get(stat.key)
         if record is None or not _is_same_object(record, stat):
             begin, _ = unit_bounds(stat.modified_at, dataset.unit)
@@ -192,6 +193,7 @@ class FileTransition(TransitionEffects):
             if CLASS_RANKS[nearest_class(record.storage_class)] < CLASS_RANKS[target_class]:
                 pending_objects.append(record)
         billed_min = BILLED_BYTES_MIN.get(target_class, 0)
+        # The warning appears if the minimum size would more than double the billed bytes.
         if 2 * sum(record.size for record in pending_objects) < billed_min * len(pending_objects):
             text = "%s: AWS bills each of these small files as %d KB in %s; consider removing that class from `storage`"
             log.warning(text, context.unit, billed_min >> 10, target_class)
@@ -291,6 +293,7 @@ def _refresh_etag(
     if sealed_record:
         is_same = stat.etag == sealed_record.etag
     else:
+        # The listed ETag cannot be compared, so the times are. HEAD reports them only in whole seconds.
         is_same = abs(stat.modified_at - record.created_at) < timedelta(seconds=2)
     if not is_same or stat.size != record.size:
         return None

@@ -104,9 +104,11 @@ def fsck(
     all_findings += [
         FsckFinding(FindingCode.UNKNOWN_DATASET, name, text) for name, text in find_orphaned_datasets(stores)
     ]
+
     for dataset in datasets:
         store = _TABLES if dataset.form is Form.TABLE else _DOCUMENTS
         edits = reader.check(store, dataset.name, partial(_find_policy_edit, stores, dataset))
+        # The other checks would interpret the stored data by the wrong definition.
         if any(finding.code is FindingCode.EDITED_DEFINITION for finding in edits):
             all_findings += edits
             continue
@@ -122,6 +124,7 @@ def fsck(
             contents, rows_read = _check_contents(stores, dataset, damaged, reader, progress)
             all_findings += contents
             rows += rows_read
+
     all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
     went_back = ledger_may_be_restored(divergences)
     all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back))
@@ -215,6 +218,7 @@ class _DatasetCheck:
             if location not in attached_tables:
                 text = f"the ledger points to {record.location}, which is not attached to the warm table"
                 yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
+
         with stores.hot.transaction("check", name, read_only=True) as connection:
             hot = partitions.list_hot_and_sealed(connection, self.dataset)
             owner_tables = partitions.child_tables(connection, self.dataset.table) if self.dataset.table else []
@@ -224,9 +228,11 @@ class _DatasetCheck:
             yield FsckFinding(
                 FindingCode.OVERLAP, names_by_range[later], f"its time range overlaps that of {names_by_range[earlier]}"
             )
+
         moved_units = {record.unit.begin: record for record in records}
         open_moves = {move.unit.begin for move in stores.ledger.moves(name, OPEN_STATES)}
         for part in hot:
+            # A partition that the owner has created again holds late rows for the next merge, not a second copy.
             if part.name in owner_tables or part.begin not in moved_units:
                 continue
             record = moved_units[part.begin]
@@ -261,11 +267,13 @@ class _DatasetCheck:
                 finding = check_object(self.stores, lake_object, is_recorded=False)
             if finding:
                 yield finding
+
         known_locations = {record.location for record in records}
         known_locations |= {file.location for file in self._list_compacted_files()}
         known_locations |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
         known_locations |= {move.target for move in self.stores.ledger.moves(self.dataset.name, OPEN_STATES)}
         for location in sorted(listing.keys() - known_locations):
+            # While the stores diverge, an object that the ledger does not know may be the only copy of its rows.
             code = FindingCode.UNKNOWN_OBJECT if self.is_diverged else FindingCode.ORPHAN_OBJECT
             yield FsckFinding(code, location, f"{listing[location].size} bytes that nothing refers to")
 
@@ -277,12 +285,14 @@ class _DatasetCheck:
         name = self.dataset.name
         cold = {r.location: r for r in records if r.tier is Tier.COLD and not is_deep_archived(r)}
         try:
-            if exists := self.stores.lake.exists(name):  # the reader may have the file in its cache
+            # The metadata file is checked in the bucket, because the Iceberg reader may have it in its cache.
+            if exists := self.stores.lake.exists(name):
                 self.stores.objects.stat(self.stores.key(self.stores.lake.metadata_location(name)))
             files = {f.location: f for f in self.stores.lake.files(name)} if exists else {}
         except errors.NotFound as exc:
             yield FsckFinding(FindingCode.MISSING_METADATA, name, f"{exc.subject} is not in the bucket")
             return
+
         compacted_files = {file.location: file for file in self._list_compacted_files()}
         compacted_parts = {part for file in compacted_files.values() for part in file.parts}
         for location in sorted(compacted_files.keys() - files.keys()):
@@ -319,6 +329,7 @@ class _DatasetCheck:
         stores = self.stores
         cutoff = subtract_span(subtract_span(self.now, stores.policies.undo_window), stores.policies.grace)
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
+        # These moves have recorded their trash, but create it only when they retire their source.
         unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
         needed_by_dumps = find_needed_by_dumps(stores, [item for item in items if item.trashed_at < cutoff])
         for item in items:
@@ -384,6 +395,7 @@ def _check_contents(
             else:
                 store = _warm_store(dataset)
                 findings = reader.check(store, str(record.unit), partial(check_warm_contents, stores, dataset, record))
+            # A unit that has moved during its check was compared with an outdated record.
             if findings and stores.ledger.unit(dataset.name, record.unit.begin) == record:
                 all_findings += findings
             if reader.reads(store):

@@ -87,6 +87,7 @@ def install_schemas(stores: Stores, *, repair: bool = False, allowed_publication
     stores.ownership.require("install")
     _prepare_new_databases(stores, allowed_publications)
     install_ledger(stores.warm, repair=repair)
+    # A first installation can record its claim only now that the ledger exists.
     if not stores.ownership.installation_id():
         stores.ownership.require("install")
     if not stores.is_one_database:
@@ -110,6 +111,7 @@ def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) 
                 continue
             take_advisory_lock(connection, "tiering.install")
             publications = footprint.publications_of_our_tables(connection)
+            # A concurrent installation may have created these names while this one waited for the lock.
             reserved_names = [] if fetch(connection, _IS_INSTALLED) else find_reserved_names(connection)
         if reserved_names:
             cause = f"objects that are not ours have a name or a schema that we need: {', '.join(reserved_names)}"
@@ -122,11 +124,14 @@ def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) 
             hint = f"If its consumers ignore unknown tables, run `tiering install {option}`."
             raise errors.SchemaMismatch("install", database.name, cause, f"{footprint.PUBLICATION_REMEDY} {hint}")
         new_databases.append(database)
+
+    # Nothing is created until every database has passed its checks.
     for database in new_databases:
         with database.transaction("install", database.name) as connection:
             is_changed = footprint.keep_ledger_off_search_path(connection)
             create_schemas(connection)
-        if is_changed:  # our idle sessions have the old path
+        # The pooled connections still have the old search path.
+        if is_changed:
             stores.hot.close()
             stores.warm.close()
 
@@ -135,7 +140,8 @@ def install_tables(stores: Stores, allowed_publications: Sequence[str] = ()) -> 
     """Run `install_schemas`, and create the missing hot tables of the datasets that have a script."""
     install_schemas(stores, repair=True, allowed_publications=allowed_publications)
     for dataset in stores.policies.datasets:
-        if dataset.form is Form.TABLE:  # before a script creates an empty table in the place of the recorded one
+        # This must precede the scripts, which would create an empty table in place of the recorded one.
+        if dataset.form is Form.TABLE:
             require_definition(stores, dataset)
     create_hot_tables(stores)
 
@@ -193,6 +199,7 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
             record_lost_columns(stores, dataset)
         follow_columns(stores, dataset, layout)
         return layout.live
+
     require_tierable(stores, dataset, layout.live)
     table_layout = read_table_layout(stores, dataset)
     table_layout.prepare_table(stores)
@@ -254,6 +261,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
         enum_columns.create_signposts(connection, partitions.sealed_parent(dataset.name))
         if not stores.is_one_database:
             update_views(connection, in_warm=False)
+
     stage_tables = _list_stage_tables(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, "tiering.install")

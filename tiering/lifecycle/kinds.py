@@ -76,7 +76,7 @@ class DatasetKind:
         return frozenset({LAKE})
 
     def require_suite(self, context: MoveContext) -> None:
-        """Raise PolicyError if the dataset's suite cannot run. That is no reason to seal or quarantine a unit."""
+        """Raise PolicyError if the dataset's suite cannot run. The unit is neither sealed nor quarantined."""
 
     def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
         """Count the hot rows that must not replace their moved version."""
@@ -154,6 +154,7 @@ class _TableKind(DatasetKind):
         with stores.hot.transaction("list", sealed, read_only=True) as connection:
             attached = set(partitions.child_tables(connection, sealed))
         unretired = [record for record in committed if record.source in attached]
+        # The killed run may not have written the mark that must precede the retirement of a source.
         if unretired:
             marks.guard_move(stores, f"moves of {dataset.name}", marks.stores_of(stores, dataset), advances=True)
         for record in unretired:
@@ -201,6 +202,8 @@ class _DocumentKind(DatasetKind):
         Transition.ARCHIVE: LakeObjectArchival(),
         Transition.EXPIRE: DocumentExpiry(read_copies),
     }
+    # Documents are written to the warm collection before the commit. After a restore, a repeated move could overwrite
+    # documents there that the ledger does not know.
     guarded_steps = tuple(MoveStep)
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
@@ -228,6 +231,7 @@ class _DocumentKind(DatasetKind):
                         context.stores, MoveStep.SEAL, self.changed_stores(context.with_record(record)), advances=True
                     )
                     self.retire_source(context.with_record(record))
+                # `retire_source` gives up without an error if documents stay locked.
                 if ledger.read_move(earlier.move_id).details.has_unretired_source:
                     raise errors.CommitConflict(
                         "seal", str(context.record), f"the source of {earlier} is not retired yet"
@@ -274,7 +278,7 @@ def kind_of(dataset: Dataset) -> DatasetKind:
 
 
 def _with_lake(record: MoveRecord, databases: frozenset[str]) -> frozenset[str]:
-    """Add the lake to a move's databases if it has its source or target. Archiving changes nothing else."""
+    """Add the lake to a move's stores if its source or target is a lake object. An ARCHIVE changes only the lake."""
     if record.transition is Transition.ARCHIVE:
         return frozenset({LAKE})
     if is_object_url(record.source) or is_object_url(record.target):

@@ -1,4 +1,4 @@
-"""Step aside for a migration that drops an enum: PostgreSQL refuses that while our tables and views have the type.
+"""Allow a migration to drop an enum, which PostgreSQL refuses while Tiering's tables and views use the type.
 
 Each database changes in one transaction, so both functions can be killed and repeated.
 """
@@ -21,7 +21,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lo
 
 
 def begin_migration(stores: Stores) -> list[str]:
-    """Free the owner's enums from our objects, and stop the moves of tables. Return the datasets that had one."""
+    """Change the enum columns of Tiering's tables to text, and stop table moves. Return the affected datasets."""
     stores.ownership.require("begin a migration")
     datasets = _list_installed_tables(stores)
     changed_names = set()
@@ -46,10 +46,10 @@ def begin_migration(stores: Stores) -> list[str]:
 
 
 def end_migration(stores: Stores) -> list[str]:
-    """Give our objects the owner's present types, and let tables move again. Return the datasets.
+    """Give Tiering's tables and views the owner's present types, and let tables move again. Return the datasets.
 
     Raises:
-        IncompatibleColumns: it has ended, but moved rows need a conversion, as from a label that is gone.
+        IncompatibleColumns: the migration has ended, but moved rows need a conversion, as for a removed label.
     """
     stores.ownership.require("end a migration")
     datasets = _list_installed_tables(stores)
@@ -86,7 +86,8 @@ def _list_installed_tables(stores: Stores) -> list[Dataset]:
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     with stores.warm.transaction("list", "warm tables", read_only=True) as connection:
         datasets = [d for d in datasets if partitions.relation_exists(connection, partitions.warm_parent(d.name))]
-        return [d for d in datasets if known_columns(connection, d.name)[1]]  # or else that table is the owner's
+        # Without recorded columns, the dataset was never installed and a table of that name is the owner's.
+        return [d for d in datasets if known_columns(connection, d.name)[1]]
 
 
 def _list_companions(connection: Connection, dataset: Dataset) -> list[str]:

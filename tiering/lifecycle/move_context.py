@@ -174,7 +174,7 @@ def fingerprint_relation(
     subject: str,
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
-    """Compute a relation's fingerprint inside PostgreSQL: one scan in pieces, independent of our decoders.
+    """Compute a relation's fingerprint inside PostgreSQL: one scan in pieces, independent of the COPY decoders.
 
     Raises:
         CommitConflict: the table changed meanwhile.

@@ -122,7 +122,7 @@ def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *,
 def check_collection(
     stores: Stores, dataset: Dataset, actor: str, must_combine: Callable[[VersionPair], bool] = lambda pair: False
 ) -> int:
-    """Count and record the open conflicts, and release the units that none holds up any more."""
+    """Count and record the open conflicts, and release the quarantined units that no longer have any."""
     finder = ConflictFinder(stores, dataset)
     open_keys = set()
     unused_digests = set(finder.resolutions)
@@ -170,6 +170,7 @@ def _validate_request(
         keys.add(pair.key)
         unknown_paths = {path for path in unknown_paths if not (has_path(pair.hot, path) or has_path(pair.moved, path))}
         if combination:
+            # The result is discarded. A combination that cannot be applied must fail before anything is changed.
             combination.apply(pair)
     hint = f"Nothing was changed. `{CONFLICTS_COMMAND} {dataset.name} --json` shows the documents."
     if unknown_ids := [text for text in id_texts if _parse_key(text) not in keys]:
@@ -184,7 +185,7 @@ def _resolve_pair(
 ) -> bool:
     if combination:
         combined = replace(pair, hot=combination.apply(pair))
-        # Allowed before it is written, so that a run after a crash cannot add the same values again.
+        # The resolution is recorded before the document is written, so a run after a crash cannot add the values again.
         with stores.warm.transaction(OPERATION, dataset.name) as connection:
             ledger.put_resolutions(connection, dataset.name, [combined.pair_digest])
         if not replace_unchanged(stores.hot_documents, dataset.hot_collection, pair.key, pair.hot, combined.hot):

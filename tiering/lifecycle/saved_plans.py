@@ -140,6 +140,7 @@ def make_plans(
     surveys = [(dataset, *survey_dataset(stores, dataset, is_routine=is_routine)) for dataset in datasets]
     pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
     seconds = time.perf_counter() - started_at
+
     surveyed = []
     waits = []
     costs = dict[Move, SpaceCost]()
@@ -151,6 +152,7 @@ def make_plans(
         costs |= dataset_costs
         if wait := predict_wait(stores, plan, dataset_costs):
             waits.append(wait)
+
     samples = (
         MoveSample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds)
         for p in past_moves
@@ -161,6 +163,7 @@ def make_plans(
     units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
     totals = estimator.total(units, estimates)
     space = sum(costs.values(), SpaceCost())
+
     children: tuple[ChildEstimate, ...] = ()
     for entry in surveyed:
         children += tuple(estimate_children(stores, entry.dataset, entry.plan.moves))
@@ -303,6 +306,8 @@ def apply_plan(
     receipts: list[Receipt] = []
     for wave in _begin_moves(stores, open_rows, now, problems):
         receipts += _run_moves(stores, wave, now, owner, problems, progress)
+    # Exports and children follow all rows of the plan, because an earlier apply may have been killed after the first
+    # moves.
     receipts += _run_moves(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
     for name, dataset_rows in _group_by_dataset(rows).items():
         begins = {_parse_time(row["begin"]) for row in dataset_rows if row["transition"] in LEAVING_HOT}

@@ -144,6 +144,7 @@ def run_step(
     guard_before_effects = _RestoreGuard(stores, step)
     guard_after_commits = _RestoreGuard(stores, step)
     with stores.ledger.leases(move_ids, owner) as leases:
+        # Every move of the group commits before any source is retired, so that they share their high-water marks.
         for move_id in move_ids:
             with _collect_error(move_id, leased, failed):
                 context = context_of(_require_runnable(leases[move_id]))
@@ -152,6 +153,8 @@ def run_step(
                 writes_mark = step is MoveStep.COMMIT and context.record.state is State.VERIFIED and bool(guarded)
                 guard_before_effects.check_marks(guarded, advances=writes_mark)
                 results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
+
+        # This includes the moves that an earlier run committed: it may have been killed before it retired the source.
         for move_id, result in list(results.items()):
             if step is MoveStep.COMMIT and result.record.state is State.COMMITTED:
                 with _collect_error(move_id, leased, failed):
@@ -159,6 +162,7 @@ def run_step(
                     kind = kind_of(context.dataset)
                     guard_after_commits.check_marks(kind.changed_stores(context), advances=True)
                     kind.retire_source(context)
+
     results = {
         move_id: result for move_id, result in results.items() if move_id not in leased and move_id not in failed
     }
@@ -175,7 +179,7 @@ def run_step(
 
 @contextlib.contextmanager
 def _collect_error(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[int, Exception]) -> Iterator[None]:
-    """Note a move's error, so that the other moves continue. A divergence stops them all."""
+    """Record a move's error, so that the other moves continue. NotReconciled and NotOwner stop them all."""
     try:
         yield
     except errors.LeaseHeld as exc:
@@ -204,7 +208,8 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
     """Return a leased move. Raise the error that prevented the lease, or an earlier attempt's verification failure."""
     if not isinstance(lease, MoveRecord):
         raise lease
-    if lease.transition is Transition.DELETE and lease.state in OPEN_STATES:  # opened since the caller planned
+    # A delete has opened this move since the caller planned. Only that delete knows which rows to remove.
+    if lease.transition is Transition.DELETE and lease.state in OPEN_STATES:
         raise errors.LeaseHeld("move", str(lease.unit), "rows are being deleted from it")
     if lease.state is State.QUARANTINED and lease.details.is_unequal:
         raise errors.VerificationError("verify", str(lease.unit), lease.problem)
@@ -251,6 +256,7 @@ def _run_checkpoint(context: MoveContext) -> StepResult:
         return StepResult(
             _quarantine_move(context, report.problem, record.state, report=report), seconds, public_report
         )
+
     for warning in report.warnings:
         log.warning("checkpoint move=%s warning=%s", record, warning)
     row_count = dict(report.metrics).get("row_count")
@@ -290,10 +296,12 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
     has_checkpoint = _checkpoint_of(context) is not None
     if step is MoveStep.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
+
     if step is MoveStep.SEAL:
         kind_of(context.dataset).prepare_seal(context)
     started_at = time.perf_counter()
     try:
+        # If the suite cannot run, fail before the seal takes any row out of the hot table.
         if step is MoveStep.SEAL and has_checkpoint:
             kind_of(context.dataset).require_suite(context)
         by_step = {
@@ -358,7 +366,7 @@ def _quarantine_move(
 ) -> MoveRecord:
     """Stop a move until an operator releases it; it then continues from `resume_at`. `report` is its failed check.
 
-    Rows that it has taken from an ordinary table return there, so it then starts again.
+    A move that has taken rows from an ordinary table returns them, and resumes from PLANNED instead.
     """
     returns_rows = seal_takes_rows(context)
     with context.stores.warm.transaction("quarantine", str(context.record)) as connection:
@@ -374,4 +382,5 @@ def _quarantine_move(
         if report:
             validation_results.store_result(connection, record, report.validation, report.passed)
     log.warning("quarantined move=%s problem=%s", record, problem)
+    # The quarantine has been committed, so after a crash the next run returns the remaining rows (`resume_return`).
     return return_quarantined_rows(context.with_record(record)) if returns_rows else record

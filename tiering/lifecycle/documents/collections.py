@@ -74,7 +74,7 @@ def record_copied(context: MoveContext, source: DatasetCollection, keys: Iterabl
 
 @contextmanager
 def hold_lease(context: MoveContext) -> Iterator[Connection]:
-    """Prevent a takeover of the move's lease during a write to MongoDB, which our transactions do not cover.
+    """Prevent a takeover of the move's lease during a write to MongoDB, which the ledger's transactions do not cover.
 
     Raises:
         LeaseHeld: another run has already taken over; nothing was written.
@@ -207,6 +207,7 @@ def move_to_trash(context: MoveContext, place: DatasetCollection, old_versions: 
     """
     if not len(old_versions):
         return
+    # The trash is written first, so a crash leaves a document in both collections and never in neither.
     trash = trash_collection(context)
     trash.documents.insert_missing(trash.collection, old_versions)
     place.documents.remove_unchanged(place.collection, old_versions, place.time_field)
@@ -265,6 +266,7 @@ def prepare_commit(
     deletes cannot stall the move.
     """
     present_ids = source.read_ids(context.unit)
+    # The source usually has exactly the copied `_id`s. The digest proves that without reading the copy.
     if context.record.details.ids_digest == _ids_digest(len(present_ids), sum_id_hashes(present_ids)):
         record_copied(context, source, present_ids)
         return context

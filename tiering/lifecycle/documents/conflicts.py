@@ -48,12 +48,12 @@ class VersionPair:
 
     @property
     def moved_digest(self) -> bytes:
-        """As a resolution, allows any hot version to replace the moved one."""
+        """The resolution that allows any hot version to replace the moved one."""
         return digest_of(self.moved)
 
     @property
     def pair_digest(self) -> bytes:
-        """As a resolution, allows only this hot version."""
+        """The resolution that allows only this hot version to replace the moved one."""
         return digest_of(self.moved + self.hot)
 
     @property
@@ -63,7 +63,7 @@ class VersionPair:
 
 
 class ConflictFinder:
-    """Compares hot documents with the units that have moved when it is first used.
+    """Compares hot documents with their moved versions. The units are read from the ledger once, on first use.
 
     Args:
         ranges: only the lake files that overlap one of these are searched; None for all.
@@ -143,16 +143,19 @@ class ConflictFinder:
         """Yield the newest moved version of each key and its unit, in batches."""
         if not (keys and self.records):
             return
+        # A warm version takes precedence over a cold one, so the lake is searched only for the remaining keys.
         remaining_keys = set(keys)
         for batch in _read_by_keys(self._warm, keys):
             versions = {}
             times = document_times(self._dataset, batch)
             for (key, document), at in zip(documents_by_key(batch).items(), times, strict=True):
                 unit = self._unit_at(at) if at else None
-                if unit or not at:  # otherwise it is trash, or the copy of an open move
+                # A dated document outside every unit is trash, or the copy of an open move.
+                if unit or not at:
                     versions[key] = document, unit
             remaining_keys.difference_update(versions)
             yield versions
+
         cold = [record for record in self.records if record.tier is Tier.COLD and self._is_in_ranges(record.unit)]
         for record, found_keys in search_files(self._stores, cold, remaining_keys, self._required):
             with self._stores.warm.transaction("list superseded of", record.unit.name, read_only=True) as connection:

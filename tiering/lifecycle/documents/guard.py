@@ -38,6 +38,8 @@ class ReplacementGuard:
         """Yield each batch once none of its documents is in conflict."""
         for batch in batches:
             if self._finder.records:
+                # A lookup can read lake files. It is skipped for the keys that have no moved version, and for the
+                # documents that are unchanged since their check.
                 rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key not in self._new_keys)
                 documents = ((key, batch.document(row)) for row, key in rows)
                 changed = {key: hot for key, hot in documents if digest_of(hot) not in self._checked_digests}
@@ -75,6 +77,7 @@ def _require_comparable(context: MoveContext) -> None:
     dataset = context.dataset
     hot = hot_collection(context.stores, context.dataset)
     collation = {} if context.record.forced_because else read_collation(hot.documents, hot.collection)
+    # These options ignore case, leading zeros, and spaces and punctuation, respectively.
     if collation.get("strength", 3) < 3 or collation.get("numericOrdering") or collation.get("alternate") == "shifted":
         fields = ["_id"] if any(map(has_text, hot.read_ids(context.unit))) else []
         if dataset.subject:

@@ -100,9 +100,11 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(context)
     guard = ReplacementGuard(context)
+    # The target is recorded before the first write, so that the sweep spares the range and a retry clears it.
     copy_context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
     tally = collections.DocumentTally()
     state = State.SEALED if validator else State.COPIED
+    # The tally counts what was written, because `write_documents` can omit documents of a batch.
     with closing(read_ahead(source.read(unit))) as batches:
         unique_batches = guard.check_batches(collections.deduplicate_batches(batches))
         checked_batches = validator.validate_batches(unique_batches) if validator else unique_batches

@@ -64,7 +64,7 @@ def search_files(
 
 @lru_cache(maxsize=16_384)
 def _cached_bounds(location: str) -> list[list[search.Bounds]]:
-    """Return the place where a file's bounds are kept once read. A file is named by its content."""
+    """Return a file's cache slot, which the caller fills. It is never stale, because the name has the content hash."""
     return []
 
 

@@ -99,7 +99,8 @@ def list_hot_units(stores: Stores, dataset: Dataset, *, is_routine: bool) -> tup
 
 def _estimate_by_unit(place: DatasetCollection, dataset: Dataset, total: int, newest: datetime) -> dict[Unit, int]:
     """Find each non-empty unit with one index lookup. Those that are not counted share the rest of the `total`."""
-    cutoff = hot_cutoff(dataset, newest, datetime.now(UTC))  # it decides only which numbers are exact
+    # The system clock is safe here: the cutoff decides only which counts are exact, not which units move.
+    cutoff = hot_cutoff(dataset, newest, datetime.now(UTC))
     counts: dict[Unit, int] = {}
     counted = 0
     first_times = {}
@@ -129,6 +130,7 @@ def survey_hot(
     if cold_ends:
         warm_counts = count_by_unit(warm_collection(stores, dataset), dataset, until=max(cold_ends.values()))
         waiting_counts.update({unit: count for unit, count in warm_counts.items() if unit.begin in cold_ends})
+        # Superseded documents count as waiting too, so that a merge is planned and writes the file without them.
         with stores.warm.transaction("list superseded of", dataset.name, read_only=True) as connection:
             for entry in list_superseded(connection, dataset.name):
                 if entry.begin in cold_ends:

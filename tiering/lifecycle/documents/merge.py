@@ -44,7 +44,8 @@ class DocumentMerge(CheckedTransitionEffects):
                 pass
         report = validator.report
         if not report.passed and not (unit and readable.is_deep_archived(unit)):
-            ReplacementGuard(context)  # if fields are missing because of a conflict, that is the problem to report
+            # The guard raises on a conflict. That explains missing fields better than the failed checkpoint does.
+            ReplacementGuard(context)
         return report
 
     def copy(self, context: MoveContext) -> MoveRecord:
@@ -55,10 +56,12 @@ class DocumentMerge(CheckedTransitionEffects):
             return warm_to_cold.write_file(
                 context, _read_merged_documents(context, old_copy, ReplacementGuard(context))
             )
+
         guard = ReplacementGuard(context)
         source = collections.hot_collection(context)
         target = collections.warm_collection(context)
         context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
+        # Readers use a warm unit's range during the merge, so each batch is journaled before it is written.
         for batch in guard.check_batches(source.read(context.unit)):
             collections.record_copied(context, source, document_keys(batch))
             _verify_batch(context, target, collections.write_documents(context, target, batch))
@@ -68,6 +71,7 @@ class DocumentMerge(CheckedTransitionEffects):
         """Read the whole merged unit back."""
         if context.unit_record().tier is Tier.COLD:
             return warm_to_cold.DocumentWarmToCold().verify(context)
+        # `copy` has already verified each batch. This pass only measures the merged unit for the ledger.
         tally = collections.DocumentTally()
         for _ in tally.tally_batches(collections.warm_collection(context).read(context.unit)):
             pass
@@ -124,13 +128,16 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
         collections.record_copied(context, hot, document_keys(batch))
         yield collections.without_ids(batch, seen_ids)
         seen_ids.update(document_keys(batch))
-        with collections.hold_lease(context):  # in any unit, because its time may have changed
+        # The warm version is looked up by `_id` in all units, because the document's time may have changed.
+        with collections.hold_lease(context):
             for old_versions in warm.documents.find_batches(warm.collection, document_keys(batch)):
                 collections.move_to_trash(context, warm, old_versions)
+
     for batch in warm.read(context.unit):
         collections.record_copied(context, warm, document_keys(batch))
         yield collections.without_ids(batch, seen_ids)
         seen_ids.update(document_keys(batch))
+
     with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
         seen_ids |= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
     yield from read_kept_documents(context, old_copy, seen_ids)

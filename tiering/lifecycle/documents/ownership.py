@@ -1,7 +1,8 @@
-"""Tell a dataset's warm, trash and rehydrated collections from the application's that are named like them.
+"""Distinguish a dataset's warm, trash and rehydrated collections from application collections with such names.
 
-Ours have a marker index. Those of earlier releases, or of a restore without indexes, are recognized by the ledger or by
-the time index of the warm collection, and get the marker at the next installation (docs/concepts/ownership.md).
+The collections that Tiering creates have a marker index. Those of earlier releases, or of a restore without indexes,
+are recognized by the ledger or by the time index of the warm collection, and get the marker at the next installation
+(docs/concepts/ownership.md).
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks
 
 @dataclass
 class CollectionOwnership:
-    """The collections that have names of ours, each with its database.
+    """The collections whose names Tiering would use, each with its database.
 
     Attributes:
         is_installed: the dataset has been installed before.
-        needs_markers: the warm collection is ours, but has no marker.
+        needs_markers: Tiering created the warm collection, but it has no marker.
     """
 
     is_installed: bool
@@ -41,7 +42,7 @@ class CollectionOwnership:
 
 
 def read_ownership(stores: Stores, dataset: Dataset) -> CollectionOwnership:
-    """Sort the collections with a dataset's names into ours and the application's. Read-only."""
+    """Sort the collections with a dataset's names into Tiering's and the application's. Read-only."""
     with stores.warm.transaction("list the collections of", dataset.name, read_only=True) as connection:
         is_installed = has_been_installed(connection, dataset.name)
         recorded_names = list_recorded_collections(connection, dataset.name) if is_installed else set()
@@ -58,6 +59,8 @@ def survey_collections(
     warm_pattern = rf"{warm_name}|{trash_pattern}|(stage_)?rehydrated_{dataset.name}_\d{{8}}(t\d\d)?_g\d+"
     patterns = {hot: warm_pattern} if hot.url == warm.url else {hot: trash_pattern, warm: warm_pattern}
     listing = [(server, *entry) for server, pattern in patterns.items() for entry in server.match_collections(pattern)]
+
+    # The warm collection comes first, because it sets `needs_markers`, which decides for the other unmarked ones.
     for server, name, kind in sorted(listing, key=lambda entry: entry[1] != warm_name):
         if kind != "collection" or (server.url, name) == (hot.url, dataset.hot_collection):
             is_ours = False
@@ -95,8 +98,9 @@ def require_tierable_collection(stores: Stores, dataset: Dataset) -> CollectionO
 
 
 def mark_collections(stores: Stores, dataset: Dataset, ownership: CollectionOwnership) -> None:
-    """Create the warm collection, or mark our unmarked ones: the warm one last, so that a killed run is repeated."""
+    """Create the warm collection, or add the marker to the dataset's collections that lack it."""
     if ownership.needs_markers:
+        # The warm collection is marked last, so `needs_markers` is still set after a killed run.
         for server, name in reversed(ownership.own):
             server.mark_as_own(name)
     elif all(name != f"warm_{dataset.name}" for _, name in ownership.own):
@@ -104,7 +108,7 @@ def mark_collections(stores: Stores, dataset: Dataset, ownership: CollectionOwne
 
 
 def looks_like_ours(server: MongoDatabase, name: str) -> bool:
-    """Return whether a collection seems to be of any installation, for a report that has no ledger."""
+    """Return whether a collection seems to belong to any installation, for a report that has no ledger."""
     if name in BOOKKEEPING_COLLECTIONS:
         return True
     if not re.match(r"(warm|trash|rehydrated|stage_rehydrated)_", name):

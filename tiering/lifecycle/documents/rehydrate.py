@@ -54,8 +54,10 @@ class DocumentReadCopies:
     ) -> Iterator[tuple[Connection, str, int]]:
         """Write the collection while no other run can create or drop it."""
         with stores.warm.transaction("rehydrate", str(record.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            # The shared lock keeps `sweep_leftovers` from dropping the collection before it is recorded.
             lock_copies(connection, dataset.name, shared=True)
             lock_copy(connection, dataset.name, record.unit.begin)
+            # The drop in `forget` cannot be rolled back, so fail first if another run has just made this copy.
             if self.has_copy(stores, record.unit):
                 require_unit_unchanged(connection, record)
             # Drop the copy of an older generation, or the record of one that was dropped manually.
@@ -104,6 +106,8 @@ def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> s
         batches = server.read(stage, time_field(dataset), unit.begin, unit.end)
         fingerprint = collections.sum_fingerprints(hash_batches([batch]) for batch in batches)
         require_equal_fingerprints(f"{unit} (read copy)", record.fingerprint, fingerprint)
+
+    # The fingerprint covers the whole file, so the superseded documents are removed only after the comparison.
     with stores.warm.transaction("list superseded of", str(unit), read_only=True) as connection:
         superseded = list_superseded(connection, dataset.name, unit.begin)
     for batch in server.find_batches(stage, [entry.key for entry in superseded]):

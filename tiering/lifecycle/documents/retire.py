@@ -67,6 +67,8 @@ def retire_source(context: MoveContext) -> None:
     for place, trash in _sources_with_trash(context):
         with hold_lease(context):
             place.documents.copy_range(place.collection, trash, place.time_field, unit.begin, unit.end)
+
+    # This must precede the removal: a document hides its version in another unit's file only while it is hot.
     if context.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
         hide_in_other_files(context)
     for place in _source_collections(context):
@@ -74,6 +76,8 @@ def retire_source(context: MoveContext) -> None:
     _withdraw_outdated_copies(context)
     if context.record.details.object_key:
         _record_superseded(context)
+
+    # `has_unretired_source` is cleared last, so the next run repeats this function after a crash at any point.
     with hold_lease(context):
         _forget_journal(context)
     context.advance_and_commit(context.record.state, details=MoveDetails(has_unretired_source=None))
@@ -102,9 +106,11 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
         for place in _source_collections(context):
             unchanged_keys = find_unchanged_keys(place, list(keys), copies)
             keys -= unchanged_keys
+            # The removal skips an unchanged document only if another transaction has locked it.
             if unchanged_keys:
                 has_locked = True
         outdated_hashes.update(map(id_hash, keys))
+
     # Read the journal again, after the source: a killed run's last removal may have committed in between.
     outdated_hashes &= _read_provisional_hashes(context)
     for batch in _read_copy_batches(context):
@@ -114,14 +120,15 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
         with hold_lease(context) as connection:
             set_document_count(connection, context.unit, warm_collection(context).count(context.unit))
     if has_locked:
-        # The transaction may be a removal of ours that still commits, or a delete of the application's.
+        # The transaction may be a killed run's removal that still commits, or a delete by the application.
         raise _locked_error(context)
 
 
 def _withdraw_copies(context: MoveContext, copies: RawBatch) -> None:
     keys = document_keys(copies)
     with hold_lease(context) as connection:
-        for place, trash in _sources_with_trash(context):  # or an undo would bring them back
+        # The documents are also removed from the trash, or else an undo would bring them back.
+        for place, trash in _sources_with_trash(context):
             for trashed in place.documents.find_batches(trash, keys):
                 place.documents.remove_unchanged(trash, without_ids(trashed, set(_keys_outside_unit(context, trashed))))
         if context.record.details.object_key:
@@ -235,6 +242,7 @@ def _read_removable_documents(context: MoveContext, place: DatasetCollection) ->
     if context.record.transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
         yield from _read_copy_batches(context)  # all of them, unless an earlier attempt removed some
         return
+    # The source has only the late documents, which can be a small part of the copy.
     present_ids = place.read_ids(context.unit)
     if not present_ids:
         return

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def record_format(stores: Stores, dataset: Dataset, unit: Unit, batch: RawBatch) -> None:
-    """Record what of the declared format a unit's documents need. Call it before they are copied."""
+    """Record the narrowest time format that dates a batch's documents. Call it before they are copied."""
     if dataset.time_format is TimeFormat.DATE:
         return
     from tiering.stores.bson.typed import narrowest_field  # readers of this module do not need numba

@@ -78,8 +78,10 @@ def record_source(context: MoveContext, connection: Connection, side: str, size_
     move_id = context.record.move_id
     collection = f"trash_{name}_{move_id}_{side}"
     pattern = f"^{side}:(trash_{name}_([0-9]+)_{side})@"
+    # The lock keeps the sweep from dropping the shared collection before this move's item is committed.
     newest_location = trash.lock_newest_matching(connection, name, pattern, context.now - SHARED_GAP_MAX)
     if match := re.match(pattern, newest_location or ""):
+        # Two moves of one unit cannot share a collection, because their documents would be in the same range.
         is_taken = trash.is_in_trash(connection, "documents", _format_location(side, match[1], context.unit))
         if abs(move_id - int(match[2])) < SHARED_MOVES_MAX and not is_taken:
             collection = match[1]

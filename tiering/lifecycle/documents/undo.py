@@ -84,13 +84,16 @@ class DocumentUndo:
         excluded_ids = _ids_deleted_since(context, plan, late_ids)
         if plan.present.tier is not Tier.EXPIRED:  # documents that expired after the file are newer than its records
             excluded_ids |= _superseded_ids(context, connection)
+
+        # Nothing is overwritten, so the versions are inserted newest first: the warm ones, and then the trash.
         if is_updatable:
             if plan.tier is Tier.WARM:
                 _insert_missing(hot, _read_merged_documents(context, late_ids))
             else:
                 _insert_missing(hot, warm.read(context.unit))
         for item in plan.late:
-            if plan.is_missing and plan.tier is Tier.HOT and item == plan.late[-1]:  # newer than what left the hot tier
+            # What remains of the warm copy is newer than the last item, which has what first left the hot tier.
+            if plan.is_missing and plan.tier is Tier.HOT and item == plan.late[-1]:
                 _insert_missing(hot, warm.read(context.unit))
             batches = (collections.without_ids(batch, excluded_ids) for batch in _read_trash(context, item))
             if is_updatable:
@@ -111,7 +114,8 @@ class DocumentUndo:
         """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
         warm = collections.warm_collection(context)
         moved_ids = _superseded_ids(context, connection)
-        if plan.present.tier is Tier.WARM and not plan.is_missing:  # the merged documents are hot again
+        # `give_back` has copied the merged documents to the hot collection, so their older versions can return.
+        if plan.present.tier is Tier.WARM and not plan.is_missing:
             late_ids = _late_ids(context, plan)
             moved_ids |= _ids_deleted_since(context, plan, late_ids)
             for batch in _read_merged_documents(context, late_ids):
@@ -188,6 +192,7 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     all_items = ledger.trash(context.dataset.name)
     items = [item for item in all_items if has_deleted_rows(item.location) and item.move_id > plan.move.move_id]
     moves = ledger.read_moves([item.move_id for item in items])
+    # The moves of one delete share a trash collection, which is searched once.
     item_by_delete = {}
     for item, move in zip(items, moves, strict=True):
         if not move.details.is_given_back:

@@ -76,7 +76,8 @@ class DocumentValidator:
         context = self._work
         is_emptied = context.record.transition is Transition.WARM_TO_COLD and not context.record.row_count
         if (self._is_late or is_emptied) and not self._rows.row_count:
-            # A merge that only drops superseded documents, or a unit whose copies have all been withdrawn.
+            # Having no documents is valid for a merge that only drops superseded ones, and for a unit whose copies
+            # have all been withdrawn.
             return CheckpointReport(str(context.unit), "sealed", 0, (), (("row_count", 0),), 0.0)
         report = self._rows.report("sealed")
         drift = (f"{n:,} values of {name} are not of its declared type" for name, n in self._untyped.items() if n)

@@ -1,7 +1,7 @@
 """ARCHIVE for the lake: move a cold unit's Parquet object to a colder storage class, under the same key.
 
 An object in DEEP_ARCHIVE must be restored before it can be read, so it is removed from the Iceberg table, where it
-would break external readers. The ledger still lists it, and our readers learn when it will be ready (readable.py).
+would break external readers. The ledger still lists it, and a read reports when it will be ready (readable.py).
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class LakeObjectArchival(TransitionEffects):
             stat.storage_class != target_class
             and CLASS_RANKS[target_class] > CLASS_RANKS[context.record.details.class_before]
         ):
+            # The old version stays until the verify step calls `finish_change`.
             stat = objects.change_class(key, target_class, stat.etag, keep_source=True)
         details = MoveDetails(etag=stat.etag, object_key=key)
         return context.advance_and_commit(State.COPIED, bytes_after=stat.size, details=details)
@@ -60,6 +61,7 @@ class LakeObjectArchival(TransitionEffects):
         unit = context.unit_record(Tier.COLD)
         target_class = context.record.details.storage_class
         stat = context.stores.objects.finish_change(context.record.details.object_key)
+        # An object that another tool has copied has no checksum in its metadata.
         actual = (stat.storage_class, stat.size, stat.sha256 or unit.sha256)
         if actual != (target_class, unit.size_bytes, unit.sha256):
             raise errors.CorruptCopy(

@@ -123,6 +123,7 @@ def request_restore(
 
 def _with_restore_status(old_record: ObjectRecord, status: RestoreStatus, now: datetime, speed: str) -> ObjectRecord:
     if status.state is RestoreState.REQUESTED:
+        # A repeated request does not restart a restore, so the first request's times are kept.
         is_known = old_record.restore_state is RestoreState.REQUESTED
         asked_at = old_record.asked_at if is_known and old_record.asked_at else now
         ready_at = old_record.ready_at if is_known and old_record.ready_at else restore_ready_at(asked_at, speed)
@@ -153,6 +154,7 @@ def _poll_restore(stores: Stores, record: ObjectRecord, now: datetime, actor: st
         return None
     new_record = replace(record, restore_state=status.state, ready_at=None, until=status.until)
     with stores.warm.transaction("record restore of", record.location) as connection:
+        # If a concurrent poll has already recorded this state, that poll reports the change.
         if not record_restore_state(connection, record, new_record.restore_state, until=new_record.until):
             return None
         details = {"object": record.location, "state": new_record.restore_state, "until": new_record.until}

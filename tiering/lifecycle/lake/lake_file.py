@@ -170,6 +170,7 @@ def write_batches(
         with write_lake_file(stores, dataset, batches, columns, description.footer, expected_rows) as file:
             table.result()
             key = lake_key(unit, dataset.unit, file.receipt.sha256)
+            # The key is recorded before the upload, so that the sweep finds an open move that refers to the object.
             context = context.with_record(context.advance_and_commit(State.SEALED, target=stores.location(key)))
             receipt = file.upload(unit, key, _object_lock_end(context), first_class(dataset, unit.end, context.now))
     object_details = MoveDetails(
@@ -221,7 +222,8 @@ def read_rows(
     if not isinstance(relation, Segments):
         return read()
     arrays = array_columns(context.dataset, columns)
-    if arrays is None:  # they may have long values
+    # Segments that cannot be read as arrays may have long values, so a single reader bounds the memory.
+    if arrays is None:
         return read(readers=1)
     return read(through=relation.stored_relation(columns), arrays=arrays, readers=2)
 
@@ -252,7 +254,9 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
 
     source, full_fingerprint = run_concurrently(hash_source, read_back)
     copy = pghash.without_counts(full_fingerprint)
-    if source != copy:  # a real difference, changed columns or negative values; the full fingerprint decides
+    # The cheaper hash also differs after a change of columns, or with negative values. Only the full fingerprint can
+    # fail the verification.
+    if source != copy:
         source = fingerprint_relation(context.stores.warm, relation, context.dataset, columns, subject)
         copy = full_fingerprint
     verify_copy(subject, source, copy, context.record.bytes_after)
@@ -290,7 +294,8 @@ def publish_object(context: MoveContext, connection: Connection, replaces: UnitR
         CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
     """
     receipt = replace(written_record(context), fingerprint=fingerprint_from_json(context.record.details.fingerprint))
-    if context.dataset.lock and context.dataset.storage:  # see `first_class`
+    # A locked object may have been uploaded directly to a colder class (see `first_class`).
+    if context.dataset.lock and context.dataset.storage:
         stat = context.stores.objects.stat(context.stores.key(receipt.location))
         receipt = replace(receipt, storage_class=nearest_class(stat.storage_class))
     swap_cold(context.stores, connection, context.dataset, [replaces] if replaces else [], [receipt])

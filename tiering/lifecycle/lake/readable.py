@@ -64,6 +64,7 @@ def require_objects_exist(stores: Stores, records: Sequence[UnitRecord]) -> None
     if missing := [record for record in cold_records if record.location not in locations]:
         suffix = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
         hint = "Run `tiering reconcile`: it returns a unit to its superseded copy, or reports what is lost."
+        # If this database does not own the lake, that explains the missing objects and has another remedy.
         if refusal := stores.ownership.survey([LAKE]).refusal:
             suffix = f"{suffix}: {refusal.cause}"
             hint = refusal.hint

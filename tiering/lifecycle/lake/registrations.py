@@ -35,6 +35,7 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
     """
     catalog = _open_catalog(stores, catalog_name, namespace)
     marks.require_reconciled(stores, "lake register", needs=[LAKE])
+    # An engine that uses the external catalog must not be able to delete the table's files.
     for table in stores.lake.datasets():
         stores.lake.forbid_purge(table)
     changes = _change_each_table(stores, catalog.register)
@@ -44,7 +45,7 @@ def register_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogC
 
 
 def unregister_lake(stores: Stores, catalog_name: str, namespace: str) -> CatalogChanges:
-    """Stop refreshing a catalog, even one that no longer exists, and remove our tables' entries from it."""
+    """Stop refreshing a catalog, even one that no longer exists, and remove the lake's tables from it."""
     registrations.remove_registration(stores.warm, catalog_name, namespace)
     return _change_each_table(stores, _open_catalog(stores, catalog_name, namespace).unregister)
 

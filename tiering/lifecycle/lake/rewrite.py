@@ -113,6 +113,7 @@ class FileRewrite:
             recorded, covered_columns = recorded_fingerprint(self._file, recorded, self.columns)
             if recorded.version == FINGERPRINT_VERSION and set(covered_columns) == set(self._hashed_columns):
                 return recorded
+            # The new fingerprint comes from the file alone, so the file must first match the recorded one.
             actual = self._compute_fingerprint(covered_columns, recorded.version)
             require_equal_fingerprints(f"{self.record.unit} (read from the lake)", recorded, actual)
         return self._compute_fingerprint(self._hashed_columns, FINGERPRINT_VERSION)
@@ -154,7 +155,7 @@ def verify_new_file(
 
 
 def add_partial_fingerprint(total: Fingerprint, part: Fingerprint) -> Fingerprint:
-    """Add a fingerprint of other columns. A column that it lacks adds nothing, like one that is NULL."""
+    """Add a fingerprint that may cover only some columns. A missing column adds nothing, like one that is NULL."""
     by_name = {column.name: column for column in part.columns}
     columns = tuple(by_name.get(column.name, ColumnPrint(column.name, 0, 0)) for column in total.columns)
     return total + replace(part, columns=columns)

@@ -35,7 +35,7 @@ ROWS_FIRST = 200
 ROWS_MAX = 20_000
 
 BYTES_MAX = 16 << 20
-"""Long rows can follow the short ones to which the number has adapted. Child rows and linked groups do not count."""
+"""Limits a batch of long rows after its size has adapted to short ones. Child rows and linked groups do not count."""
 
 ROW_LOCK_MS = 10
 TABLE_LOCK_MS = 250
@@ -44,10 +44,10 @@ TABLE_LOCK_MS = 250
 
 @dataclass(slots=True)
 class BatchConnection:
-    """A connection for the batches between the owner's tables and one of ours.
+    """A connection for the batches between the owner's tables and a sealed table.
 
     Attributes:
-        signature: that of the owner's tables before `members` was read.
+        signature: the schema signature of the owner's tables, taken before `members` was read.
         has_links: whether foreign keys tie rows into groups (stores/postgres/rows/links.py).
         is_by_position: whether batches name their rows by `ctid`, which a BRIN index must not be preferred to.
         size: the number of rows for the next batch.
@@ -81,6 +81,7 @@ class BatchConnection:
         requested_at = time.perf_counter()
         with self.transaction() as connection:
             # A batch that a server crash loses has moved nothing, so its locks need not wait for the WAL flush.
+            # The owner's triggers can test `tiering.moving`, and `tiering.late` disables the checks of late writes.
             execute_format(
                 connection,
                 """LOCK TABLE ONLY {} IN ROW EXCLUSIVE MODE;
@@ -91,12 +92,15 @@ class BatchConnection:
                 sql.Literal(TABLE_LOCK_MS), sql.SQL(", ONLY ").join(map(identifier, tables)), sql.Literal(ROW_LOCK_MS),
                 sql.Literal(not self.is_by_position),
             )  # fmt: skip
+            # A migration can commit between two batches. With the old column list, a new column's values would be lost.
             if _schema_signature(connection, self.dataset) != self.signature:
                 raise errors.CommitConflict(
                     "move rows of", self.dataset.table, "it was altered meanwhile", "Run it again."
                 )
             started_at = time.perf_counter()
             count = move(connection)
+
+        # The fastest locking so far estimates the network round trips, which a smaller batch would not shorten.
         self._latency = min(self._latency, started_at - requested_at)
         growth_max = 2.0 if count > self.size / 2 else 1.0  # a batch that found few rows says little about a full one
         factor = min(growth_max, (BATCH_SECONDS + self._latency) / (time.perf_counter() - started_at))
@@ -163,7 +167,7 @@ def _schema_signature(connection: Connection, dataset: Dataset) -> str:
 
 @contextmanager
 def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count: int) -> Iterator[BatchConnection]:
-    """Give our tables the owner's present columns, and connect. `row_count` is for the progress.
+    """Give the companion tables the owner's present columns, and connect. `row_count` is for the progress.
 
     Raises:
         IncompatibleColumns: a type changed in a way that the rows which have left cannot follow.
@@ -171,6 +175,7 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str, row_count:
     with closing(stores.hot.connect(f"move rows of {dataset.table}")) as connection:
         with map_errors("move rows of", dataset.table), connection:
             execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
+            # The signature is read before the columns, so a migration in between fails the first batch.
             signature = _schema_signature(connection, dataset)
             unknown_columns = set()
             for member in datasets_in_batch(dataset):

@@ -47,7 +47,7 @@ class ReturnedRows:
 
 @dataclass(slots=True)
 class _ReturnTally:
-    """`refusals` has the first one of each constraint or trigger."""
+    """The progress of a return, kept across retries. `refusals` has the first error of each constraint or trigger."""
 
     tries_every_row: bool = False
     row_count: int = 0
@@ -87,25 +87,31 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
             # A key with NULL equals no other, and keeps the sealed table from getting a primary key.
             is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key, ignores_nulls=True)
             skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset)
+
         if batches.has_links:
             _return_linked_rows(batches, skips_existing, tally)
         split = split_relation(stores.hot, identifier(table), table)
-        while True:  # a linked row may have been refused only because it came before the row that it refers to
+        # A linked row may be refused only because it comes before the row that it refers to. The passes are therefore
+        # repeated until one returns nothing.
+        while True:
             count_before = tally.row_count
             causes = _return_pieces(batches, split, skips_existing, tally)
             if not batches.has_links or tally.row_count == count_before:
                 break
             tally.refusals.clear()
+
         # Paced, because this scan prunes every page.
         remaining_count = sealed.count_rows(stores.hot, dataset, table, wait=batches.pacer.wait)
         if not remaining_count and sealed.drop_drained_table(stores.hot, dataset, table):
             return ReturnedRows(tally.row_count)
         with batches.transaction() as connection:
+            # No row was refused, so the table can remain only because another process has changed it.
             if not tally.refusals and not causes:
                 raise errors.CommitConflict("return rows of", table, "it was changed meanwhile", "Run it again.")
             partitions.block_writes(connection, table)
             if tally.tries_every_row and not dataset.parent:
                 sealed.mark_withheld(connection, table)
+
     hints = [transfer.REFUSAL_HINT] if causes else []
     for refusal in tally.refusals.values():
         causes.append(refusal.cause)
@@ -116,7 +122,7 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
 def _return_pieces(
     batches: BatchConnection, split: SplitRelation, skips_existing: bool, tally: _ReturnTally
 ) -> list[str]:
-    """Try each row once, except those that are certain to be refused. Return the causes for those."""
+    """Try each row once, except those that are certain to be refused. Return why those are refused."""
     table = batches.members[0].ours
     causes: list[str] = []
     for piece in split.pieces:
@@ -190,6 +196,7 @@ def return_quarantined_rows(context: MoveContext) -> MoveRecord:
         return_problem = _retry_on_conflict(_drain_sealed_table, stores, context.dataset, table, _ReturnTally()).problem
     except (errors.CommitConflict, errors.IncompatibleColumns) as exc:
         return_problem = f"the rows in {table}, because {exc.cause}"
+    # Every run tries again, so the previous attempt's addition to the message is replaced.
     problem = context.record.problem.partition(_NOT_RETURNED_PREFIX)[0]
     if return_problem:
         log.warning("rows not returned move=%s problem=%s", context.record, return_problem)
@@ -201,6 +208,7 @@ def resume_return(context: MoveContext) -> None:
     """Continue with the rows that a quarantined move has not yet returned, unless another run is doing that."""
     if context.record.state is State.QUARANTINED and seal_takes_rows(context) and _find_sealed_table(context):
         with suppress(errors.LeaseHeld), context.stores.ledger.lease(context.record.move_id, context.owner) as record:
+            # An operator may have released the move before the lease was taken.
             if record.state is State.QUARANTINED:
                 return_quarantined_rows(context.with_record(record))
 

@@ -51,16 +51,19 @@ def seal_rows(
     """
     table = _open_sealed_table(context)
     with open_batches(context.stores, context.dataset, table, context.record.row_count) as batches:
+        # The check follows `open_batches`, whose schema signature fails a batch if the table is altered afterwards.
         with batches.transaction() as connection:
             require_batches_movable(connection, context.dataset)
         is_complete, linked_rows = _fill_sealed_table(context, batches)
         with batches.transaction() as connection:
             is_empty = sealed.drop_if_empty(connection, context.dataset, table)
             if not is_empty:
-                sealed.add_primary_key(connection, table, context.dataset)  # the checkpoint reports why, if it cannot
+                # If the rows violate the key, the checkpoint reports them.
+                sealed.add_primary_key(connection, table, context.dataset)
                 partitions.block_writes(connection, table)
                 on_fenced(context, connection, table)
             size = partitions.size_bytes(connection, table)
+
     if linked_rows.tied:
         _report_tied_rows(context, linked_rows, is_whole_unit=is_empty and is_complete)
     if not is_empty:
@@ -68,6 +71,8 @@ def seal_rows(
     if not is_complete:
         cause = f"its rows in {context.dataset.table} are locked by a long transaction, or a trigger keeps them"
         raise errors.CommitConflict("seal", str(context.unit), cause, "See pg_stat_activity; it will be retried.")
+
+    # No movable row is left of those that were planned. The move is cancelled, so that it creates no empty unit.
     with context.commit() as connection:
         context.advance(connection, State.PLANNED, row_count=0, bytes_before=0)
         mark_undone(connection, [context.record.move_id], max(1, context.unit.generation - 1))
@@ -98,6 +103,7 @@ def _open_sealed_table(context: MoveContext) -> str:
         partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
         if partition is None:
             return sealed.create_sealed(connection, dataset, unit)
+        # With two databases, the previous generation's sealed table stays attached until it is retired.
         if unit.generation > 1 and partition.name != partitions.hot_partition(unit):
             raise errors.CommitConflict("seal", str(unit), f"{partition.name} is not retired yet", "Run it again.")
         sealed.allow_writes(connection, partition.name)
@@ -105,16 +111,19 @@ def _open_sealed_table(context: MoveContext) -> str:
 
 
 def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[bool, links.LinkedRows]:
-    """Move the unit's rows. Return whether none was left behind that could leave, and those that links connect."""
+    """Move the unit's rows. Return whether all movable rows have left, and the rows that links connect."""
     dataset = context.dataset
     root = batches.members[0]
     movable_rows = movable_rows_condition(context.dataset, context.unit)
     with batches.transaction() as connection:
         is_heap = catalog.is_heap(connection, root.table)
+        # Without an index, every time range would scan the table, so one scan lists the rows' `ctid`s instead. That
+        # does not work with partitions or chunks, across which a `ctid` is not unique.
         is_by_time = not is_heap or catalog.has_index(connection, root.table, [dataset.time_column])
         is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
     batches.is_by_position = not is_by_time
     is_large = context.record.row_count > UNINDEXED_ROWS_MAX
+
     for _ in range(PASSES):
         with batches.transaction() as connection:
             # A row that has been taken may have been written again. The first pass runs faster without the index.
@@ -124,6 +133,8 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
         for groups in batches.pack_groups(linked_rows.groups):
             group_rows = transfer.ctid_condition(list(chain.from_iterable(groups)))
             _move_batch(batches, sql.SQL("{} AND {}").format(group_rows, movable_rows), is_heap, replaces)
+
+        # An UPDATE gives a row a new `ctid`, so a pass by position can miss rows without noticing.
         is_complete = is_by_time
         if is_by_time:
             conditions = _time_conditions(context, batches, is_heap)
@@ -133,7 +144,9 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
             if not _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces):
                 is_complete = False
         with batches.transaction() as connection:
-            execute(connection, "SET LOCAL enable_seqscan = off")  # because of the LIMIT, it would beat a BRIN index
+            # Because of the LIMIT, the planner would prefer a sequential scan to a BRIN index.
+            execute(connection, "SET LOCAL enable_seqscan = off")
+            # The OFFSET discounts the rows that foreign keys tie to other units, which are expected to stay.
             leftover_query = sql.SQL("SELECT FROM {} WHERE {} OFFSET {} LIMIT 1").format(
                 identifier(root.table), movable_rows, sql.Literal(len(linked_rows.tied))
             )
@@ -169,7 +182,8 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
         before, tied, since, after = (
             sql.SQL("{} {} {}").format(time, sql.SQL(sign), sql.Literal(at)) for sign in ("<", "=", ">=", ">")
         )
-        if at == previous:  # more rows than a batch holds have this one time
+        # If the boundary has not advanced, more rows share this time than fit into a batch.
+        if at == previous:
             yield from _position_conditions(batches, tied) if is_heap else [tied]
             rest = after
         else:
@@ -183,15 +197,19 @@ def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, 
     members = batches.members
 
     def take_unlocked_rows(connection: Connection) -> int:
+        # Skipping locked rows needs unique `ctid`s. Without them, the whole batch is left to the next pass.
         unlocked_rows = transfer.lock_free_rows(connection, members, where) if is_heap else sql.SQL("false")
-        if batches.has_links:  # after the locks, which keep new references away
+        # The links are read after the rows are locked, because the locks block new references to them.
+        if batches.has_links:
             tied_rows = links.find_linked_rows(connection, batches.dataset, unlocked_rows).tied
             unlocked_rows = sql.SQL("{} AND NOT {}").format(unlocked_rows, transfer.ctid_condition(tied_rows))
         return transfer.move_rows_out(connection, members, unlocked_rows, replaces=replaces)
 
-    if len(members) == 1 and not batches.has_links:  # old rows are rarely locked, so first try without locking them
+    # Old rows are rarely locked, so first try a single statement without SKIP LOCKED.
+    if len(members) == 1 and not batches.has_links:
         with suppress(errors.CommitConflict):
             batches.run(lambda connection: transfer.move_rows_out(connection, members, where, replaces=replaces))
             return True
-    batches.run(take_unlocked_rows)  # raises again if the cause was the table and not a row
+    # If the conflict was with a table lock or a migration, and not a row lock, this raises it again.
+    batches.run(take_unlocked_rows)
     return False

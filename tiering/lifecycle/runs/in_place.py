@@ -63,7 +63,7 @@ def take_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
 
 @dataclass
 class InPlaceSteps:
-    """`RunSteps` without Prefect, and so without retries. An error that is not one of ours stops the run.
+    """`RunSteps` without Prefect, and so without retries. Any error but a TieringError stops the run.
 
     Attributes:
         fan_out: how many groups of an owner's table move in parallel.
@@ -132,7 +132,7 @@ class InPlaceSteps:
         return self.progress_bar(f"{plan.moves[0].transition} {plan.dataset}", len(plan.moves))
 
     def report_error(self, dataset: str, error: Exception) -> None:
-        """Raise a defect with its traceback. Our own errors are in the run's report."""
+        """Raise an unexpected error with its traceback. A TieringError is only listed in the run's report."""
         if not isinstance(error, errors.TieringError):
             raise error
 

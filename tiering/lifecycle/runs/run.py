@@ -97,7 +97,7 @@ class MoveRun:
             for member in members:
                 self._plan(member, sum(rounds, ()), LateRows.ASSUME_MERGED, self._includes)
             return
-        # All of them before the first move, so that no parent leaves whose child cannot follow.
+        # Every member is prepared before the first move, so that no parent row leaves whose children cannot follow.
         for member in members:
             self._steps.prepare(member.name)
         includes = self._includes
@@ -177,6 +177,7 @@ class MoveRun:
                     if move.unit in begun_units and str(move.unit) not in stopped_names:
                         budget = budget.after(move)
                 plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit not in begun_units))
+        # If the pass still has room for the remaining moves, another budget has held them back.
         if budget.take(plan.moves):
             self.report.waits.append(self._steps.defer(plan))
         else:

@@ -45,39 +45,48 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
         marks.warn_if_diverged(stores)
     else:
         marks.require_reconciled(stores, "sweep", needs=[LAKE])
+        # A restored ledger can lack a legal hold. Holds are reapplied from their records before anything is destroyed.
         holds.reapply_holds(stores, actor)
         erased.synchronize_records(stores)
+
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
         run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
     results: list[SweepResult] = []
-    problems = [] if dry_run else refresh_catalogs(stores)  # before the files that they name are deleted
+    # External catalogs are refreshed first, because this sweep may delete the files that they still point to.
+    problems = [] if dry_run else refresh_catalogs(stores)
 
     def try_job(job: Job) -> None:
         try:
             results.extend(job())
         except (NotOwner, NotReconciled):
             raise
-        except TieringError as exc:  # a missing file, or a table blocked by a reader or view, must not stop the rest
+        except TieringError as exc:
+            # A missing file, or a table that a reader or a view blocks, must not stop the other jobs.
             problems.append(exc)
 
     for dataset in stores.policies.datasets:
         if dataset.is_tiered:
             try_job(partial(_sweep_dataset, run, dataset, try_job))
-        if dataset.is_tiered and dataset.form is Form.TABLE:  # also before its first move
+        # A table can have empty partitions before its first move.
+        if dataset.is_tiered and dataset.form is Form.TABLE:
             try_job(partial(leftovers.sweep_empty_partitions, stores, dataset, now, dry_run))
     try_job(partial(leftovers.sweep_stage_tables, stores, dry_run))
     try_job(partial(leftovers.sweep_read_logs, stores, now, dry_run))
     try_job(partial(leftovers.sweep_sessions, stores, now, dry_run))
     try_job(partial(_sweep_read_copies, run))
+
     if not dry_run:
         vacuum_tables(stores)
         with stores.warm.transaction("close", "moves") as connection:
             close_moves(connection)
             prune_results(connection, RESULTS_MAX)
         anchor_head(stores, now)
+        # Outdated marks only take up space, and the next sweep tries again.
         with suppress(TransientError, ObjectLocked):
             stores.objects.delete(marks.outdated_keys(stores))
-    if problems:  # the caller gets no list, so what matters in it is logged
+
+    # The caller gets an exception instead of the results, so log the kept copies and the other errors.
+    if problems:
         for result in results:
             if result.is_kept:
                 log.warning("%s %s", result.location, result.reason)
@@ -95,6 +104,7 @@ def _sweep_dataset(run: SweepRun, dataset: Dataset, try_job: Callable[[Job], Non
         run.guard_destruction(marks.stores_of(run.stores, dataset))
     for job in trash.destruction_jobs(run, dataset, due_items):
         try_job(job)
+    # If the ledger knows nothing of the dataset, every object under its prefix would be taken for a leftover.
     is_known = bool(due_items) or run.stores.ledger.has_moves(dataset.name)
     if is_known and dataset.form is not Form.FILES:
         try_job(partial(sweep_lake, run, dataset, [item for item in due_items if item.store == "lake"]))

@@ -36,30 +36,42 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
     has_table = stores.lake.exists(name)
     if not has_table and not due_items:
         return []
+
+    # Snapshots expire first, so that this sweep can delete the files that only they refer to.
     if has_table and not run.dry_run:
         stores.lake.forbid_purge(name)
         stores.lake.expire_snapshots(name, older_than=subtract_span(run.now, stores.policies.grace))
+
     # List the objects before reading the references, so that an object published in between is seen as referenced.
     prefixes = (f"lake/{name}/", stores.lake.metadata_prefix(name)) if has_table else ()
     listing = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
     records = stores.ledger.units(name, fingerprints=False)
     live_locations = {record.location for record in records}
     referenced = live_locations | {move.target for move in stores.ledger.moves(name, OPEN_STATES)}
+    # The snapshots are read after the units and the open moves. A move that commits between those two reads is in
+    # neither result, but its object is in a snapshot.
     if has_table:
         referenced |= stores.lake.snapshot_files(name)
     superseded = [item for item in due_items if item.location not in referenced]
+
+    # Trash is never a leftover: it has its own undo window, and a legal hold may cover it.
     referenced |= {item.location for item in stores.ledger.trash(name)}
+    # A commit writes its Iceberg metadata before anything refers to it, so only their age protects those files. The age
+    # is measured by `run.clock`, which a `now` in the future cannot advance.
     cutoff = subtract_span(run.clock, stores.policies.grace)
     leftovers = {
         location: stat for location, stat in listing.items() if stat.modified_at < cutoff and location not in referenced
     }
+
     keep_reasons = _find_locked_objects(stores, dataset, [*(item.location for item in superseded), *leftovers], cutoff)
     _record_missing_objects(run, records if has_table else (), listing)
+    # After a restore or failover, an object that the ledger does not know can be the only copy of a unit.
     if leftovers and (missing := check_successors(run, dataset, _doubtful_units(run, dataset, records, listing))):
         reason = next(iter(missing.values()))
         keep_reasons |= dict.fromkeys(leftovers, f"it may have the rows of a missing copy: {reason}")
     superseded = [item for item in superseded if item.location not in keep_reasons]
     leftovers = {location: stat for location, stat in leftovers.items() if location not in keep_reasons}
+
     results = [SweepResult("lake", item.location, item.size_bytes, "grace period over") for item in superseded]
     if not run.dry_run:
         if superseded or leftovers:
@@ -67,6 +79,7 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
         stores.objects.drop_unfinished(older_than=cutoff, prefix=f"lake/{name}/")
         stores.objects.delete([stat.key for stat in leftovers.values()])
         results = _delete_superseded(run, superseded)
+        # A repeated move has written the same object again. The object is in use, so only its trash record is removed.
         reused_items = [item for item in due_items if item.location in live_locations]
         if reused_items:
             with run.claim_trash(reused_items) as (connection, claimed_items):
@@ -78,12 +91,13 @@ def sweep_lake(run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
 
 
 def _record_missing_objects(run: SweepRun, records: Sequence[UnitRecord], listing: Mapping[str, ObjectStat]) -> None:
-    """Record the cold units whose object the listing lacks, which fires the alert before the next scrub does."""
+    """Record the cold units whose object is missing, so that the alert fires without waiting for the next scrub."""
     for record in records:
         if record.tier is not Tier.COLD:
             continue
         lake_object = LiveObject.of_unit(record)
         is_suspect = compare_listing(lake_object, listing.get(lake_object.location))
+        # The object may have been written after the listing, so it is checked directly before it is reported.
         if is_suspect and (finding := check_object(run.stores, lake_object, is_recorded=not run.dry_run)):
             log.warning("%s: %s. %s", finding.subject, finding.text, finding.remedy)
 
@@ -121,6 +135,7 @@ def _delete_superseded(run: SweepRun, superseded: Sequence[TrashRecord]) -> list
     for start in range(0, len(superseded), OBJECTS_AT_ONCE):
         with run.claim_trash(superseded[start : start + OBJECTS_AT_ONCE]) as (connection, claimed_items):
             keys = [run.stores.key(item.location) for item in claimed_items]
+            # The objects are deleted before the ledger commits. After a crash, the next sweep repeats the deletion.
             objects.delete(keys)
             forget_objects(connection, objects.bucket, keys)
             for result in record_reclaimed(run, connection, claimed_items):

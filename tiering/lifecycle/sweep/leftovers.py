@@ -40,7 +40,8 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
                    WHERE n.nspname = 'tiering_stage' AND c.relkind IN ('r', 'p')""",
             )
             held_tables = {name for name, _ in tables if stage_tables.is_held(connection, name)}
-        # Moves of all datasets: one that is temporarily removed from the policy file still has its open moves.
+        # The moves are read after the tables. A move is open before it creates a stage table, so none is missed. All
+        # datasets count, because one that is temporarily removed from the policy file still has its open moves.
         moves = stores.ledger.moves(None, OPEN_STATES)
         in_use = {partitions.stage_table(move.unit, kind) for move in moves for kind in STAGE_KINDS}
         in_use |= held_tables
@@ -53,7 +54,8 @@ def sweep_stage_tables(stores: Stores, dry_run: bool) -> list[SweepResult]:
     for database, name, size in unused_stage_tables(stores):
         if not dry_run:
             with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-                if stage_tables.is_held(connection, name):  # since it was listed
+                # An untier or a rehydration may have reserved the name since the table was listed.
+                if stage_tables.is_held(connection, name):
                     continue
                 stage_tables.drop_stage_table(connection, name)
         results.append(SweepResult(database.name, name, size, "left by a crashed run"))
@@ -78,6 +80,8 @@ def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_
             # Skip partitions that a user created with another name or length.
             if part.name == partitions.hot_partition(Unit(dataset.name, part.begin, part.end)):
                 noted_at[part.name] = empty_since[part.name]
+
+    # The first sweep that finds a partition empty only marks it, because a load may be about to fill it.
     due_names = [name for name, at in noted_at.items() if at and at <= grace_begins]
     if not dry_run:
         new_names = [name for name, at in noted_at.items() if not at]
@@ -118,7 +122,8 @@ def sweep_read_logs(stores: Stores, now: datetime, dry_run: bool) -> list[SweepR
         return []
     try:
         keys_in_use = reads.model_objects(stores.objects)
-    except CorruptCopy as exc:  # the models in use are unknown until the next training writes a new manifest
+    except CorruptCopy as exc:
+        # The models in use are unknown until the next training writes a new manifest.
         log.warning("kept all preloading models: %s", exc)
         return []
     old_objects = [stat for stat in old_objects if stat.key not in keys_in_use]

@@ -23,12 +23,13 @@ def restorable_until(policies: Policies, item: TrashRecord, *, has_backups: bool
         return item.trashed_at
     own_window = policies.backup_window if has_backups else timedelta()
     restore_window_end = add_span(item.trashed_at, policies.restore_window)
+    # The addition would overflow for a window that ends after the largest datetime.
     backup_window_end = min(item.trashed_at, LATEST - own_window) + own_window
     return max(restore_window_end, backup_window_end)
 
 
 def has_database_backups(stores: Stores) -> bool:
-    """Return whether the vault has a backup of PostgreSQL. If this process cannot tell, it assumes so."""
+    """Return whether the vault has a backup of PostgreSQL. True if this process cannot list the vault."""
     try:
         vault = stores.open_backups(TIMEOUT_SECONDS)
         return vault is None or any(vault[0].list(f"catalogue/{StoreName.POSTGRESQL}/"))
@@ -39,7 +40,7 @@ def has_database_backups(stores: Stores) -> bool:
 def find_needed_by_dumps(stores: Stores, items: Sequence[TrashRecord]) -> dict[TrashRecord, str]:
     """Return the lake objects that were superseded after a logical backup that still exists, each with the reason.
 
-    No window covers these. No WAL carries a dump forward, and retention keeps the last ones however old they are.
+    The restore window is not enough: a dump cannot replay WAL, and retention keeps the last dumps at any age.
     pgBackRest's backups count too, because its own retention may be longer than the policy says.
     """
     objects = [item for item in items if item.store == "lake"]
@@ -52,10 +53,12 @@ def find_needed_by_dumps(stores: Stores, items: Sequence[TrashRecord]) -> dict[T
         return dict.fromkeys(objects, "until the backups can be listed, because a logical backup may need it")
     except errors.TieringError:  # this process has no access to backups, so only the policy's window applies
         return {}
+
     endings = (f"{LOGICAL_SUFFIX}/UPLOADED", f"{PGBACKREST_SUFFIX}/UPLOADED")
     backup_ids = [key.split("/")[3] for key in keys if key.endswith(endings)]
     if not backup_ids:
         return {}
+    # A backup's id begins with its start time, so ids sort by age.
     oldest_id = min(backup_ids)
     began_at = datetime.fromisoformat(oldest_id.partition("-")[0])
     method = "logical" if oldest_id.endswith(LOGICAL_SUFFIX) else "pgBackRest"

@@ -43,7 +43,8 @@ class SweepRun:
 
     Attributes:
         now: the time that the caller gave, which may be in the future.
-        clock: the earlier of `now` and the database server's time. It decides whatever a wrong `now` must not.
+        clock: the earlier of `now` and the database server's time. Leftovers and `keep_until` are measured by
+            this clock, so that a wrong `now` cannot shorten their protection.
     """
 
     stores: Stores
@@ -67,5 +68,6 @@ class SweepRun:
         with self.stores.warm.transaction("sweep", items[0].location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             lock_holds(connection)
             held_units = {(hold.dataset, hold.begin) for hold in self.stores.ledger.holds()}
+            # A hold without a start time covers the whole dataset.
             unheld_items = [t for t in items if not held_units & {(t.dataset, None), (t.dataset, t.begin)}]
             yield connection, lock_items(connection, unheld_items)

@@ -1,4 +1,4 @@
-"""Look for the successors of superseded copies: the units' present copies, in the stores themselves.
+"""Check the successors of superseded copies: the units' present copies, in the stores themselves.
 
 After a restore or failover the ledger may name a copy that does not exist. The superseded copy is then the only one.
 It is also the only good one if the successor is damaged, so this region's object is read whole.
@@ -26,7 +26,7 @@ from tiering.stores.ports import Bucket
 
 
 def check_successors(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
-    """Return, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
+    """Return the problem of each unit whose copy is missing or damaged, by its start. Expired units have no copy."""
     kind = kind_of(dataset)
     if not kind.has_rows:  # only expired files are trashed
         return {}
@@ -64,6 +64,7 @@ def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitR
 
         def find_problem(record: UnitRecord) -> str:
             problem = object_problem(record.location, record.size_bytes, record.sha256)
+            # An object in deep archive is not part of the Iceberg table.
             if problem or is_deep_archived(record):
                 return problem
             return table_problem(record.location)
@@ -84,6 +85,7 @@ def _build_table_check(
         published = set()
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         compacted = [file for file in list_compacted(connection, dataset.name) if file.location in published]
+    # After a compaction, the table lists one file in place of several units' objects. That file is checked once.
     checks = {file: cache(partial(object_problem, file.location, file.size_bytes, file.sha256)) for file in compacted}
     check_by_part = {part: check for file, check in checks.items() for part in file.parts}
 
@@ -102,12 +104,13 @@ def _object_problem(region: str, bucket: Bucket, location: str, key: str, size_b
         if size_bytes is None:
             return "" if object_exists(bucket, key) else missing_text
         stat = bucket.stat(key)
-        # An object that another tool has copied lacks our checksum. It is read instead, unless it is archived.
+        # An object that another tool has copied lacks the checksum. It is read instead, unless it is archived.
         is_read = bool(sha256) and not stat.sha256 and stat.storage_class != "DEEP_ARCHIVE"
         actual_hash = bucket.digest(key) if is_read else stat.sha256
     except NotFound:
         return missing_text
     except TransientError as exc:
+        # An outage of this region fails the sweep. An outage of a mirror only keeps the superseded copy.
         if not region:
             raise
         return f"cannot check whether {region} has {location} ({exc.cause})"

@@ -39,14 +39,18 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
     """
     stores = run.stores
     old_items = stores.ledger.trash(dataset.name, before=subtract_span(run.now, stores.policies.undo_window))
+    # This check takes no lock. `claim_trash` repeats it in the transaction that destroys a copy.
     held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)} if old_items else set()
     old_items = [item for item in old_items if not held_begins & {None, item.begin}]
     if not old_items:
         return [], []
+
     records = {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
     retained_items = _find_retained_items(run, old_items, {record.location for record in records.values()})
+    # Checking a cold successor reads the whole object, so units whose trash is retained anyway are skipped.
     begins = {item.begin for item in old_items if item not in retained_items}
     missing_copies = check_successors(run, dataset, [record for begin, record in records.items() if begin in begins])
+    # A move of documents records its trash in the commit, but fills it only when it retires the source.
     moves = stores.ledger.moves(dataset.name, [State.COMMITTED])
     unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
 
@@ -85,7 +89,11 @@ def _find_retained_items(
 
 
 def _incomplete_copy_reason(run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:
-    """Say if a warm unit has fewer documents than were moved there. They may have been deleted on purpose."""
+    """Return why a warm unit's trashed hot documents are kept, or "" if they are not.
+
+    They are kept if the unit has fewer documents than were moved there. The missing ones may have been deleted on
+    purpose, so this ends after `UNUSUAL_KEEP`.
+    """
     until = item.trashed_at + UNUSUAL_KEEP
     if not item.location.startswith("hot:") or record is None or record.tier is not Tier.WARM or until <= run.now:
         return ""
@@ -130,7 +138,8 @@ def _drop_table(run: SweepRun, item: TrashRecord) -> list[SweepResult]:
     with run.claim_trash([item]) as (connection, claimed_items):
         if claimed_items and item.store == "hot":
             _drop_hot_table(run, item)
-        elif claimed_items and partitions.parent_table(connection, item.location):  # it is a unit's copy again
+        elif claimed_items and partitions.parent_table(connection, item.location):
+            # The table is attached, so it is a unit's copy again and the trash record is outdated.
             trash.remove_from_trash(connection, claimed_items)
             return []
         elif claimed_items:
@@ -144,6 +153,7 @@ def _drop_hot_table(run: SweepRun, item: TrashRecord) -> None:
     move = next((move for move in moves if move.move_id == item.move_id and not move.details.undone_generation), None)
     with stores.hot.transaction("sweep", item.location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # With two databases, a crash after the commit leaves the hot copy attached under its original name.
+        # If a later move has the same source name, the attached table belongs to that move and must stay.
         if move and not any(later.move_id > move.move_id and later.source == move.source for later in moves):
             hot_to_warm.trash_sealed_table(connection, item.dataset, move.source, item.location)
         partitions.drop(connection, item.location)
@@ -156,10 +166,12 @@ def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list
     with run.claim_trash([item]) as (connection, claimed_items):
         if not claimed_items:
             return []
+        # The trash and a new copy of the unit would share this range, so no move may start or advance meanwhile.
         open_move = takeover.block_moves(connection, Unit(dataset.name, *span), "sweep")
         if any(record.tier is not Tier.EXPIRED for record in read_units(connection, dataset.name, item.begin)):
             trash.remove_from_trash(connection, claimed_items)
             return []
+        # A move records its target before it writes. Without a target, it has nothing in the range yet.
         if open_move and run.stores.ledger.read_move(open_move).target:
             return [SweepResult.kept(item.store, item.location, "a move is writing to this range")]
         documents.remove_range(collection, time_field(dataset), *span)
@@ -172,6 +184,7 @@ def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence
     documents, collection, _ = parse_trash_location(run.stores, name)
     with run.claim_trash(items) as (connection, claimed_items):
         take_advisory_lock(connection, f"tiering.sweep.{name}")
+        # Several moves share a collection. It can be dropped only if this sweep has claimed all of their items.
         if len(claimed_items) == trash.count_collection_items(connection, name) > 0:
             documents.drop(collection)
             return record_reclaimed(run, connection, claimed_items)
@@ -181,6 +194,7 @@ def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence
             if span:
                 spans[item] = span
         if spans and documents.exists(collection):
+            # A trash collection is created without the time index that deleting a range needs.
             documents.prepare_collection(collection, time_field(dataset))
             for span in spans.values():
                 documents.remove_range(collection, time_field(dataset), *span)
@@ -192,6 +206,7 @@ def _drop_files(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[Swee
     files = run.stores.files
     end = _unit_end(run, dataset, item)
     while True:
+        # Each batch claims the item again, so a new legal hold waits for one batch at most and protects the rest.
         with run.claim_trash([item]) as (connection, claimed_items):
             if not claimed_items:
                 return []

@@ -72,14 +72,17 @@ class TableCompression(TransitionEffects):
         stores = context.stores
         with stores.warm.transaction("find", subject) as connection:
             copy = stores.warm_tables.compressed_relation(connection, context.dataset, context.record.target, columns)
-            # Taken before the scan, so that it cannot vouch for a later change. The export relies on it.
+            # The export reuses the fingerprint while this stamp is unchanged. The stamp is read before the scan, so
+            # that a change during the scan invalidates it.
             if isinstance(copy, Segments):
                 details = MoveDetails(segments_stamp=copy.change_stamp(connection))
             else:
                 details = MoveDetails()
+
         source = fingerprint_from_json(context.record.details.compressed_fingerprint)
         assert source is not None, "written by copy"
-        hashed_names = {column.name for column in source.columns}  # without those added since the copy
+        # The recorded fingerprint does not cover the columns that were added after the copy.
+        hashed_names = {column.name for column in source.columns}
         columns = tuple(column for column in columns if column.name in hashed_names)
         if isinstance(copy, Segments) and array_columns(context.dataset, columns) is not None:
             # This is half the work of unnesting and hashing on the server.
@@ -98,6 +101,7 @@ class TableCompression(TransitionEffects):
             location, trashed_table = context.stores.warm_tables.swap_compressed(
                 connection, context.dataset, unit, context.record.target, trash
             )
+            # Compressing in place leaves no old table.
             if trashed_table:
                 context.record_trash(connection, "warm", trashed_table, unit.size_bytes)
             record = context.record
@@ -118,7 +122,8 @@ def _write_segments(context: MoveContext, rows: sql.Composable, columns: tuple[C
         row_count, next_number = append_segments(
             connection, context.dataset, context.unit, piece.relation, stage.table, columns, next_number
         )
-        if piece in (split.pieces[0], split.pieces[-1]):  # the first, or autovacuum would analyze the arrays meanwhile
+        # The table is also analyzed after the first piece, or else autovacuum would analyze the arrays meanwhile.
+        if piece in (split.pieces[0], split.pieces[-1]):
             analyze_segments(connection, context.dataset, stage.table, columns)
         return row_count
 

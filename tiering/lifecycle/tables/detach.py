@@ -1,6 +1,6 @@
 """The seal step for an owner's partitioned table, whose writers must hardly notice it.
 
-A partition is detached and gets one of our names. Rows that have no partition leave the default one in batches.
+A partition is detached and renamed. Rows that have no partition leave the default one in batches.
 
 A seal first takes `SHARE UPDATE EXCLUSIVE`, which makes autovacuum yield, and then tries the exclusive locks for 40 ms
 at a time. A table that always has a longer transaction open cannot give up a partition.
@@ -39,7 +39,7 @@ Columns = list[tuple[int, str, str, bool]]
 
 
 def seal_partition(context: MoveContext) -> MoveRecord:
-    """Seal what the owner's table has of a unit. That can be a partition in a merge too, if it was created again."""
+    """Seal a unit's rows in the owner's table. A merge can find a partition too, if the owner has created it again."""
     hot = context.stores.hot
     dataset = context.dataset
     unit = context.unit
@@ -47,16 +47,20 @@ def seal_partition(context: MoveContext) -> MoveRecord:
     with hot.transaction("seal", str(unit)) as connection:
         sealed = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
         partition = partitions.find_partition(connection, dataset, dataset.table, unit)
+        # With two databases, the previous generation's sealed table stays attached until it is retired.
         if sealed and unit.generation > 1 and sealed.name != table:
             raise errors.CommitConflict("seal", str(unit), f"{sealed.name} is not retired yet", "Run it again.")
         if sealed:
+            # An earlier attempt was interrupted. A table without a write fence was still being filled in batches.
             table = sealed.name
             is_by_rows = not owner_partitions.fence_version(connection, table)
         else:
+            # Taking the rows in one statement blocks writers, which is acceptable only for a small default partition.
             default_partition = partitions.late_partition(connection, dataset)
             is_small = partitions.size_bytes(connection, default_partition) <= AT_ONCE_BYTES_MAX
             is_by_rows = not partition and not (is_small and has_late_rows(connection, unit, dataset))
             require_detachable(connection, dataset, partition.name if partition else "")
+
     if is_by_rows:
         return seal_rows(context, _update_late_guard)
     if not sealed and partition:
@@ -64,8 +68,10 @@ def seal_partition(context: MoveContext) -> MoveRecord:
         record_partition(context, partition.name)
     if not sealed:
         _take_partition(context, partition.name if partition else "", table)
+
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        add_primary_key(connection, table, dataset)  # the checkpoint reports why, if it cannot
+        # If the rows violate the key, the checkpoint reports them.
+        add_primary_key(connection, table, dataset)
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         _update_late_guard(context, connection, table)
         size = partitions.size_bytes(connection, table)
@@ -73,7 +79,7 @@ def seal_partition(context: MoveContext) -> MoveRecord:
 
 
 def follow_migration(stores: Stores, dataset: Dataset) -> Columns:
-    """Apply the owner's latest migration to our tables. Return the columns for `require_unaltered`."""
+    """Apply the owner's latest migration to the companion tables. Return the columns for `require_unaltered`."""
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns = partitions.numbered_columns(connection, dataset.hot_table)
         layout = record_layout(stores, dataset)
@@ -107,6 +113,7 @@ def _prepare_partition(context: MoveContext, partition: str) -> None:
         lock_briefly(connection, partition)
         if not partitions.add_bounds_check(connection, partition, context.unit, context.dataset):
             return
+    # The scan runs in a second transaction, which no longer holds the exclusive lock.
     with context.stores.hot.transaction("validate", partition) as connection:
         partitions.validate_bounds(connection, partition)
 
@@ -121,10 +128,13 @@ def _take_partition(context: MoveContext, partition: str, table: str) -> None:
         context.stores.warm.transaction("seal", str(unit)) as ledger,
         context.stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
+        # The ledger's transaction ends last, so no other run can take over the move before the hot one has committed.
         context.stores.ledger.require_lease(ledger, context.record)
+        # Dropping a foreign key also locks the table that it refers to.
         other_tables = [partition, *owner_partitions.referenced_tables(connection, partition)] if partition else []
         lock_briefly(connection, dataset.table, partitions.late_partition(connection, dataset), sealed, *other_tables)
         require_unaltered(connection, dataset, columns)
+
         if partition:
             partitions.detach(connection, dataset.table, partition)
             partitions.drop_foreign_keys(connection, partition)
@@ -142,10 +152,11 @@ def _take_partition(context: MoveContext, partition: str, table: str) -> None:
 
 
 def _update_late_guard(context: MoveContext, connection: Connection, table: str) -> None:
-    """Tell the triggers of the default partition about a sealed table's rows."""
+    """Register a sealed table's rows with the triggers that check late writes to the default partition."""
     if context.record.transition is Transition.HOT_TO_WARM:
         late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], table)
-        connection.commit()  # other seals need its lock, and the next statement may scan the table
+        # Release the lock of `add_units`: other seals need it, and the next statement may scan the table.
+        connection.commit()
         late_guard.record_unused_columns(connection, table, context.unit, context.dataset)
     else:
         late_guard.record_merged_rows(connection, table, context.unit, context.dataset)

@@ -88,6 +88,7 @@ class TableHotToWarm(CheckedTransitionEffects):
             context.stores.ledger.put_unit(connection, UnitRecord(context.unit, Tier.WARM, location, False, rows, size))
             context.audit(connection, "hot-to-warm", rows=rows, location=location)
             if not context.stores.is_one_database:
+                # The hot database cannot join this transaction. `retire_source` renames the table afterwards.
                 trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
                 context.record_trash(connection, "hot", trash, context.record.bytes_before)
             return context.advance(connection, State.COMMITTED, target=location, bytes_after=size)
@@ -115,7 +116,8 @@ def retire_source(context: MoveContext) -> None:
     """Retire the hot copy of a committed move (two databases only). Idempotent."""
     if context.stores.is_one_database or context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         return
-    if context.record.details.undone_generation:  # a sealed table of its source's name belongs to a later move
+    # Once a move has been undone, a sealed table with its source's name belongs to a later move.
+    if context.record.details.undone_generation:
         return
     trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
     with context.stores.hot.transaction("settle", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

@@ -95,6 +95,8 @@ class TableMerge(CheckedTransitionEffects):
         if context.dataset.append_only:
             _verify_appended_rows(context, old_copy, old_rows)
             return context.mark_verified()
+
+        # Compare with the sealed table in the hot database. With two databases, `late_table` is an unverified copy.
         source = fingerprint_relation(
             context.stores.hot, identifier(context.record.source), context.dataset, columns, subject
         )
@@ -209,7 +211,7 @@ def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: 
     columns = context.stored_columns()
     expected = _hash_whole_rows(context, identifier(context.record.source), context.columns())
     if old_rows is not None:
-        # With the ledger's count, because the commit would otherwise hide that the old copy has lost rows.
+        # The row count is taken from the ledger, or else the commit would hide that the old copy has lost rows.
         expected += replace(_hash_whole_rows(context, old_rows, columns), row_count=old_copy.row_count)
     actual = _hash_whole_rows(context, identifier(context.record.details.stage_table), columns)
     require_equal_fingerprints(str(context.unit), expected, actual)

@@ -32,6 +32,7 @@ def write_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord:
             require_unique_values(context, lambda index: count_conflicts(connection, rewrite, late_table, index))
             replaced_positions = find_positions(connection, rewrite, late_table)
 
+        # `rewrite.expected` is final only after the last batch, which is when `write_batches` calls this function.
         def build_details() -> MoveDetails:
             kept_fingerprint = fingerprint_to_json(rewrite.expected)
             return MoveDetails(kept_fingerprint=kept_fingerprint, written_columns=_describe_columns(context, columns))
@@ -54,6 +55,7 @@ def verify_merged_file(context: MoveContext, old_copy: UnitRecord) -> MoveRecord
         # Another migration has come between the two steps, or an earlier release has made the copy.
         context = context.with_record(write_merged_file(context, old_copy))
         columns = context.stored_columns()
+
     written_ids = {column.field_id for column in columns}
     live_columns = tuple(column for column in context.columns() if column.field_id in written_ids)
     kept_rows = fingerprint_from_json(context.record.details.kept_fingerprint)
@@ -80,6 +82,7 @@ def _describe_columns(context: MoveContext, columns: tuple[Column, ...]) -> tupl
 
 def _require_unique_key(context: MoveContext) -> None:
     """Refuse forced late rows that share a key, as the warm table's primary key would. The driver adds the remedy."""
+    # Unless the move is forced, its checkpoint has already rejected duplicate keys.
     if not context.record.forced_because:
         return
     dataset = context.dataset

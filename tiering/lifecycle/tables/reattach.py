@@ -55,7 +55,8 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     Raises:
         CommitConflict: the hot table stayed locked.
     """
-    unit = replace(unit, generation=1)  # so that a repeated run finds the stage tables of a killed one
+    # A fixed generation gives the stage tables fixed names, so a repeated run finds those of a killed one.
+    unit = replace(unit, generation=1)
     moves = [move for move in stores.ledger.moves(dataset.name, tuple(State), unit.begin) if move.details.partition]
     details = max(moves, key=lambda move: move.move_id).details if moves else MoveDetails()
     name = details.partition
@@ -63,12 +64,15 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
         name = partitions.hot_partition(unit)
     with stores.hot.transaction("find", str(unit)) as connection:
         partition = partitions.find_partition(connection, dataset, dataset.hot_table, unit)
-    if not name and not partition:  # its rows were in the default partition
+
+    # The unit never had a partition, so its rows return to the default partition in batches.
+    if not name and not partition:
         result = return_sealed_rows(stores, dataset, table)
         if not result.problem:
             with stores.hot.transaction("untier", str(unit)) as connection:
                 late_guard.remove_unit(connection, unit)
         return result
+
     with stores.hot.transaction("untier", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         drop_stage_table(connection, _refused_table(unit))
     if partition:
@@ -76,7 +80,8 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
     else:
         definition = details.partition_definition or upgrade_definition(name, details.partition_objects)
         attempt = partial(_attach_copy, stores, dataset, unit, table, name, definition)
-    for sifts in (False, True):  # checking each row as it is inserted is slower, and rarely needed
+    # Setting refused rows aside is slow and rarely needed, so it is tried only after a constraint violation.
+    for sifts in (False, True):
         try:
             return retry_conflicts(attempt, sifts)
         except errors.TieringError as exc:
@@ -91,6 +96,7 @@ def _attach_copy(
 ) -> ReturnedRows:
     parent = dataset.hot_table
     columns = follow_migration(stores, dataset)
+    # The sealed table is copied in many transactions and then dropped, so a write in between would be lost.
     with stores.hot.transaction("copy", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.block_writes(connection, table)
     split = split_relation(stores.hot, identifier(table), str(unit), WRITE_BYTES)
@@ -107,14 +113,20 @@ def _attach_copy(
             referenced_tables = owner_partitions.referenced_tables(connection, parent)
             protection = rebuild.plan_protection(connection)
             lock_briefly(connection, parent, late, refused.like, table, copy.table, *referenced_tables)
+            # A migration, a delete or an erasure may have run since the last piece was copied.
             require_unaltered(connection, dataset, columns)
             split.require_unchanged(connection)
             copy.require_intact(connection)
+
+            # ATTACH PARTITION fails while the default partition has rows in the range. Those late rows are the newer
+            # versions, so they replace the returning rows with the same key.
             if partitions.has_rows(connection, late):
                 for older in partitions.existing_relations(connection, [copy.table, refused.table]):
                     execute_format(connection, "DELETE FROM {} o USING {} n WHERE {}", older, late, _same_key(dataset))
                 execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid ALTER TABLE
                 extract_late_rows(connection, copy.table, unit, dataset)
+
+            # The sealed table is dropped in the transaction that attaches its copy, so readers see each row once.
             partitions.drop(connection, table)
             rebuild.attach(connection, protection)
             late_guard.remove_unit(connection, unit)
@@ -128,7 +140,7 @@ def _attach_copy(
 def _fill_copy(
     copy: Stage, dataset: Dataset, table: str, split: SplitRelation, rebuild: PartitionRebuild, sifts: bool
 ) -> tuple[int, list[str]]:
-    """Give the future partition its rows, foreign keys and statistics. Return what `_copy_rows` does."""
+    """Give the future partition its rows, foreign keys and statistics. Return the row count and refusal causes."""
     causes: list[str] = []
 
     def copy_piece(connection: Connection, piece: Piece) -> int:
@@ -173,6 +185,7 @@ def _copy_rows(
 def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, causes: list[str]) -> str:
     """Make the rows that were set aside the unit's sealed table, and say why they stay."""
     stage = _refused_table(unit)
+    # The returned partition may have the name of generation 1. `is_partly_attached` relies on this name.
     table = partitions.hot_partition(replace(unit, generation=2))
     count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
     if not count:
@@ -192,6 +205,7 @@ def _add_foreign_keys(stage: Stage, rebuild: PartitionRebuild) -> None:
         with stage.database.transaction("add foreign keys to", copy, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             keys = owner_partitions.foreign_keys(connection, stage.like)
             lock_briefly(connection, copy, *owner_partitions.referenced_tables(connection, stage.like))
+            # NOT VALID defers the scan to VALIDATE CONSTRAINT, which does not block the referenced tables' writers.
             for name, _, definition in keys:
                 statement = "ALTER TABLE {} ADD CONSTRAINT {} {} NOT VALID"
                 execute_format(connection, statement, copy, sql.Identifier(name), sql.SQL(definition))
@@ -199,6 +213,7 @@ def _add_foreign_keys(stage: Stage, rebuild: PartitionRebuild) -> None:
             return keys
 
     keys = stage.retry_locks(add_keys)
+    # A key that the owner has not validated need not hold for old rows.
     unvalidated_keys = {name for name, _, definition in keys if definition.endswith(("NOT VALID", "NOT ENFORCED"))}
     with stage.transaction() as connection:
         names = {name for name, _, _ in owner_partitions.foreign_keys(connection, copy)}
@@ -224,6 +239,7 @@ def _fill_partition(
             is_empty = not partitions.has_rows(connection, partition)
             insert = partial(_insert_missing_rows, connection, dataset, partition, is_empty)
             count, causes = _copy_rows(connection, dataset, unit, table, sql.SQL("true"), insert, sifts)
+        # The exclusive locks come last, so readers of the sealed table do not wait for the copy.
         lock_briefly(connection, partitions.sealed_parent(dataset.name), table)
         require_unaltered(connection, dataset, columns)
         partitions.drop(connection, table)
@@ -238,7 +254,8 @@ def _insert_missing_rows(
     columns = [
         name for name, generated_kind in partitions.generated_kinds(connection, target).items() if not generated_kind
     ]
-    parent = dataset.hot_table  # a late row may have a real NULL where only the partition forbids one
+    # NOT NULL is read from the parent: a late row can have a real NULL where only the partition forbids one.
+    parent = dataset.hot_table
     not_null = {name for name, _, is_not_null in partitions.described_columns(connection, parent) if is_not_null}
     defaults = {name: text for name, text in partitions.column_defaults(connection, target).items() if name in not_null}
     values = (sql.SQL("coalesce({}, {})").format(sql.Identifier(n), sql.SQL(defaults.get(n, "NULL"))) for n in columns)

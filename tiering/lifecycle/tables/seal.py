@@ -94,6 +94,7 @@ class _ManagedPartitionSealer(TableSealer):
         parent = partitions.hot_parent(context.dataset)
         sealed = partitions.sealed_parent(context.dataset.name)
         with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            # One transaction creates and fills the table, so a table that an earlier attempt has left is complete.
             if not partitions.relation_exists(connection, table):
                 require_detachable(connection, context.dataset)
                 partitions.create_like(connection, table, parent, context.unit, context.dataset)
@@ -106,7 +107,7 @@ class _ManagedPartitionSealer(TableSealer):
 
 
 def _prepare_partition(context: MoveContext) -> None:
-    """Record the partition. Give it a validated CHECK of its bounds, as ours have, so that attaching needs no scan."""
+    """Record the partition, and ensure that it has a validated CHECK of its bounds, so that attaching needs no scan."""
     hot = context.stores.hot
     subject = f"bounds of {context.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -114,6 +115,7 @@ def _prepare_partition(context: MoveContext) -> None:
         if partition is None:
             return
         is_check_new = partitions.add_bounds_check(connection, partition.name, context.unit, context.dataset)
+    # The scan runs in a second transaction, which no longer holds the exclusive lock.
     if is_check_new:
         with hot.transaction("validate", subject) as connection:
             partitions.validate_bounds(connection, partition.name)
@@ -134,4 +136,5 @@ def _seal_partition(context: MoveContext) -> partitions.Partition | None:
             partitions.block_writes(connection, partition.name)
             partitions.attach(connection, sealed, partition.name, context.unit, context.dataset)
             late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], partition.name)
+        # An earlier attempt may have sealed the partition and been killed before it updated the ledger.
         return partition or partitions.find_partition(connection, context.dataset, sealed, context.unit)

@@ -48,7 +48,12 @@ Insert = Callable[[Connection, sql.Composable], int]
 
 @dataclass(frozen=True, slots=True)
 class Fence:
-    """`require` raises unless a copy is still wanted, and keeps it so until its transaction in `database` ends."""
+    """The check that precedes each write to a stage table.
+
+    Attributes:
+        database: where the check runs.
+        require: raises if the copy is outdated. Otherwise its locks keep the copy valid until the transaction ends.
+    """
 
     database: Postgres
     require: Callable[[Connection], None]
@@ -74,7 +79,7 @@ class Stage:
         return self.pacer.database
 
     def create(self, time: Dataset | str) -> None:
-        """Create the table empty, replacing that of an earlier attempt. The caller's open move keeps the sweep away."""
+        """Create the table empty, replacing that of an earlier attempt. The sweep skips it while its move is open."""
         with self._fenced_transaction(LOCK_TIMEOUT_MS) as connection:
             stage_tables.drop_stage_table(connection, self.table)
             if self.create_table:
@@ -85,7 +90,7 @@ class Stage:
 
     @contextmanager
     def hold(self, dataset: Dataset) -> Iterator[Stage]:
-        """Create the table without an open move, and keep the sweep away. Drop it at the end, unless it was renamed.
+        """Create and reserve a table that has no open move, so the sweep skips it. Drop it at the end, unless renamed.
 
         Raises:
             LeaseHeld: another process is filling it.
@@ -97,10 +102,13 @@ class Stage:
             try:
                 yield self
             except (errors.NotFound, errors.SchemaMismatch, errors.FingerprintMismatch):
-                self.require_current()  # if the source has changed meanwhile, that is the cause, and a retry helps
+                # A concurrent change of the source also causes these errors. Report that instead, because a retry
+                # helps.
+                self.require_current()
                 raise
             finally:
-                if is_held():  # or else the name may be another process's by now
+                # If the reservation was lost, another process may have created a table with this name.
+                if is_held():
                     self.discard()
 
     def discard(self) -> None:
@@ -122,13 +130,14 @@ class Stage:
     @contextmanager
     def _fenced_transaction(self, lock_timeout_ms: int | None = None) -> Iterator[Connection]:
         own_transaction = self.database.transaction("stage", str(self.unit), lock_timeout_ms=lock_timeout_ms)
+        # The fence's transaction is the outer one, so its locks last until the piece has committed.
         with self.fence.database.transaction("stage", str(self.unit), lock_timeout_ms=lock_timeout_ms) as fenced:
             self.fence.require(fenced)
             with nullcontext(fenced) if self.fence.database is self.database else own_transaction as connection:
                 yield connection
 
     def require_intact(self, connection: Connection) -> None:
-        """Lock the table against being dropped, and raise CommitConflict unless it has all pieces and still fits."""
+        """Lock the table against being dropped, and raise CommitConflict if it may be incomplete or outdated."""
         if self._is_held and not self._is_held():  # a failover may have lost the last pieces
             cause = "the connection that reserved its copy was lost"
         elif stage_tables.read_stamp(connection, self.table, self.like) != self._stamp:
@@ -204,6 +213,7 @@ class Stage:
         """Run a transaction that needs exclusive locks. The more pieces a failure would waste, the more attempts."""
         attempts = min(LOCK_ATTEMPTS_MAX, 1 + self._piece_count // PIECES_PER_ATTEMPT)
         retry = with_attempts(retry_while_moving, attempts)
+        # A lock timeout and an outdated copy both raise CommitConflict. The check ends the retries for the latter.
         return retry.copy(before_sleep=lambda _: self.require_current())(run)
 
 

@@ -60,6 +60,7 @@ def find_stored_rows(
     Raises:
         InDeepArchive: a unit must be restored first; the restore has been requested.
     """
+    # A row that was sealed after this search would be neither in the result nor in the hot table.
     table_layout_of(connection, dataset).block_seals(connection)
     layout = read_layout(stores, dataset)
     sealed = partitions.sealed_parent(dataset.name)
@@ -78,8 +79,10 @@ def find_stored_rows(
         )  # fmt: skip
 
     execute_format(connection, "CREATE INDEX ON {} ({})", result_table, column_list(dataset.key))
+    # The first match of a key wins, and sealed rows are newer than their unit's warm or cold copy.
     if partitions.list_partitions(connection, dataset, sealed):
         insert_matches(column_aligner(connection, sealed, columns)(identifier(sealed)))
+
     records = _read_unit_records(stores, dataset)
     unit_bounds = _list_unit_bounds(connection, dataset, input_table, UnitGrid.of(dataset.unit, records))
     needed_units = [records[bounds] for bounds in unit_bounds if bounds in records]

@@ -79,7 +79,8 @@ class WarmCopy:
         """Fill an empty table, and compare it with the fingerprint of the warm rows."""
         pgcopy.stream_table(self.source, self.relation, connection, identifier(table), self.columns)
         expected = fingerprint(self.source, self.relation, self.columns, self.dataset.key)
-        self.source.rollback()  # at once, because the caller may detach the warm table next
+        # Release the read locks now, because the caller may detach the warm table next.
+        self.source.rollback()
         require_equal(expected, fingerprint(connection, identifier(table), self.columns, self.dataset.key))
 
     def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:

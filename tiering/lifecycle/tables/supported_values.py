@@ -1,4 +1,4 @@
-"""Name a value that is too large or would not return, before its unit leaves (docs/reference/limits.md)."""
+"""Reject values that are too large or would not round-trip, before their unit leaves (docs/reference/limits.md)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def require_supported_values(context: MoveContext) -> None:
 
     Raises:
         ValueTooLarge: unless the move is forced.
-        UnsupportedValue: a value would not return as it is. Force would strand or change it.
+        UnsupportedValue: a value would not round-trip. A forced move is refused too.
     """
     dataset = context.dataset
     unit = context.unit
@@ -50,7 +50,7 @@ def require_supported_values(context: MoveContext) -> None:
             table = source if member is dataset else member.table
             columns = plan_columns(partitions.described_columns(connection, table))
             key = _reportable_key(member, columns)
-            # First, because the other check cannot report a key that is not UTF-8.
+            # This check comes first, because the size check cannot report a key that is not UTF-8.
             if doubtful_columns := list_doubtful_columns(connection, table, columns):
                 checks.append((member, partial(_require_round_trip, unit, member, key, doubtful_columns)))
                 piece_bytes = _PARSED_PIECE_BYTES
@@ -58,6 +58,7 @@ def require_supported_values(context: MoveContext) -> None:
                 checks.append((member, partial(_require_sizes, unit, member, key, columns)))
     if not checks:
         return
+
     conditions = _split_unit(context, source, piece_bytes)
     progress = Progress("measure", str(unit), len(conditions), "piece")
     for condition in conditions:
@@ -111,7 +112,7 @@ def _source_table(connection: Connection, dataset: Dataset, unit: Unit) -> str:
 
 
 def _reportable_key(dataset: Dataset, columns: Sequence[Column]) -> list[str]:
-    """List the key columns for an error. The key of personal data is left out: no erasure could follow."""
+    """List the key columns to quote in an error. Empty for personal data, because an erasure cannot reach the logs."""
     if any(member.subject for member in dataset.root.family):
         return []
     return [column.name for column in columns if column.name in dataset.key]
@@ -163,6 +164,7 @@ def _require_sizes(
     large_row = fetch_one(connection, statement)
     if not large_row:
         return
+
     key_values, value_bytes = large_row
     row = _describe_row(dataset, key, key_values)
     largest, name = max(zip(value_bytes, (column.name for column in measured), strict=True))

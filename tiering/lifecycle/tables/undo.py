@@ -68,7 +68,7 @@ class TableUndo:
             return is_sealed or partitions.relation_exists(connection, item.location)
 
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
-        """Find empty tables in the hot database's trash. With one database, a delete tells the ledger atomically."""
+        """Find empty tables in the hot database's trash. With one database, a delete cancels the move atomically."""
         if stores.is_one_database:
             return []
         by_trash = {partitions.trash_table(move.unit, move.move_id, "hot"): move for move in moves}
@@ -85,6 +85,7 @@ class TableUndo:
             if context.unit.generation > 1 and _is_sealed(hot, sealed, name):
                 _return_rows(context, hot, sealed, {})
                 hot_to_warm.trash_sealed_table(hot, name, sealed, trash)
+            # With two databases, an earlier attempt may have trashed the table without committing in the ledger.
             if partitions.relation_exists(hot, trash):
                 context.record_trash(connection, "hot", trash, context.record.bytes_before)
 
@@ -96,8 +97,10 @@ class TableUndo:
         warn_of_unconverted_trash(context.stores, context.dataset, plan.move.details.delete_number or plan.move.move_id)
         sources = {move.move_id: move.source for move in plan.moves}
         count = 0
+        # The items are ordered newest first, so the newest version of a key is the one that returns.
         for item in plan.late:
             with context.hot_transaction(connection) as hot:
+                # A crash after the move's commit has left the table sealed under its original name.
                 if not partitions.relation_exists(hot, item.location):
                     hot_to_warm.trash_sealed_table(hot, context.dataset.name, sources[item.move_id], item.location)
                 _return_rows(context, hot, item.location, trash.field_ids(connection, item))
@@ -117,16 +120,20 @@ class TableUndo:
         warm = context.stores.warm_tables
         columns = wanted_columns(context.stored_columns())
         present_names = {name for name, _, _ in partitions.described_columns(connection, table)}
+        # A table of segments has these three columns in addition to the dataset's own.
         is_compressed = {"unit_begin", "segment", "row_count"} <= present_names - {column.name for column in columns}
         if is_compressed:
             types = warm.compressed_types(dataset, context.stored_columns())
             columns = wanted_compressed_columns(context.stored_columns(), types)
+
+        # The table has missed the migrations since it was trashed. Field ids identify the renamed columns.
         field_ids = trash.field_ids(connection, plan.copy)
         present_ids = {name: field_id for name, field_id in field_ids.items() if name in present_names}
         tag_columns(connection, table, present_ids)
         sync_columns(connection, table, columns)
         parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
         partitions.copy_not_null(connection, table, parent)
+
         rows = _count_rows(connection, "sum(row_count)" if is_compressed else "count(*)", table)
         if is_compressed:
             location = f"{partitions.warm_partition(unit)}_packed"

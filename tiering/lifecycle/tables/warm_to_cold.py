@@ -81,6 +81,7 @@ class TableWarmToCold(SinglePassTransitionEffects):
 
         def validate_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
             yield from validator.validate_batches(batches)
+            # This runs after the last batch and before the upload, so an invalid unit never reaches the bucket.
             reports.append(validator.report() or check_in_sql())
             if not reports[0].passed:
                 raise CheckpointFailed

@@ -1,4 +1,4 @@
-"""What `tiering undo` calls: list what can be undone, compare it with the policy, and undo it with undo.py."""
+"""What `tiering undo` calls: list what can be undone, compare it with the policy, and undo it with undo_unit.py."""
 
 from __future__ import annotations
 
@@ -102,6 +102,7 @@ class _PlannerInputs:
         transition = plan.move.transition
         is_merge = transition is Transition.MERGE
         is_compressed = transition is not Transition.COMPRESS
+        # The placeholder hold keeps the planner from choosing an expiry instead of the move in question.
         residence = Residence(
             plan.present.unit, plan.tier, "", is_compressed, late_count=int(is_merge), hold="not expired"
         )
@@ -166,6 +167,7 @@ def undo_moves(
     marks.require_reconciled(stores, "undo", marks.stores_of(stores, dataset))
     install.install_dataset(stores, dataset)
     require_not_replaced(stores, dataset, "undo")
+    # The trash of a committed move is incomplete until its source has been retired.
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     results = []
     with block_erasures(stores, dataset):
@@ -174,7 +176,8 @@ def undo_moves(
                 results.append(move if move.refusal else _undo_move(stores, dataset, move, now, actor, reason))
                 progress(move.unit)
         finally:
-            if any(move.transition is Transition.EXPIRE for move in moves):  # no other undo changes an answer
+            # Only an undone expiry changes query results. Any other undo changes where the rows are stored.
+            if any(move.transition is Transition.EXPIRE for move in moves):
                 invalidate_cache(stores)
     install.prepare_units(stores, dataset, now)
     return results
@@ -196,7 +199,7 @@ def _undo_move(
 
 @contextmanager
 def block_erasures(stores: Stores, dataset: Dataset) -> Iterator[None]:
-    """Keep erasures out. One that is under way may have erased a person from a unit, but not yet from its trash."""
+    """Block erasures during an undo. An unfinished erasure may have cleared a unit, but not yet its trash."""
     if not dataset.subject:
         yield
         return
@@ -226,6 +229,7 @@ def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str,
             stores.ledger.lease(move.move_id, actor) as record,
             stores.warm.transaction("cancel", str(move)) as connection,
         ):
+            # Another run may have committed the expiry before the lease was taken.
             if record.state in OPEN_STATES:
                 takeover.mark_undone(connection, [move.move_id], move.unit.generation)
                 append_audit(connection, actor, "cancel-expiry", dataset.name, move.unit.begin, {"reason": reason})

@@ -101,6 +101,8 @@ def return_unit(
 
     def attempt_undo() -> UndoResult | None:
         with stores.warm.transaction("undo", record.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            # The plan is made under these locks, so that no sweep can destroy its copies and no move can change the
+            # unit. The sweep takes them in the same order.
             items = trash.lock_unit_trash(connection, record.unit)
             open_id = takeover.block_moves(connection, record.unit, "undo")
             moves = stores.ledger.read_moves([row[0] for row in list_unit_moves(connection, dataset.name, [begin])])
@@ -113,6 +115,8 @@ def return_unit(
                 return None
             if is_missing and _is_rescue_outdated(stores, dataset, undo_plan, now):
                 return None
+
+            # The committed moves are leased too, because a run may still be retiring their sources.
             move_ids = [open_id] if open_id else []
             move_ids += [move.move_id for move in undo_plan.moves]
             takeover.take_leases(connection, record.unit, move_ids)
@@ -151,7 +155,7 @@ def _trashed_object_record(
 ) -> UnitRecord | None:
     """Describe a trashed lake object as a unit's copy; None if the bucket does not have it with its size and hash.
 
-    The move that trashed it has its description. If an earlier release made that move, the one that wrote it has.
+    The description comes from the move that trashed the object or, for earlier releases, from the move that wrote it.
     """
     copies = [move.details.superseded for move in moves if move.move_id == item.move_id and move.details.superseded]
     copies += [_written_copy(move) for move in moves if move.target == item.location and move.details.sha256]
@@ -195,6 +199,7 @@ class _UnitUndo:
         connection = self.connection
         plan = self.plan
         open_moves = [move for move in moves if move.move_id == open_id]
+        # An open merge has already used the next generation for the names of its tables and objects.
         latest_unit = max([plan.present.unit, *(move.unit for move in open_moves)])
         unit = replace(latest_unit, generation=latest_unit.generation + 1)
         if effects:
@@ -204,6 +209,7 @@ class _UnitUndo:
             record = self._undo_files(unit)
             rows = plan.move.row_count
             late_count = 0
+
         if record:
             context.stores.ledger.put_unit(connection, record)
         else:
@@ -239,14 +245,18 @@ class _UnitUndo:
         context = self.context
         connection = self.connection
         plan = self.plan
+        # The checks come first, because a rollback cannot undo writes to MongoDB or to a separate hot database.
         cold_copy = self._verified_object(unit, moves) if plan.tier is Tier.COLD else None
         if not plan.is_missing:
             effects.require_complete(context, plan)
+
+        # An open move has newer late rows than the trash, and the first version of a key to return is kept.
         for move in open_moves:
             effects.cancel(context.with_record(move), connection)
         late_count = effects.give_back(context, connection, plan)
         if (plan.late or open_moves) and marks.stores_of(context.stores, context.dataset):
             self._announce_restored_rows(late_count)
+
         if plan.present.tier is Tier.COLD:
             kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, unit.begin)
         if plan.present.tier is not Tier.EXPIRED:
@@ -274,6 +284,7 @@ class _UnitUndo:
         if not record:
             raise errors.CommitConflict("undo", unit.name, "its superseded object has just been deleted")
         if not is_deep_archived(record):
+            # Opening the file downloads it and verifies its hash.
             with lake_file.open_lake_file(self.context.stores, record):
                 pass
         return record
@@ -290,6 +301,7 @@ class _UnitUndo:
             self.context.record_trash(self.connection, "lake", present_copy.location, present_copy.size_bytes)
         remove = [present_copy.location] if is_cold and not is_deep_archived(present_copy) else []
         add = [restored_copy] if restored_copy and not is_deep_archived(restored_copy) else []
+        # After a restore or failover, the Iceberg table need not match the ledger, and its metadata may be missing.
         if self.plan.is_missing and (add or remove):
             try:
                 published = {file.location for file in stores.lake.files(name)}

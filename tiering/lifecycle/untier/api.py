@@ -17,7 +17,7 @@ Rejected alternatives:
 - One `INSERT … SELECT` per unit. Its foreign key checks lock the referenced rows until it ends, a migration that waits
   for it blocks every writer, and it cannot wait for replicas.
 - `ON CONFLICT DO NOTHING` from the lake file, repeated after a crash. It brings back deleted rows, and drops a row
-  whose key was reused without a word.
+  whose key was reused, without an error.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class TieredUnit:
 
     @property
     def problem(self) -> str:
-        """Why it has not come back, or not whole."""
+        """Why some or all of the unit's rows have not returned."""
         return self.handover.problem
 
     @property
@@ -108,6 +108,7 @@ def list_tiered_units(
         tiered_units += units.values()
     ranges = [(begin or EARLIEST, end or LATEST)]
     chosen_units = [entry for entry in tiered_units if overlaps_any(entry.unit.begin, entry.unit.end, ranges)]
+    # The sort is stable, so children stay ahead of their parent.
     return sorted(chosen_units, key=lambda entry: entry.unit.begin)
 
 
@@ -140,6 +141,7 @@ def untier(
             for member in dataset.family:
                 prepare_return(stores, member, now, actor)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=True)
+        # The units are listed again, because a move may have begun before the range was marked.
         return untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress)
 
 
@@ -222,7 +224,8 @@ def untier_units(
     for unit in (entry.unit for entry in units):
         dataset = lifecycle.require_dataset(stores, unit.dataset)
         try:
-            if not dataset.parent and unit.begin in stuck_units:  # the application would see rows without children
+            # Parent rows wait for their children, or else the application would see them without their children.
+            if not dataset.parent and unit.begin in stuck_units:
                 handovers = {dataset.name: Handover(f"it waits for its children in {stuck_units[unit.begin]}")}
             else:
                 retry_while_moving(_cancel_open_move, stores, dataset, unit, now, actor)
@@ -239,7 +242,8 @@ def untier_units(
                 entry = results.get((name, unit.begin), TieredUnit(replace(unit, dataset=name), SEALED, 0))
                 results[name, unit.begin] = replace(entry, handover=handover)
         progress(unit.name, len(units))
-    marks.advance_marks(stores)  # reveals a restore of the ledger that loses these commits
+    # The mark reveals a restore of the ledger that loses these commits.
+    marks.advance_marks(stores)
     return list(results.values())
 
 
@@ -284,13 +288,17 @@ def _commit_recall(
         with copy_to_hot(context, connection, old_copy):
             if old_copy.tier is Tier.COLD:
                 lake_file.withdraw_object(context, connection, old_copy)
-        # Running queries start again once the hot store has the rows, which another store has before our commit.
+
+        # This audit record makes running queries start again. A separate hot store has the rows before the ledger
+        # commits, so the record is then committed at once.
         with stores.warm.transaction("untier", unit.name) if needs else nullcontext(connection) as audit_connection:
             append_audit(audit_connection, actor, GIVE_BACK, dataset.name, unit.begin, {"rows": old_copy.row_count})
-        if needs:  # reveals a restore of the hot store that loses the copy
+        # The mark reveals a restore of the hot store that loses the rows, before the sweep destroys the old copy.
+        if needs:
             if (mark := marks.advance_marks(stores, needs)) is None:
                 raise errors.CommitConflict("untier", unit.name, "the stores diverge", "Run `tiering reconcile`.")
             context.advance(connection, context.record.state, details=MoveDetails(mark_number=mark.number))
+
         kind_of(dataset).read_copies.forget(stores, connection, dataset, unit.begin)
         _effects_of(dataset).retire_warm_copy(context, connection, old_copy)
         takeover.mark_moves_undone(connection, unit)

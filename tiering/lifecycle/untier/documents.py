@@ -60,6 +60,7 @@ class DocumentUntier(UntierEffects):
         """
         stores = context.stores
         dataset = context.dataset
+        # Each check reads the whole unit before the first insert, because the application sees an insert at once.
         if old_copy.tier is Tier.COLD and old_copy.fingerprint:
             actual = hash_batches(collections.read_file_batches(stores, dataset, old_copy))
             verify_returned_rows(old_copy.unit, old_copy.row_count, old_copy.fingerprint, actual)
@@ -75,10 +76,12 @@ class DocumentUntier(UntierEffects):
         batches = map(journal.without_returned, _read_returning(context, connection, old_copy))
         if count := sum(len(finder.find_conflicts_with(batch)) for batch in batches):
             raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, count)
+
         progress = Progress("untier", str(old_copy.unit), old_copy.row_count, "document")
         for batch in progress.track(_read_returning(context, connection, old_copy)):
             journal.insert_once(batch)
-        if journal.conflicting_keys:  # written since the check
+        # The application may have written conflicting documents since the check.
+        if journal.conflicting_keys:
             raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, len(journal.conflicting_keys))
         yield
 
@@ -113,6 +116,7 @@ def _require_unexpired(context: MoveContext, batches: Iterator[RawBatch]) -> Non
         return
     counts = Counter[str]()
     for batch in batches:
+        # Adding Counters drops the zero counts, so only the indexes that would delete a document remain.
         counts += Counter({index["name"]: count_expired(server, collection, index, batch) for index in indexes})
     for name, count in counts.items():
         cause = f"its TTL index {name} would at once delete {plural(count, 'document')} of {context.unit.name}"

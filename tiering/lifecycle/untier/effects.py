@@ -57,7 +57,7 @@ class UntierEffects(Protocol):
     def hand_over_rows(
         self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
     ) -> dict[str, Handover]:
-        """Hand the rows to the application. Return the exceptions, by the name of the dataset and of its children."""
+        """Hand the rows to the application. Return what was withheld, removed or changed, by dataset name."""
 
 
 def require_same_copy(old_copy: UnitRecord, present_copy: UnitRecord | None) -> None:

@@ -1,6 +1,6 @@
 """Keep the inserts of an untier from stopping a subscriber that still has those rows.
 
-No obstacle of a move refuses an untier. This check is about the untier's own writes, and needs a real subscriber.
+The obstacles that block moves do not block an untier. This check applies only if the database may have subscribers.
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ class TableUntier(UntierEffects):
         return bool(find_sealed_table(stores, dataset, unit))
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
-        """Apply the application's latest migration to our tables."""
+        """Apply the application's latest migration to the companion tables."""
         follow_migration(stores, dataset)
 
     def recall(self, stores: Stores, dataset: Dataset, old_copy: UnitRecord, actor: str, commit: CommitRecall) -> None:
@@ -107,7 +107,9 @@ class TableUntier(UntierEffects):
             except errors.PermanentError as exc:
                 if type(exc) is not errors.PermanentError:  # a violated constraint has no class of its own
                     raise
-                stage.create(dataset)  # without the key, which a unit that was released by force can have twice
+                # A unit that was released with `--force` can have duplicate keys, so load it again without the primary
+                # key.
+                stage.create(dataset)
                 load()
             stage.retry_locks(lambda: commit(partial(_seal_stage, stage, leftover)))
 
@@ -126,14 +128,20 @@ class TableUntier(UntierEffects):
         sealer = sealer_of(stores, dataset)
         if dataset.parent:  # its rows go to its late table, and wait there for their parents
             return {dataset.name: Handover(sealer.unseal(stores, dataset, unit, table).problem)}
+
         tiered_tables = {other.hot_table for other in stores.policies.datasets if other.is_tiered}
         members = list(dataset.family)
-        if not _has_orphans(stores, dataset, table, tiered_tables):  # searched in pieces, unlike below
+        # `_has_orphans` scans in short transactions. It usually saves a scan of the whole table in the transaction
+        # below.
+        if not _has_orphans(stores, dataset, table, tiered_tables):
             members.remove(dataset)
         with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (ledger, waiting):
+            # A legal hold forbids deleting or changing the rows. Their foreign key then refuses them, and they are
+            # withheld.
             if not lock_hold_reason(ledger, unit):
                 for member in reversed(members):
                     waiting.apply_delete_actions(member, tiered_tables)
+
         problem = sealer.unseal(stores, dataset, unit, table).problem
         withheld_counts = count_withheld_rows(stores, dataset, unit) if problem else {}
         handovers = {}
@@ -178,10 +186,13 @@ def _seal_stage(
         stage.require_intact(hot)
         partitions.block_writes(hot, stage.table)
         yield
-        if not context.stores.is_one_database:  # or a run would take the sealed table for the source of such a move
+        # The sealed table gets the name that an earlier move's source had. With two databases it commits before the
+        # ledger, and a run would trash it as an unretired source unless that move is already marked as undone.
+        if not context.stores.is_one_database:
             with context.stores.warm.transaction("untier", old_copy.unit.name) as warm:
                 takeover.mark_moves_undone(warm, old_copy.unit)
         lock_briefly(hot, stage.like, stage.table)
+        # The sealed parent may have been altered before the lock was granted.
         stage.require_intact(hot)
         if leftover:
             execute_format(hot, "LOCK TABLE {}", leftover.relation)

@@ -54,7 +54,7 @@ def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | Non
 def change_withheld(
     stores: Stores, dataset: Dataset, where: str, assignments: str | None, now: datetime, actor: str
 ) -> WithheldChange:
-    """Update the withheld rows that meet a condition, or drop them without `assignments`. Then return what can return.
+    """Update the withheld rows that meet a condition, or drop them without `assignments`. Then retry the untier.
 
     Each unit is changed in one transaction.
 

@@ -89,5 +89,5 @@ def forget_entries(servers: Sequence[MongoDatabase], unit: Unit | None = None) -
 
 
 def id_hash(identity: bytes) -> bytes:
-    """Hash an `_id`. Those that MongoDB takes for equal have the same hash."""
+    """Hash an `_id`. Values that MongoDB treats as equal, such as 1 and 1.0, have the same hash."""
     return hashlib.blake2b(id_key(identity), digest_size=_HASH_BYTES).digest()

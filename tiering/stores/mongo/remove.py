@@ -27,7 +27,7 @@ _IDS_BYTES_MAX = 4 << 20
 """Limits per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be almost that long."""
 _TRIES = 5
 _IN_DOUBT_MAX = 50
-"""Without transactions, a crash leaves it unknown for this many documents whether we have removed them."""
+"""Without transactions, a crash leaves it unknown for this many documents whether the move has removed them."""
 
 
 class Replacement(RawBSONDocument):
@@ -94,6 +94,7 @@ class ConditionalRemoval:
             return self._compare_and_delete(part, times)
         except (PyMongoError, CommitConflict) as exc:
             is_conflict = isinstance(exc, CommitConflict) or exc.has_error_label("TransientTransactionError")
+            # The driver also labels network errors as transient. Bisecting would take an outage for changed documents.
             if not is_conflict or isinstance(exc, ConnectionFailure):
                 raise
         if len(part) > 1:
@@ -150,6 +151,7 @@ class ConditionalRemoval:
                     return None
         if not unchanged:
             return []
+        # The delete uses the snapshot of the scan, so it cannot match a document that has entered the range since.
         exclusion = ids_filter(other_ids, "$nin")
         filters = {"$and": [time_filter, exclusion]} if other_ids else time_filter
         self._check_deleted_count(self._collection.delete_many(filters, session=session).deleted_count, unchanged)
@@ -194,7 +196,7 @@ class ConditionalRemoval:
         return removed
 
     def _delete_singly(self, part: RawBatch, journal: RemovalJournal) -> int:
-        """Send one command per document: the total of a bulk write does not say which the application deleted first."""
+        """Send one command per document, because a bulk write does not report which documents it has deleted."""
         expected = dict(zip(document_ids(part), part.documents(), strict=True))
         collection = self._collection.with_options(write_concern=WriteConcern(1))
 
@@ -243,6 +245,7 @@ def binary_collation(key: bytes) -> dict[str, str] | None:
 
 def same_document_filter(key: bytes, document: bytes) -> dict[str, Any]:
     """Return a filter that matches a document only while it has these values and this size."""
+    # $eq compares numbers by value. The size reveals a change to a type of another width, as from int to long.
     same_size = {"$eq": [{"$bsonSize": "$$ROOT"}, len(document)]}
     same_value = {"$eq": ["$$ROOT", {"$literal": RawBSONDocument(document)}]}
     return {"$and": [ids_filter([key]), {"$expr": {"$and": [same_size, same_value]}}]}

@@ -115,6 +115,7 @@ def estimate_reusable_bytes(connection: Connection, table: str) -> int | None:
 
 def schema_signature(connection: Connection, names: Sequence[str]) -> str:
     """Return a text that changes with the tables' files, columns, triggers, rules, publications and foreign keys."""
+    # Every change of a catalog row gives it a new xmin. A foreign key appears as internal triggers on both tables.
     statement = """SELECT string_agg(concat(c.oid, '/', relfilenode, relhasrules,
                        ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid ORDER BY attnum),
                        ARRAY(SELECT xmin FROM pg_trigger WHERE tgrelid = c.oid ORDER BY oid),

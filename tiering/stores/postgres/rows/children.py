@@ -27,13 +27,13 @@ from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.rows.catalog import ForeignKey, has_index, referencing_keys
 
 _INHERITED_ATTNUM = 2000
-"""Above the number of any real column."""
+"""Above the number of any real column: PostgreSQL allows 1,600 per table."""
 
 
 def foreign_key(connection: Connection, child: Dataset) -> ForeignKey:
     """Return the foreign key that says which row is a child row's parent. Raises SchemaMismatch if there is none.
 
-    Of several, it is the one by which the late table was indexed, so that a migration does not change the choice.
+    Among several keys, the one that the late table is indexed by wins, so that a migration does not change the choice.
     """
     assert child.parent is not None
     keys = [key for key in referencing_keys(connection, child.parent.table) if key.table == child.table]

@@ -1,6 +1,6 @@
-"""The constraints of an owner's table, as conditions on rows that are still in one of ours. Read-only.
+"""The constraints of an owner's table, as conditions on rows that are still in a sealed or late table. Read-only.
 
-In a condition, our table has the dataset's name as its alias.
+In a condition, the sealed or late table has the dataset's name as its alias.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ def find_violations(
     hot_table = dataset.hot_table
     alias = dataset.name
     conditions: dict[str, sql.Composable] = {}
+    # These rows may be accepted despite a violation: a superseded row is skipped, and a NULL may get the default.
     uncertain = [is_superseded(dataset)]
     defaults = partitions.column_defaults(connection, hot_table)
     for name, _, is_not_null in partitions.described_columns(connection, hot_table):
@@ -104,9 +105,11 @@ def find_violations(
     for name, check in fetch(connection, _CHECKS, (partitions.regclass(hot_table),)):
         conditions[f'a row violates check constraint "{name}"'] = sql.SQL(f"({check}) IS FALSE")
     for key in outgoing_keys(connection, hot_table):
+        # A row of the same family may return in the same statement, so its absence proves nothing.
         if all(key.target != member.table for member in dataset.family):
             cause = f'a row violates foreign key constraint "{key.name}": its key is not present in {key.target}'
             conditions[cause] = key.orphan_condition(alias)
+
     causes = []
     for cause, condition in conditions.items():
         if has_match(connection, dataset, table, sql.SQL("{} AND {}").format(piece, condition)):

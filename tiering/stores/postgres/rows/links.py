@@ -33,7 +33,7 @@ class Link:
 
 @dataclass(slots=True)
 class LinkedRows:
-    """Those of some chosen rows that links connect with other rows, by `ctid`.
+    """The `ctid`s of the chosen rows that links connect with other rows.
 
     Attributes:
         groups: the groups that consist of chosen rows only.
@@ -47,7 +47,7 @@ class LinkedRows:
 
 
 def list_links(connection: Connection, dataset: Dataset) -> list[Link]:
-    """List the links that a dataset's batches must respect. A child's own batches touch only our tables."""
+    """List the links that a dataset's batches must respect. A child's own batches touch none of the owner's tables."""
     members = {} if dataset.parent else {member.table: member for member in dataset.family}
     links = []
     for target in members.values():
@@ -90,6 +90,7 @@ def find_linked_rows(
         for near, far in pairs:
             neighbours[near].append(far)
         far_rows[link.key] = {far for _, far in pairs}
+
     # Pairs are read in both directions, so every chosen row that occurs in one has neighbours.
     result = LinkedRows(tying_keys=[key for key, rows in far_rows.items() if not rows <= neighbours.keys()])
     for group in _connected_groups(neighbours):

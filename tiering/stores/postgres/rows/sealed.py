@@ -1,4 +1,4 @@
-"""Our tables in the hot database that receive the rows. Functions join a given connection's transaction."""
+"""The sealed and late tables that receive the rows. Functions join a given connection's transaction."""
 
 from __future__ import annotations
 
@@ -82,7 +82,8 @@ def seal_late_table(connection: Connection, child: Dataset, unit: Unit) -> str:
 def allow_writes(connection: Connection, table: str) -> None:
     """Allow writes to a sealed table again."""
     execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {}", table)
-    if is_withheld(connection, table):  # any other comment keeps a conversion from being applied twice
+    # Any other table comment must stay, because it keeps a conversion from being applied twice.
+    if is_withheld(connection, table):
         execute_format(connection, "COMMENT ON TABLE {} IS NULL", table)
     execute_format(connection, _DELETABLE, table)
 
@@ -145,6 +146,7 @@ def drop_drained_table(database: Postgres, dataset: Dataset, table: str) -> bool
     with database.transaction("drop", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.lock_table(connection, table, "SHARE UPDATE EXCLUSIVE")  # makes autovacuum yield
         lock_exclusively(connection, partitions.sealed_parent(dataset.name), table)
+        # The count is still valid only if the write fence has not been lifted since.
         if is_empty and fence_version(connection, table) == version:
             partitions.drop(connection, table)
             return True
@@ -157,6 +159,7 @@ def drop_if_empty(connection: Connection, dataset: Dataset, table: str) -> bool:
     if partitions.has_rows(connection, table):
         return False
     lock_exclusively(connection, partitions.sealed_parent(dataset.name), table)
+    # A row may have been inserted before the lock was granted.
     if is_empty := not partitions.has_rows(connection, table):
         partitions.drop(connection, table)
     return is_empty

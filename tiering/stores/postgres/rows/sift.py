@@ -36,9 +36,12 @@ def sift_rows(
         columns, identifier(table), sql.Identifier(dataset.name), piece
     )
     execute_format(connection, "INSERT INTO {} {}", refused_table, select + violation_condition)
+
+    # A deferred constraint would fail only at the commit, where no savepoint can isolate the row.
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
     pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::integer"
     count = 0
+    # A position numbers a `ctid` as page * _POSITIONS_PER_PAGE + item, so that a range of rows can be halved.
     ranges = [(0, fetch_value(connection, pages, (partitions.regclass(table),)) * _POSITIONS_PER_PAGE)]
     while ranges:
         begin, end = ranges.pop()

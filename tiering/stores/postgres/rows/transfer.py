@@ -30,7 +30,7 @@ class TransferTable:
 
     Attributes:
         table: the owner's table or, in a child's own move, its late table.
-        ours: the table on the other side.
+        ours: the sealed or late table that has the rows once they have left `table`.
         written: those of its `columns` that an INSERT sets.
         defaults: column → SQL for the rows that left before it was added with a volatile default.
         reference: its foreign key to the member above; None for the first.
@@ -113,7 +113,7 @@ def lock_free_rows(connection: Connection, members: Sequence[TransferTable], whe
 def move_rows_out(
     connection: Connection, members: Sequence[TransferTable], where: sql.Composable, *, replaces: bool
 ) -> int:
-    """Move the chosen rows and their children to our tables, and return the number of the former.
+    """Move the chosen rows to the sealed table and their children to their late tables. Count the chosen rows.
 
     With `replaces`, a row takes the place of one with its key that was taken earlier. That needs a unique index.
     """
@@ -134,7 +134,7 @@ def move_rows_out(
 
 
 def delete_with_children(connection: Connection, dataset: Dataset, where: sql.Composable) -> int:
-    """Delete rows of a parent table and their children, whatever the foreign keys' actions. Count the former."""
+    """Delete rows of a parent table and their children, whatever the foreign keys' actions. Count the parents."""
     taken_cte = _cte_name("taken", dataset)
     _, *children = read_members(connection, _without_dropped_children(connection, dataset), "")
     steps = [sql.SQL("{} AS (DELETE FROM {} WHERE {} RETURNING *)").format(taken_cte, identifier(dataset.table), where)]
@@ -185,7 +185,7 @@ def _store_rows_statement(member: TransferTable, columns: Sequence[str], *, repl
 
 
 def delete_returning(table: str, positions: Sequence[str]) -> sql.Composed:
-    """Return the `rows` for `move_rows_back` that also removes them from one of our tables."""
+    """Return the `rows` for `move_rows_back` that also removes them from a sealed table."""
     return sql.SQL("DELETE FROM {} WHERE {} RETURNING *").format(identifier(table), ctid_condition(positions))
 
 
@@ -213,7 +213,7 @@ def copy_rows_back(
 def move_rows_back(
     connection: Connection, members: Sequence[TransferTable], rows: sql.Composable, *, yields: bool = True
 ) -> int:
-    """Insert the result of `rows` into the first member, move their children back too, and count the former.
+    """Insert the result of `rows` into the first member, move their children back too, and count the parents.
 
     With `yields`, a row is left out if the table has one with its key and time, which is newer.
 
@@ -225,12 +225,17 @@ def move_rows_back(
     for member in members[1:]:
         steps.append(_delete_children_cte(member, member.ours, sql.SQL("c.*"), [member.dataset.time_column]))
         steps.append(_insert_ctes(member, True))
-    digests = "SELECT sha256(textsend(ROW(r.*)::text)) FROM {} r"  # EXCEPT keeps its rows in memory, however long
+
+    # A BEFORE INSERT trigger can change or skip a row without an error, so the stored rows are compared with the
+    # returning ones. They are hashed first, because EXCEPT keeps its rows in memory, however long they are.
+    digests = "SELECT sha256(textsend(ROW(r.*)::text)) FROM {} r"
     difference = sql.SQL(f"EXISTS ({digests} EXCEPT ALL {digests})")
     tests = [difference.format(_cte_name("due", part.dataset), _cte_name("stored", part.dataset)) for part in members]
     statement = sql.SQL("WITH {} SELECT ARRAY[{}], (SELECT count(*) FROM {})").format(
         sql.SQL(", ").join(steps), sql.SQL(", ").join(tests), _cte_name("stored", first.dataset)
     )
+
+    # A deferred constraint must fail in this statement and not at the commit, so that it is reported as a refusal.
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tiering.moving = 'on'")
     try:
         [(mismatches, count)] = fetch(connection, statement)
@@ -278,5 +283,6 @@ def _insert_ctes(member: TransferTable, yields: bool) -> sql.Composed:
 
 
 def _insert_trigger_names(connection: Connection, table: str) -> str:
+    # The three lowest bits of tgtype stand for FOR EACH ROW, BEFORE and INSERT.
     statement = "SELECT string_agg(tgname, ', ') FROM pg_trigger WHERE tgrelid = %s::regclass AND tgtype & 7 = 7"
     return str(fetch_value(connection, statement, (partitions.regclass(table),)) or "one of a partition")
