@@ -69,7 +69,10 @@ class EpochState:
         A renewal after the closing does not count: the holder checks after each one and finds the epoch closed.
         """
         renewals = [at for name, at in self.objects.items() if name == HELD or name.startswith(BEAT)]
-        return self.now - min(max(renewals), self.objects.get(CLOSED, self.now)) if renewals else None
+        if not renewals:
+            return None
+        renewed_at = min(max(renewals), self.objects.get(CLOSED, self.now))
+        return self.now - renewed_at
 
 
 @dataclass(frozen=True)
@@ -105,9 +108,8 @@ class EpochLog:
         write_times = {stat.key: stat.modified_at for stat in self.records.list_objects(self.epoch_prefix(epoch))}
         self.records.discard([probe_key])
         by_name = {key.rpartition("/")[2]: at for key, at in write_times.items()}
-        return EpochState(
-            {name: at for name, at in by_name.items() if not name.startswith(_PROBE)}, write_times[probe_key]
-        )
+        objects = {name: at for name, at in by_name.items() if not name.startswith(_PROBE)}
+        return EpochState(objects, write_times[probe_key])
 
     def acquire_epoch(self, epoch: int, owner: str, since: datetime, token: str, process: str = "") -> int:
         """Become the holder of an epoch. `process` lets a successor on the same machine see that the holder has died.

@@ -58,7 +58,7 @@ def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]
     if abandoned:
         text = f"the lake has an anchor of link {abandoned[-1].position} from a history that a restore abandoned"
         findings.append(FsckFinding(FindingCode.DIVERGED, "audit trail", text))
-    return findings + [
-        FsckFinding(FindingCode.RESTORED_CHAIN, f"audit row {a.audit_id}", a.describe(valid_anchors))
-        for a in acceptances
-    ]
+    for acceptance in acceptances:
+        subject = f"audit row {acceptance.audit_id}"
+        findings.append(FsckFinding(FindingCode.RESTORED_CHAIN, subject, acceptance.describe(valid_anchors)))
+    return findings

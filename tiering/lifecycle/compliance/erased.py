@@ -31,11 +31,12 @@ def synchronize_records(stores: Stores) -> None:
     """Copy all records to the locations that lack them, and record the erasures that only the ledger knows."""
     compliance_records.synchronize(stores)
     records: list[compliance_records.Record] = []
-    for request in _find_unrecorded_requests(
-        stores, compliance_records.read_records(stores, ErasureRequest, is_synchronized=True)
-    ):
+    recorded_requests = compliance_records.read_records(stores, ErasureRequest, is_synchronized=True)
+    for request in _find_unrecorded_requests(stores, recorded_requests):
         if certificate := erasure_certificate(stores.warm, request.erasure_id):
-            erased_places = [p for p in certificate["places"] if p["store"] == "lake" and p["state"] == "ERASED"]
+            erased_places = [
+                place for place in certificate["places"] if place["store"] == "lake" and place["state"] == "ERASED"
+            ]
             successors = {
                 _object_key(place["place"]): _object_key(place["details"].get("new")) for place in erased_places
             }
@@ -48,13 +49,15 @@ def synchronize_records(stores: Stores) -> None:
 def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
     """Make the requests of the erasures that an earlier release ran."""
     recorded_keys = {(request.subject_hash, request.opened_at) for request in requests}
-    return [
-        ErasureRequest(
-            r.erasure_id, r.salt, r.subject_hash, r.reason, r.asked_by, r.opened_at, r.closed_at or r.opened_at
+    unrecorded_requests = []
+    for row in erasure_rows(stores.warm):
+        if (row.subject_hash, row.opened_at) in recorded_keys:
+            continue
+        until = row.closed_at or row.opened_at
+        unrecorded_requests.append(
+            ErasureRequest(row.erasure_id, row.salt, row.subject_hash, row.reason, row.asked_by, row.opened_at, until)
         )
-        for r in erasure_rows(stores.warm)
-        if (r.subject_hash, r.opened_at) not in recorded_keys
-    ]
+    return unrecorded_requests
 
 
 def _object_key(location: str | None) -> str | None:

@@ -49,11 +49,10 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
     """Lift a hold; NotFound if there is none. Return a sentence for each location that the record did not reach."""
     stores.ownership.require("lift a hold", [LAKE])
     with _lock_current_holds(stores, actor) as changes:
-        ends = {
-            name: times
-            for name in _family_names(stores, dataset)
-            if (times := _placement_times(changes, (name, begin)))
-        }
+        ends = {}
+        for name in _family_names(stores, dataset):
+            if times := _placement_times(changes, (name, begin)):
+                ends[name] = times
         problems = compliance_records.add_records(
             stores, [HoldChange(name, _to_utc(begin), None, reason, actor, ends[name]) for name in ends]
         )
@@ -65,9 +64,10 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
 
 def _family_names(stores: Stores, name: str) -> list[str]:
     dataset = stores.policies.dataset(name)
-    return [
-        member.name for member in stores.policies.datasets if dataset and member.root.name == dataset.root.name
-    ] or [name]
+    if dataset is None:
+        return [name]
+    family_names = [member.name for member in stores.policies.datasets if member.root.name == dataset.root.name]
+    return family_names or [name]
 
 
 def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False) -> list[str]:
@@ -75,10 +75,8 @@ def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False) -> list[
     if dry_run:
         rows = hold_rows(stores.warm)
         changes = compliance_records.read_records(stores, HoldChange)
-        return [
-            _describe_change(change)
-            for change in _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
-        ]
+        pending_changes = _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
+        return [_describe_change(change) for change in pending_changes]
     compliance_records.synchronize(stores, HoldChange.KIND)
     with _lock_holds(stores):
         applied_changes = _apply_records(stores, actor)
@@ -144,18 +142,20 @@ def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]
         if active_holds.get(subject) not in placement_times:
             pending_changes.append(placements[0])
     lifts = {(change.dataset, change.begin): change for change in changes if not change.placed_at}
-    lifts |= {
-        (change.dataset, change.begin): change
-        for change in changes
-        if not change.placed_at and active_holds.get((change.dataset, change.begin)) in change.ends
-    }
-    return pending_changes + [
-        lifts[subject] for subject in active_holds if subject not in in_force and subject in lifts
-    ]
+    for change in changes:
+        subject = (change.dataset, change.begin)
+        if not change.placed_at and active_holds.get(subject) in change.ends:
+            lifts[subject] = change
+
+    for subject in active_holds:
+        if subject not in in_force and subject in lifts:
+            pending_changes.append(lifts[subject])
+    return pending_changes
 
 
 def _placement_times(changes: Sequence[HoldChange], subject: Subject) -> tuple[datetime, ...]:
-    return tuple(sorted({c.placed_at for c in holds_in_force(changes).get(subject, ()) if c.placed_at}))
+    placements = holds_in_force(changes).get(subject, ())
+    return tuple(sorted({placement.placed_at for placement in placements if placement.placed_at}))
 
 
 def _describe_change(change: HoldChange) -> str:

@@ -37,10 +37,10 @@ def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: 
         return present
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         table = find_table_by_identity(connection, source)
-        time = _read_pinned_columns(
+        time_columns = _read_pinned_columns(
             connection, partitions.sealed_parent(dataset.name), source, lake_columns, is_key=False
         )
-    definition = replace(present, time_column=time[0] if time else present.time_column)
+    definition = replace(present, time_column=time_columns[0] if time_columns else present.time_column)
     if table:
         definition = replace(definition, source=table, source_identity=without_timeline(source))
     if dataset.append_only:
@@ -65,14 +65,19 @@ def _read_pinned_columns(
     names_by_id = tagged_columns(connection, table)
     table_identity = without_timeline(source)
     columns = {
-        names_by_id.get(c.field_id, c.name): PinnedColumn(c.name, f"{table_identity}/{c.attnum}") for c in lake_columns
+        names_by_id.get(column.field_id, column.name): PinnedColumn(column.name, f"{table_identity}/{column.attnum}")
+        for column in lake_columns
     }
     return tuple(columns.get(name, PinnedColumn(name)) for name in names)
 
 
 def _readable_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
     records = stores.ledger.units(dataset.name)
-    return [r for r in records if r.tier is Tier.COLD and r.storage_class is not StorageClass.DEEP_ARCHIVE]
+    return [
+        record
+        for record in records
+        if record.tier is Tier.COLD and record.storage_class is not StorageClass.DEEP_ARCHIVE
+    ]
 
 
 def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:

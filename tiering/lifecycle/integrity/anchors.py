@@ -94,9 +94,11 @@ def read_acceptances(database: Postgres) -> list[AnchorAcceptance]:
     """Read the audit rows that accepted abandoned anchors."""
     with database.transaction("read", "the audit trail's reconciliations", read_only=True) as connection:
         rows = list_abandoned_anchors(connection, SETTLE_ACTION)
-    return [
-        AnchorAcceptance(row, actor, at, anchors) for row, actor, at, keys in rows if (anchors := _parse_anchors(keys))
-    ]
+    acceptances = []
+    for audit_id, actor, at, keys in rows:
+        if anchors := _parse_anchors(keys):
+            acceptances.append(AnchorAcceptance(audit_id, actor, at, anchors))
+    return acceptances
 
 
 def _parse_anchors(keys: Sequence[Any]) -> tuple[ChainAnchor, ...]:

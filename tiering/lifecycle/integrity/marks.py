@@ -283,13 +283,13 @@ class _MarkCheck:
     ) -> Iterator[Divergence]:
         """Complete the lake's divergence, and add what only the lake shows: declarations and audit anchors."""
         if divergence:
-            yield (
-                replace(divergence, horizons=lake.read_full_mark(max(held_marks.marks)).horizons)
-                if held_marks.marks
-                else divergence
-            )
-        elif not held_marks.marks:  # an installation from before marks existed may have been restored already
-            for anchor in anchors.find_unmatched(self.stores.warm, sorted(anchors.list_anchors(lake.objects))[-1:]):
+            if held_marks.marks:
+                newest_mark = lake.read_full_mark(max(held_marks.marks))
+                divergence = replace(divergence, horizons=newest_mark.horizons)
+            yield divergence
+        elif not held_marks.marks:
+            newest_anchors = sorted(anchors.list_anchors(lake.objects))[-1:]
+            for anchor in anchors.find_unmatched(self.stores.warm, newest_anchors):
                 text = f"the lake has an anchor of audit link {anchor.position}, which the ledger does not know"
                 yield Divergence(LAKE, DivergenceKind.AHEAD, text)
         for token in held_marks.declarations:
@@ -318,9 +318,8 @@ class _MarkCheck:
 
     def new_mark(self) -> Mark:
         """Commit a mark in the ledger."""
-        return mark_ledger.add_mark(
-            self.stores.warm, secrets.token_hex(16), (d.name for d in self.stores.policies.datasets)
-        )
+        dataset_names = (dataset.name for dataset in self.stores.policies.datasets)
+        return mark_ledger.add_mark(self.stores.warm, secrets.token_hex(16), dataset_names)
 
     def advance(self) -> Mark:
         """Commit a mark, write it to the stores that were read, and confirm it for those that took it."""

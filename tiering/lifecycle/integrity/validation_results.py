@@ -74,12 +74,13 @@ def store_result(connection: Connection, move: MoveRecord, validation: Mapping[s
         return
     results = validation["results"]
     suite = str(validation.get("suite_name", ""))
-    (result, samples) = split_samples(validation)
+    result, samples = split_samples(validation)
     if connection.get_parameter_status("server_encoding") != "UTF8":  # it may lack the suite's or a sample's characters
         suite = _escape_non_ascii(suite)
         result = _escape_non_ascii(result)
         samples = samples and _escape_non_ascii(samples)
-    summary = suite, len(results), sum(not result["success"] for result in results), passed
+    failure_count = sum(1 for expectation in results if not expectation["success"])
+    summary = (suite, len(results), failure_count, passed)
     validations.put_result(connection, move, summary, result, samples)
 
 
@@ -107,13 +108,14 @@ def read_result(
             raise errors.NotFound("read the result of", unit, cause, hint)
         may_see_samples = with_samples and validations.can_read_table(connection, validations.SAMPLES)
         samples = validations.read_samples(connection, record) if may_see_samples else None
-    if samples:
+    if not validation["meta"].pop("has_samples"):
+        state = "none"
+    elif samples:
         state = "shown"
     elif may_see_samples:
         state = "removed"
     else:
         state = "withheld"
-    state = state if validation["meta"].pop("has_samples") else "none"
     run = {"run_name": f"{record.transition} {unit}", "run_time": record.checked_at.isoformat()}
     validation["meta"] = {"run_id": run, "batch_spec": {"data_asset_name": unit}} | validation["meta"]
     return StoredResult(record, join_samples(validation, samples or {}), state, tuple(records))
@@ -173,7 +175,8 @@ def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:
     """
     parts = [_split_result(result) for result in validation["results"]]
     head = {key: value for key, value in validation.items() if key != "results"}
-    head = _shorten_value(head, *_ARGUMENT_LIMITS[1]) if len(_dump_json(head)) > SAMPLES_BYTES_MAX else head
+    if len(_dump_json(head)) > SAMPLES_BYTES_MAX:
+        head = _shorten_value(head, *_ARGUMENT_LIMITS[1])
     head["meta"] = {**(head.get("meta") or {}), "has_samples": any(sample for _, sample in parts)}
     if len(text := _dump_json(head | {"results": [bare_result for bare_result, _ in parts]})) <= RESULT_BYTES_MAX:
         kept_items = dict(enumerate(bare_result for bare_result, _ in parts))
@@ -188,9 +191,10 @@ def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:
     samples = {
         places[index]: sample for index, (_, sample) in _sort_failed_first(parts) if sample and index in kept_items
     }
-    return text.decode(), _dump_json(
-        _shorten_to_fit(samples, _SAMPLE_LIMITS, SAMPLES_BYTES_MAX)
-    ).decode() if samples else None
+    if not samples:
+        return text.decode(), None
+    kept_samples = _shorten_to_fit(samples, _SAMPLE_LIMITS, SAMPLES_BYTES_MAX)
+    return text.decode(), _dump_json(kept_samples).decode()
 
 
 def join_samples(validation: Json, samples: Mapping[str, Json]) -> Json:
@@ -227,8 +231,10 @@ def _first_exception(info: Mapping[str, Any]) -> Json:
     """Return the first exception. Great Expectations reports either a single one or one per metric."""
     infos = [info] if "raised_exception" in info else [entry for entry in info.values() if isinstance(entry, Mapping)]
     exception = next((entry for entry in infos if entry.get("raised_exception")), None)
-    texts = ("exception_message", "exception_traceback")
-    return {"raised_exception": True} | {key: str(exception.get(key) or "") for key in texts} if exception else {}
+    if not exception:
+        return {}
+    text_keys = ("exception_message", "exception_traceback")
+    return {"raised_exception": True} | {key: str(exception.get(key) or "") for key in text_keys}
 
 
 def _sort_failed_first(parts: list[tuple[Json, Json]]) -> list[tuple[int, tuple[Json, Json]]]:

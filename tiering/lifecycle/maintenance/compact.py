@@ -114,16 +114,20 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         compacted_files = list_compacted(connection, dataset.name)
     published = stores.lake.files(dataset.name)
-    in_lake = {file.location for file in published} | {p for file in compacted_files for p in file.parts}
+    in_lake = {file.location for file in published} | {part for file in compacted_files for part in file.parts}
     records = stores.ledger.units(dataset.name, fingerprints=False)
-    cold = [r for r in records if r.tier is Tier.COLD and r.location in in_lake]
-    parts = [CompactionPart(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
+    cold_records = [record for record in records if record.tier is Tier.COLD and record.location in in_lake]
+    parts = [
+        CompactionPart(record.unit, record.location, record.size_bytes, record.row_count) for record in cold_records
+    ]
     partition = stores.lake.partition_transform(dataset.name)
     outdated_files = files_without_defaults(stores, dataset) | stores.lake.files_with_uuid_bounds(dataset.name)
     outdated_files |= {file.location for file in published if _is_oversized(stores, file)}
-    stale_locations = {
-        part for file in compacted_files if file.location in outdated_files for part in file.parts
-    } | outdated_files
+    stale_locations = set(outdated_files)
+    for compacted_file in compacted_files:
+        if compacted_file.location in outdated_files:
+            stale_locations.update(compacted_file.parts)
+
     compacted_parts = [file.parts for file in compacted_files]
     if not dataset_traits(dataset.name, dataset.key).compacts_small_files:
         small_bytes = 0
@@ -148,8 +152,11 @@ def files_without_defaults(stores: Stores, dataset: Dataset) -> set[str]:
     """List the Iceberg table's files that lack a column with an initial default, which external readers see as NULL."""
     if dataset.form is not Form.TABLE:
         return set()
-    ids = {c.field_id for c in read_layout(stores, dataset).live if c.initial_default is not None}
-    return stores.lake.files_without_columns(dataset.name, ids) if ids and stores.lake.exists(dataset.name) else set()
+    live_columns = read_layout(stores, dataset).live
+    field_ids = {column.field_id for column in live_columns if column.initial_default is not None}
+    if not field_ids or not stores.lake.exists(dataset.name):
+        return set()
+    return stores.lake.files_without_columns(dataset.name, field_ids)
 
 
 def _describe_group(dataset: Dataset, group: CompactionGroup) -> CompactionResult:
@@ -168,9 +175,8 @@ def _compact_group(
     ensure_table(stores, dataset, columns)
     records = [by_location[part.location] for part in group.parts if part.location in by_location]
     fingerprints: list[Fingerprint] = []
-    with write_lake_file(
-        stores, dataset, _read_parts(stores, dataset, records, columns, fingerprints), columns
-    ) as file:
+    part_batches = _read_parts(stores, dataset, records, columns, fingerprints)
+    with write_lake_file(stores, dataset, part_batches, columns) as file:
         receipt = file.upload(Unit(dataset.name, group.begin, group.end), compacted_key(group, file.receipt.sha256))
     new_file = CompactedFile(
         dataset.name,
@@ -212,11 +218,8 @@ def _read_parts(
     for record in records:
         with open_lake_file(stores, record) as file:
             file_columns = columns_in_file(file, columns)
-            fingerprints.append(
-                fingerprint_file(
-                    dataset, with_defaults(parquet.read_parquet_batches(file, file_columns), defaults), hashed_columns
-                )
-            )
+            filled_batches = with_defaults(parquet.read_parquet_batches(file, file_columns), defaults)
+            fingerprints.append(fingerprint_file(dataset, filled_batches, hashed_columns))
             if fingerprints[-1].row_count != record.row_count:
                 text = f"the row count is {fingerprints[-1].row_count}, but the ledger has {record.row_count}"
                 raise errors.CorruptCopy("compact", str(record.unit), text, "Run `tiering fsck --deep`.")
@@ -236,10 +239,9 @@ def _publish_compacted(
         lock_publisher(connection, dataset.name)
         records = list_unit_records(connection, dataset.name, (group.begin, group.end))
         cold_records = {record.location: record for record in records if record.tier is Tier.COLD}
-        if any(
-            part.location not in cold_records or cold_records[part.location].unit != part.unit for part in group.parts
-        ):
-            raise errors.CommitConflict("compact", str(group), "a unit changed meanwhile", "Run it again.")
+        for part in group.parts:
+            if part.location not in cold_records or cold_records[part.location].unit != part.unit:
+                raise errors.CommitConflict("compact", str(group), "a unit changed meanwhile", "Run it again.")
         file = LakeFile(new_file.location, new_file.size_bytes, new_file.row_count)
         change_files(connection, stores.lake, dataset.name, add=[file], remove=new_file.parts)
         put_compacted(connection, new_file)

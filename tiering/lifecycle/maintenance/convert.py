@@ -140,7 +140,11 @@ def preview_conversion(
     layout, evidence = record_changes(stores, dataset, warns=False)
     follow_columns(stores, dataset, layout)
     state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request)
-    casts = {c.field_id: partitions.quote_name(c.name) for c in layout.retyped if c.name not in layout.identifying}
+    casts = {
+        column.field_id: partitions.quote_name(column.name)
+        for column in layout.retyped
+        if column.name not in layout.identifying
+    }
     conversion = replace(conversion, expressions=casts | conversion.expressions)
     converter = _build_converter(_read_columns(stores, dataset)[1], replace(state, conversion=conversion))
     units = _list_pending_units(stores, dataset, converter) if converter.has_work else []
@@ -221,7 +225,10 @@ def _apply_answers(
     ignored = _find_ids(dataset, request.ignored, layout.live, "column")
     settled = {*ids, *ignored, *_find_ids(dataset, request.kept, layout.stored, "column")}
     discarded = set(_find_ids(dataset, request.discarded, layout.retired, "dropped column"))
-    ids_by_sql = {text: c.field_id for c in layout.stored for text in (c.name, partitions.quote_name(c.name))}
+    ids_by_sql = {}
+    for column in layout.stored:
+        ids_by_sql[column.name] = column.field_id
+        ids_by_sql[partitions.quote_name(column.name)] = column.field_id
     copied_from = {field_id: ids_by_sql[text] for field_id, text in expressions.items() if text in ids_by_sql}
     discarded |= {column.field_id for column in layout.retired if column.field_id in copied_from.values()}
     state = replace(
@@ -232,7 +239,8 @@ def _apply_answers(
     )
     last = state.conversion
     if not last.is_finished:
-        if not expressions.keys() <= {*last.expressions, *last.retyped, *(c.field_id for c in state.changes)}:
+        allowed_ids = {*last.expressions, *last.retyped, *(change.field_id for change in state.changes)}
+        if not expressions.keys() <= allowed_ids:
             raise errors.BadArgument("convert", dataset.name, *value_changes.describe_unfinished(dataset))
         answered = [column for column in layout.stored if column.field_id in settled.intersection(last.expressions)]
         unchanged = {column.field_id: partitions.quote_name(column.name) for column in answered}
@@ -242,7 +250,8 @@ def _apply_answers(
         raise errors.BadArgument("convert", dataset.name, "no truncation or replacement of its table is open", hint)
     if request.discards_rows is not None:
         settled.add(0)
-    if not request.discards_rows and any(not c.is_certain and c.field_id not in settled for c in state.changes):
+    is_unanswered = any(not change.is_certain and change.field_id not in settled for change in state.changes)
+    if is_unanswered and not request.discards_rows:
         raise errors.BadArgument("convert", dataset.name, *describe_changes(dataset, layout, state.changes))
     for column in layout.retyped:
         if column.name in layout.identifying and column.field_id in expressions:
@@ -286,12 +295,13 @@ def _record_request(
     state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request)
     source, old_columns = _read_columns(stores, dataset)
     has_moved_rows = _has_moved_rows(stores, dataset)
-    retyped = [
-        c for c in layout.retyped if not conversion.number and not (has_moved_rows and c.name in layout.identifying)
+    retyped: list[Column] = []
+    if not conversion.number:
+        retyped = [column for column in layout.retyped if not (has_moved_rows and column.name in layout.identifying)]
+    answered_columns = [
+        replace(column, unknown_until=None) if column.field_id in settled else column for column in old_columns
     ]
-    columns, new_ids = _retype_columns(
-        [replace(c, unknown_until=None) if c.field_id in settled else c for c in old_columns], retyped
-    )
+    columns, new_ids = _retype_columns(answered_columns, retyped)
     conversion = replace(
         conversion,
         expressions=_renumber(conversion.expressions, new_ids),

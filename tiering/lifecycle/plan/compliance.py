@@ -178,5 +178,8 @@ class ErasureRegistry:
     @property
     def digest(self) -> str:
         """A hash of what the erasures cover. Applying one of them again does not change it."""
-        covered_times = {(r.subject_hash, at.timestamp()) for r in self.requests for at in (r.until, *r.later)}
+        covered_times = set()
+        for request in self.requests:
+            for at in (request.until, *request.later):
+                covered_times.add((request.subject_hash, at.timestamp()))
         return hashlib.sha256(repr(sorted(covered_times)).encode()).hexdigest()

@@ -44,9 +44,8 @@ def compare_marks(
     confirmed = state.confirmed.get(store, 0)
     # A reconciliation numbers its mark above all that it has seen, and so accepts them, in the stores that took part.
     accepted_below = min(state.settled, confirmed)
-    if unknown_marks := [
-        mark for mark in held_marks if mark.token not in known_tokens and mark.number >= accepted_below
-    ]:
+    unknown_marks = [mark for mark in held_marks if mark.token not in known_tokens and mark.number >= accepted_below]
+    if unknown_marks:
         text = f"the {store} is ahead of the ledger (unknown mark {max(unknown_marks).number})"
         return Divergence(store, DivergenceKind.AHEAD, text, max(unknown_marks).horizons)
     if (newest.number if newest else 0) < confirmed:
@@ -86,13 +85,11 @@ def require_unaffected(
         *(mark.horizons for mark in held_marks),
         *(divergence.horizons for divergence in divergences if divergence.horizons is not None),
     ]
-    if not other_horizons and ledger_may_be_restored(
-        divergences
-    ):  # nothing says how far the abandoned history had come
+    if not other_horizons and ledger_may_be_restored(divergences):
         raise divergence_error("read", dataset, divergences)
-    horizon = max(
-        (horizons[dataset] for horizons in (own_horizons, *other_horizons) if dataset in horizons), default=None
-    )
+
+    all_horizons = (own_horizons, *other_horizons)
+    horizon = max((horizons[dataset] for horizons in all_horizons if dataset in horizons), default=None)
     if horizon and begin < horizon:
         raise divergence_error("read", f"{dataset} before {format_time(horizon)}", divergences)
 

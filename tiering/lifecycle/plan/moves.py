@@ -196,13 +196,8 @@ def _decide_unit(
     if step in LEAVING_TRANSITIONS and (reason := _backup_wait_reason(case, step)):
         return (reason,)
     if step not in transitions:
-        return (
-            Reason(
-                "other_transition",
-                f"{step} comes first; this plan is for {_format_transitions(transitions)}",
-                case.clock.now,
-            ),
-        )
+        text = f"{step} comes first; this plan is for {_format_transitions(transitions)}"
+        return (Reason("other_transition", text, case.clock.now),)
     return _build_move(case, step)
 
 
@@ -526,9 +521,8 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
         is_hot = residence.tier is Tier.HOT and dataset.form is not Form.FILES
         if move.transition is Transition.EXPIRE and (residence.hold or is_hot):
             raise _invalid_plan_error(str(move.unit), "it would expire though it is held or hot")
-        is_backed_up = residence.backed_up_at is not None and residence.backed_up_at >= (
-            residence.written_at or residence.unit.end
-        )
+        written_at = residence.written_at or residence.unit.end
+        is_backed_up = residence.backed_up_at is not None and residence.backed_up_at >= written_at
         if (
             dataset.wait_for_backup
             and not (is_backed_up or residence.move_state in RESUMABLE_STATES)
@@ -538,9 +532,8 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
         is_open = residence.move_state in RESUMABLE_STATES and move.transition is not Transition.EXPIRE
         if is_open or move.transition is Transition.MERGE:
             continue
-        span = _transition_ages(
-            _UnitCase(dataset, residence, _effective_policy(dataset, residence, pins), pins, clock)
-        )[move.transition]
+        case = _UnitCase(dataset, residence, _effective_policy(dataset, residence, pins), pins, clock)
+        span = _transition_ages(case)[move.transition]
         if span is None or plan.reference is None or subtract_span(plan.reference, span) < residence.unit.end:
             raise _invalid_plan_error(str(move.unit), f"{move.transition} though it is too young")
 

@@ -34,18 +34,20 @@ def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
 
     `lanes` is the number of groups that run in parallel. Each lane gets a group if there are enough units.
     """
-    units_max = min(UNITS_MAX, max(UNITS_MIN, -(-len(moves) // lanes)))
+    units_per_lane = (len(moves) + lanes - 1) // lanes
+    units_max = min(UNITS_MAX, max(UNITS_MIN, units_per_lane))
     groups: list[tuple[Move, ...]] = []
-    rows = size = 0
+    group_rows = 0
+    group_bytes = 0
     for move in moves:
-        rows = rows + move.row_count
-        size = size + move.size_bytes
-        if groups and len(groups[-1]) < units_max and rows <= ROWS_MAX and size <= BYTES_MAX:
+        group_rows += move.row_count
+        group_bytes += move.size_bytes
+        if groups and len(groups[-1]) < units_max and group_rows <= ROWS_MAX and group_bytes <= BYTES_MAX:
             groups[-1] += (move,)
         else:
             groups.append((move,))
-            rows = move.row_count
-            size = move.size_bytes
+            group_rows = move.row_count
+            group_bytes = move.size_bytes
     return groups
 
 

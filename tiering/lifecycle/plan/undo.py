@@ -65,7 +65,9 @@ class UndoPlan:
         """List the deletes whose rows the returning copy may have. Those of a file of documents are hidden."""
         if form is Form.DOCUMENTS and self.tier is Tier.COLD:
             return []
-        moves = self.moves[:-1] if self.copy and trash_role(self.copy, self.move) is TrashRole.RESULT else self.moves
+        moves = self.moves
+        if self.copy and trash_role(self.copy, self.move) is TrashRole.RESULT:
+            moves = moves[:-1]
         deletes = (move.details for move in moves if move.transition is Transition.DELETE)
         return sorted({details.delete_number for details in deletes if not details.is_given_back})
 

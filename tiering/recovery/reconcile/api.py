@@ -120,8 +120,12 @@ def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]
 
 def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], result: Reconciled) -> None:
     """Lift the brake, unless another store was restored meanwhile."""
-    seen = {(diff.store, diff.kind) for diff in repaired}
-    if new_texts := [diff.text for diff in marks.record_divergences(stores) if (diff.store, diff.kind) not in seen]:
+    repaired_kinds = {(divergence.store, divergence.kind) for divergence in repaired}
+    new_texts = []
+    for divergence in marks.record_divergences(stores):
+        if (divergence.store, divergence.kind) not in repaired_kinds:
+            new_texts.append(divergence.text)
+    if new_texts:
         raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new_texts[0]}", "Run it again.")
     invalidate_cache(stores)
     marks.settle_divergences(stores, actor, {"repairs": len(result.repairs), "lost_rows": result.lost_rows})
@@ -163,8 +167,9 @@ def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
     """Point the ledger at this region's lake bucket, if its name is not that of the bucket in the ledger."""
     with stores.warm.transaction("relocate", "the lake") as connection:
         old_buckets = lake_buckets(connection) - {stores.lake_bucket}
-        for bucket in () if dry_run else old_buckets:
-            relocate_lake(connection, bucket, stores.lake_bucket)
+        if not dry_run:
+            for bucket in old_buckets:
+                relocate_lake(connection, bucket, stores.lake_bucket)
     return _as_repairs(
         [f"the lake is now in bucket {stores.lake_bucket} instead of {bucket}" for bucket in sorted(old_buckets)]
     )

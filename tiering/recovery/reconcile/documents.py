@@ -84,8 +84,8 @@ class DocumentReconcileRun(ReconcileRun):
         """Repair the dataset's units."""
         require_free_names(self.stores, self.dataset)  # from here on, a collection with one of our names is ours
         if self.found and not self.dry_run:
-            forget_journal(self.stores.hot_documents)  # moves that the ledger has lost may have voided it
-            forget_entries([self.stores.hot_documents, self.stores.warm_documents])  # likewise
+            forget_journal(self.stores.hot_documents)
+            forget_entries([self.stores.hot_documents, self.stores.warm_documents])
         untiered.repair_untiered_units(self, objects, partial(recover_from_trash, self, objects))
         if self.found and not self.dry_run:
             install_dataset(self.stores, self.dataset)
@@ -97,10 +97,13 @@ class DocumentReconcileRun(ReconcileRun):
         _repeat_undos(self, trashed)
         for begin in sorted({*in_warm, *trashed, *self.units, *unsettled}):
             if self.found or begin not in self.moving:
-                unit = _UnitRepair(self, objects, begin, trashed.get(begin, []), in_warm[begin])
-                unit.repair(has_objects=begin in unsettled)
-                in_warm[begin] = unit.in_warm
-        cold_rows = sum(r.row_count for r in self.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
+                unit_repair = _UnitRepair(self, objects, begin, trashed.get(begin, []), in_warm[begin])
+                unit_repair.repair(has_objects=begin in unsettled)
+                in_warm[begin] = unit_repair.in_warm
+        cold_rows = 0
+        for record in self.units.values():
+            if record.tier is Tier.COLD and not objects.is_missing(record):
+                cold_rows += record.row_count
         missing.count_unrecorded_loss(self, HOT_MONGO, cold_rows + in_warm.total())
         existing = {copy.location for copies in trashed.values() for copy in copies}
         warm_range = f"warm:{locations.warm_collection(self.stores, self.dataset).collection}@"
@@ -150,10 +153,13 @@ def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocumen
     """Give the documents of undone moves back to the hot collection again, if it has gone back to before the undo."""
     hot = locations.hot_collection(run.stores, run.dataset)
     undone = run.undone_sources(HOT_MONGO)
-    for copy in (copy for copies in trashed.values() for copy in copies if copy.location in undone):
-        if run.report_repair(copy.unit, f"gave {copy.location} back to the hot collection again"):
-            for batch in copy.read():
-                hot.documents.insert_missing(hot.collection, batch)
+    for copies in trashed.values():
+        for copy in copies:
+            if copy.location not in undone:
+                continue
+            if run.report_repair(copy.unit, f"gave {copy.location} back to the hot collection again"):
+                for batch in copy.read():
+                    hot.documents.insert_missing(hot.collection, batch)
 
 
 def _forget_read_copies(run: ReconcileRun) -> None:
@@ -177,12 +183,9 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     servers[stores.warm_documents.url.get_secret_value()] = ("warm", stores.warm_documents)
     by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
     for side, server in servers.values():
-        of_moves = (
-            entry
-            for entry in server.collections()
-            if trash.is_trash_collection(entry, name) and not has_deleted_rows(entry)
-        )
-        for collection in of_moves:
+        for collection in server.collections():
+            if not trash.is_trash_collection(collection, name) or has_deleted_rows(collection):
+                continue
             place = DatasetCollection(server, collection, time_field(run.dataset))
             number, _, origin = collection.removeprefix(f"trash_{name}_").partition("_")
             for unit in _units_in(run, place):
@@ -234,20 +237,18 @@ class _UnitRepair:
             with self.run.transaction() as connection:  # the ledger has lost this record with that of the move
                 put_format(connection, self.unit, self.warm.time_field)
         for copy in self.trashed:
-            if copy.is_unknown and self.run.report_repair(
-                self.unit, f"kept {copy.location} in the trash for two weeks"
-            ):
+            if not copy.is_unknown:
+                continue
+            if self.run.report_repair(self.unit, f"kept {copy.location} in the trash for two weeks"):
                 with self.run.transaction() as connection:
                     self.run.put_in_trash(connection, self.unit, "documents", copy.location)
 
     def _keep_expired(self) -> None:
         """Hand the warm documents of an expired unit to the sweep again."""
         is_known = self.run.trashed.get(("documents", self.warm_range)) is False
-        if (
-            self.in_warm
-            and not is_known
-            and self.run.report_repair(self.unit, "kept its expired documents for two weeks")
-        ):
+        if not self.in_warm or is_known:
+            return
+        if self.run.report_repair(self.unit, "kept its expired documents for two weeks"):
             with self.run.transaction() as connection:
                 self.run.put_in_trash(connection, self.unit, "documents", self.warm_range)
 
@@ -262,23 +263,22 @@ class _UnitRepair:
             for copy in self.objects.unknown_objects(self.unit.begin)
             if not record or copy.location != record.location
         ]
-        others = [*unknown, replaced] if replaced else unknown
-        if not trashed and not others:
+        other_objects = [*unknown, replaced] if replaced else unknown
+        if not trashed and not other_objects:
             return
         is_cold = record is not None and record.tier is Tier.COLD and not is_short
-        in_file = (
-            {key for batch in self._read_lake_file(record) for key in document_keys(batch)}
-            if record and is_cold
-            else set()
-        )
+        in_file: set[bytes] = set()
+        if record and is_cold:
+            for batch in self._read_lake_file(record):
+                in_file.update(document_keys(batch))
         seen_ids: set[bytes] = set()
         count = 0
         for copy in trashed:
             # What a move retired after the file was written is a later version than the file's.
             is_later = bool(copy.origin) and copy.move_id > self.objects.move_of(self.unit.begin)
             count += self._insert_missing(copy.read(), seen_ids, set() if is_later else in_file)
-        for other in filter(None, map(self.objects.verified_record, others)):
-            count += self._insert_missing(self._read_lake_file(other), seen_ids, in_file)
+        for other_record in filter(None, map(self.objects.verified_record, other_objects)):
+            count += self._insert_missing(self._read_lake_file(other_record), seen_ids, in_file)
         if count:
             self.in_warm += count
             self.run.cancel_move(self.unit)
@@ -296,9 +296,8 @@ class _UnitRepair:
         for full_batch in batches:
             batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
             seen_ids.update(document_keys(batch))
-            hot_keys, warm_keys = (
-                place.documents.find_keys(place.collection, document_keys(batch)) for place in (self.hot, self.warm)
-            )
+            hot_keys = self.hot.documents.find_keys(self.hot.collection, document_keys(batch))
+            warm_keys = self.warm.documents.find_keys(self.warm.collection, document_keys(batch))
             if hot_keys and self.record:
                 hot_keys -= finder.find_conflicts_with(batch)
             batch = collections.without_ids(batch, hot_keys | warm_keys)
@@ -321,9 +320,9 @@ class _UnitRepair:
                 self._make_warm()
         elif record.tier is Tier.WARM and self.in_warm != record.row_count and run.found:
             # Unless the collection went back, an erasure or the application has removed the others.
-            lost_rows = (
-                record.row_count - self._count_surviving() if run.is_behind(WARM_MONGO) or not self.in_warm else 0
-            )
+            lost_rows = 0
+            if run.is_behind(WARM_MONGO) or not self.in_warm:
+                lost_rows = record.row_count - self._count_surviving()
             if lost_rows > 0 and not self.in_warm and run.has_expired(self.unit):
                 run.expire_unit(record)
                 return
@@ -373,8 +372,8 @@ class _UnitRepair:
         record = self.record
         if not record or not self.in_warm or not self.run.is_behind(WARM_MONGO) or self.run.is_behind(HOT_MONGO):
             return
-        first = self.run.first_sources  # the warm documents may have been updated in place since
-        sources = [copy.read() for copy in self.trashed if copy.origin == "hot" and copy.location not in first]
+        first_sources = self.run.first_sources  # the warm documents may have been updated in place since
+        sources = [copy.read() for copy in self.trashed if copy.origin == "hot" and copy.location not in first_sources]
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
             sources = [self._read_lake_file(record)]
         count = 0

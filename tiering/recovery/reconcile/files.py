@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 def as_record(lake_object: LakeObject) -> UnitRecord:
     """Describe an object as a unit's copy, without its hash and fingerprint."""
-    kind = lake_object.storage_class
+    storage_class = lake_object.storage_class
     return UnitRecord(
         lake_object.unit,
         Tier.COLD,
@@ -46,7 +46,7 @@ def as_record(lake_object: LakeObject) -> UnitRecord:
         False,
         lake_object.row_count,
         lake_object.size_bytes,
-        storage_class=kind,
+        storage_class=storage_class,
     )
 
 

@@ -25,8 +25,15 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Publish and withdraw files in one commit. A lost unit's file stays listed, so that other engines fail on it."""
     stores = run.stores
     name = run.dataset.name
-    cold_units = {r.location: r for r in run.units.values() if r.tier is Tier.COLD and not is_deep_archived(r)}
-    expected = {r.location: LakeFile(r.location, r.size_bytes, r.row_count) for r in cold_units.values()}
+    cold_units = {
+        record.location: record
+        for record in run.units.values()
+        if record.tier is Tier.COLD and not is_deep_archived(record)
+    }
+    expected = {
+        record.location: LakeFile(record.location, record.size_bytes, record.row_count)
+        for record in cold_units.values()
+    }
     with stores.warm.transaction("list compacted files of", name, read_only=True) as connection:
         compacted = list_compacted(connection, name)
     broken = [

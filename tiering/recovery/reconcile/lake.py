@@ -60,17 +60,14 @@ class DatasetObjects:
             del self.listed[location]  # a compacted file, whose parts then take its place
         recorded = {record.location for record in run.units.values()} | self._erased
         recorded |= {location for store, location in run.trashed if store == "lake"}
-        recorded |= {
-            move.target for move in stores.ledger.moves(name, [State.QUARANTINED])
-        }  # it failed its verification
+        recorded |= {move.target for move in stores.ledger.moves(name, [State.QUARANTINED])}
         self._by_unit: dict[datetime, list[LakeObject]] = defaultdict(list)
         self._described: set[datetime] = set()
         for location, stat in self.listed.items():
             is_readable = location not in self._damaged and location not in self.assumed
             if is_readable and (unit := unit_of_key(run.dataset, stat.key)):
-                file = LakeObject(
-                    unit, location, stat.size, nearest_class(stat.storage_class), location not in recorded
-                )
+                is_unknown = location not in recorded
+                file = LakeObject(unit, location, stat.size, nearest_class(stat.storage_class), is_unknown)
                 self._by_unit[unit.begin].append(file)
         if not run.dry_run:  # request all restores from deep archive at once
             unknown = (files.as_record(file) for group in self._by_unit.values() for file in group if file.is_unknown)
@@ -111,18 +108,18 @@ class DatasetObjects:
         """List a unit's readable objects with their descriptions, latest first."""
         if begin not in self._described:
             self._described.add(begin)
-            self._by_unit[begin] = latest_first(
-                filter(None, (files.describe_object(self._run, file) for file in self._by_unit[begin]))
-            )
+            described_files = (files.describe_object(self._run, file) for file in self._by_unit[begin])
+            self._by_unit[begin] = latest_first(filter(None, described_files))
         return self._by_unit[begin]
 
     def current_object(self, begin: datetime) -> LakeObject | None:
         """Return the object of a cold unit, if it exists."""
         record = self._run.units.get(begin)
         exists = record is not None and not self.is_missing(record)
-        return next(
-            (file for file in self.of_unit(begin) if exists and record and file.location == record.location), None
-        )
+        for file in self.of_unit(begin):
+            if exists and record and file.location == record.location:
+                return file
+        return None
 
     def take_successor(self, begin: datetime) -> LakeObject | None:
         """Continue a unit with the latest unknown object that came after its recorded copy, and return that object."""
@@ -137,13 +134,11 @@ class DatasetObjects:
         origin = self._key_after_erasures(record.location)
         candidates += [file for file in self.of_unit(begin) if self._key_after_erasures(file.location) == origin]
         if self._run.is_ahead(self._run.hot_store):
-            return next(
-                (file for file in candidates if self.take_object(file)), None
-            )  # the application has seen the later state
-        rewrites = (file for file in candidates if self._is_rewrite_of(record, file.location))
-        return next((file for file in rewrites if self.take_object(file)), None) or self._substitute_object(
-            record, candidates
-        )
+            return next((file for file in candidates if self.take_object(file)), None)
+        for file in candidates:
+            if self._is_rewrite_of(record, file.location) and self.take_object(file):
+                return file
+        return self._substitute_object(record, candidates)
 
     def _substitute_object(self, record: UnitRecord, candidates: Sequence[LakeObject]) -> LakeObject | None:
         """Continue a unit with an object from after the restored point, and report that its rows differ."""
@@ -201,7 +196,8 @@ class DatasetObjects:
         if compacted is None or compacted.location not in self.listed:
             return False
         if self._run.dry_run:
-            return not self._run.report_repair(record.unit, f"would be written again from {compacted.location}")
+            self._run.report_repair(record.unit, f"would be written again from {compacted.location}")
+            return True
         part = files.extract_unit(self._run, compacted, record.unit)
         if part:
             self.listed[part.location] = self._run.stores.objects.stat(self._run.stores.key(part.location))
@@ -216,14 +212,17 @@ class DatasetObjects:
         """Put the unknown objects that no unit uses in the trash, and record storage classes that have changed."""
         run = self._run
         in_use = {record.location for record in run.units.values()} | set(run.moving.values())
-        for file in (
-            file for begin in list(self._by_unit) for file in self.unknown_objects(begin) if file.location not in in_use
-        ):
-            if run.report_repair(file.unit, f"kept {file.location} in the trash for two weeks"):
-                with run.transaction() as connection:
-                    run.put_in_trash(connection, file.unit, "lake", file.location, file.size_bytes)
+        for begin in list(self._by_unit):
+            for file in self.unknown_objects(begin):
+                if file.location in in_use:
+                    continue
+                if run.report_repair(file.unit, f"kept {file.location} in the trash for two weeks"):
+                    with run.transaction() as connection:
+                        run.put_in_trash(connection, file.unit, "lake", file.location, file.size_bytes)
         run.correct_trash("lake", lambda location: location in self.listed and location not in self._erased, in_use)
-        for record in list(run.units.values()) if run.found else ():
+        if not run.found:
+            return
+        for record in list(run.units.values()):
             stat = self.listed.get(record.location)
             if stat and (kind := nearest_class(stat.storage_class)) is not record.storage_class:
                 run.replace_unit(record.unit, replace(record, storage_class=kind), f"its object is in {kind}")

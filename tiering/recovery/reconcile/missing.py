@@ -24,7 +24,10 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
     """Put a unit back on its superseded copies, and report the rows that those lack. False if there are none."""
     unit = record.unit
     if run.dry_run:
-        return unit.begin in run.units_with_trash and not run.report_repair(unit, "would return to its superseded copy")
+        if unit.begin not in run.units_with_trash:
+            return False
+        run.report_repair(unit, "would return to its superseded copy")
+        return True
     try:
         result = return_to_superseded(run.stores, run.dataset, unit.begin, run.now, run.actor)
     except errors.CorruptCopy as exc:
@@ -71,11 +74,14 @@ def handle_lost_object(
         return
     older_files = [file for file in objects.of_unit(record.unit.begin) if file.location != record.location]
     # An older object with as many rows still lacks the corrections that were merged since.
-    lost_rows = max(1, abs(record.row_count - max([found_rows, *(file.row_count for file in older_files[:1])])))
+    surviving_rows = found_rows
+    if older_files:
+        surviving_rows = max(found_rows, older_files[0].row_count)
+    lost_rows = max(1, abs(record.row_count - surviving_rows))
     cause = objects.describe_missing(record)
-    run.report_loss(
-        record.unit, lost_rows, cause if run.accept_loss else f"{cause}. {REMEDY}", is_final=run.accept_loss
-    )
+    if not run.accept_loss:
+        cause = f"{cause}. {REMEDY}"
+    run.report_loss(record.unit, lost_rows, cause, is_final=run.accept_loss)
     if run.accept_loss and not any(objects.take_object(file) for file in older_files):
         without_object()
 

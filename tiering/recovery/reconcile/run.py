@@ -101,12 +101,12 @@ class ReconcileRun(ABC):
 
     def was_hot(self, store: str, unit: Unit) -> bool:
         """Return whether a store has gone back to a time at which the unit had not left the hot tier."""
-        ends = [
-            (divergence.horizons or {}).get(self.dataset.name)
-            for divergence in self.found
-            if divergence.store == store and divergence.kind is DivergenceKind.BEHIND
-        ]
-        return any(end is None or end <= unit.begin for end in ends)
+        for divergence in self.found:
+            if divergence.store == store and divergence.kind is DivergenceKind.BEHIND:
+                horizon = (divergence.horizons or {}).get(self.dataset.name)
+                if horizon is None or horizon <= unit.begin:
+                    return True
+        return False
 
     def has_expired(self, unit: Unit) -> bool:
         """Return whether the policy has ended a unit and no hold keeps it."""
@@ -129,10 +129,15 @@ class ReconcileRun(ABC):
     def untier_moves(self) -> dict[datetime, MoveRecord]:
         """The untier of each unit that has been hot since, by the unit's start."""
         moves = self.stores.ledger.moves(self.dataset.name, (State.COMMITTED, State.RECLAIMED))
-        last = {
-            m.unit.begin: m for m in moves if m.transition is not Transition.DELETE and not m.details.undone_generation
+        last_moves = {}
+        for move in moves:
+            if move.transition is not Transition.DELETE and not move.details.undone_generation:
+                last_moves[move.unit.begin] = move
+        return {
+            begin: move
+            for begin, move in last_moves.items()
+            if move.transition is Transition.UNTIER and begin not in self.units
         }
-        return {begin: m for begin, m in last.items() if m.transition is Transition.UNTIER and begin not in self.units}
 
     def undone_sources(self, origin: str) -> set[str]:
         """Return the trash that an undo has copied to the hot tier, if that store has gone back and may lack it."""
@@ -218,11 +223,13 @@ class ReconcileRun(ABC):
         if not self.found:
             return
         with self.transaction() as connection:
-            trashed = ever_trashed(connection, self.dataset.name)
-            copies = [
-                (at, is_gone) for (kind, at), is_gone in trashed.items() if (kind, at) in self.trashed and kind == store
-            ]
-            fixes = {at: not is_gone for at, is_gone in copies if is_gone == exists(at) and at not in skipped}
+            fixes = {}
+            for (trash_store, location), is_gone in ever_trashed(connection, self.dataset.name).items():
+                if trash_store != store or (trash_store, location) not in self.trashed:
+                    continue
+                is_wrong = is_gone == exists(location)
+                if is_wrong and location not in skipped:
+                    fixes[location] = not is_gone
             count_text = plural(len(fixes), "superseded copy", "superseded copies")
             if fixes and self.report_repair(None, f"corrected the state of {count_text} in the trash"):
                 for location, is_gone in fixes.items():

@@ -72,9 +72,10 @@ class TableReconcileRun(ReconcileRun):
         retired = _retired_tables(self)
         unsettled = objects.units_to_repair()
         if not self.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in self.found):
-            files.seed_columns(
-                self, [lake_object for begin in unsettled for lake_object in objects.unknown_objects(begin)]
-            )
+            unknown_objects = []
+            for begin in unsettled:
+                unknown_objects += objects.unknown_objects(begin)
+            files.seed_columns(self, unknown_objects)
         if (retired or unsettled) and not self.dry_run:
             install_dataset(self.stores, self.dataset)
         _convert_to_late_rows(self, set(self.units) - set(self.moving))
@@ -83,25 +84,22 @@ class TableReconcileRun(ReconcileRun):
             _repair_cold_unit(self, objects, begin)
         row_count = sum(record.row_count for record in self.units.values() if not objects.is_missing(record))
         if self.is_ahead(HOT_POSTGRES):
-            row_count += _count_rows(
-                self, partitions.sealed_parent(self.dataset.name)
-            )  # committed, but perhaps not retired
+            row_count += _count_rows(self, partitions.sealed_parent(self.dataset.name))
         needed_tables = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
         for _, unit, _ in retired:
             self.cancel_move(unit)  # it would retire its rows under the same name
         if not self.dry_run:
-            _convert_to_late_rows(
-                self,
-                (set(self.units) - set(self.moving))
-                | {unit.begin for _, unit, table in retired if table in needed_tables},
-            )
+            moved_begins = set(self.units) - set(self.moving)
+            returning_begins = {unit.begin for _, unit, table in retired if table in needed_tables}
+            _convert_to_late_rows(self, moved_begins | returning_begins)
         for _, unit, table in retired:
             _restore_retired_rows(self, unit, table, is_needed=table in needed_tables)
         _keep_delete_trash(self)
         missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
-        for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)) if self.found else ():
-            with database.transaction("list", "trashed tables", read_only=True) as connection:
-                self.correct_trash(store, trash_tables(connection).__contains__)
+        if self.found:
+            for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)):
+                with database.transaction("list", "trashed tables", read_only=True) as connection:
+                    self.correct_trash(store, trash_tables(connection).__contains__)
         if unsettled and not self.dry_run:
             install_dataset(self.stores, self.dataset)  # an object may have brought a column
         if not self.dry_run and not is_dropped(self.stores, self.dataset):
@@ -123,15 +121,15 @@ class TableReconcileRun(ReconcileRun):
         for number, field in read_file_fields(file).items():
             if not any(number == field_id and text.startswith(f"{field.name} ") for field_id, text in history):
                 unrecorded_names[number] = field.name
-        if moved := find_renumbered_column(unrecorded_names, ids):
+        if renumbered := find_renumbered_column(unrecorded_names, ids):
             raise errors.SchemaMismatch(
-                "read", lake_object.location, f"the table has column {moved} under another field id"
+                "read", lake_object.location, f"the table has column {renumbered} under another field id"
             )
-        added = [
-            LakeColumn(number, f"{name[:50]}_f{number}" if name in ids else name, pg_type, 0, is_live=False)
-            for number, name, pg_type in lake_object.columns
-            if number not in ids.values()
-        ]
+        added = []
+        for number, name, pg_type in lake_object.columns:
+            if number not in ids.values():
+                unique_name = f"{name[:50]}_f{number}" if name in ids else name
+                added.append(LakeColumn(number, unique_name, pg_type, 0, is_live=False))
         if not added:
             return
         with self.transaction() as connection:
@@ -176,7 +174,11 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
         return bounds[0] not in held_begins
 
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
-        parts = {(p.begin, p.end) for p in partitions.list_hot_and_sealed(connection, run.dataset) if p.begin and p.end}
+        parts = {
+            (part.begin, part.end)
+            for part in partitions.list_hot_and_sealed(connection, run.dataset)
+            if part.begin and part.end
+        }
     units = {(record.unit.begin, record.unit.end): record for record in run.units.values()}
     strays = {bounds for pair in find_overlaps([*parts, *units]) for bounds in pair} - units.keys()
     strays = set(filter(is_unheld, sorted(strays)))
@@ -200,17 +202,18 @@ def _repair_cold_unit(run: ReconcileRun, objects: DatasetObjects, begin: datetim
     if record is None or not objects.is_missing(record):
         if run.is_ahead(HOT_POSTGRES) or (record is None and _is_unknown_to_database(run, objects, begin)):
             objects.take_successor(begin)
-    elif not (
-        (run.is_ahead(HOT_POSTGRES) and objects.take_successor(begin))
-        or objects.take_from_compacted(record)
-        or objects.take_successor(begin)
-        or missing.return_to_trash(run, record)
-    ):
-        was_hot = run.was_hot(HOT_POSTGRES, record.unit)
-        row_count = _count_rows(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
-        missing.handle_lost_object(
-            run, objects, record, row_count, lambda: run.replace_unit(record.unit, None, "is hot again")
-        )
+        return
+
+    if run.is_ahead(HOT_POSTGRES) and objects.take_successor(begin):
+        return
+    if objects.take_from_compacted(record) or objects.take_successor(begin) or missing.return_to_trash(run, record):
+        return
+
+    was_hot = run.was_hot(HOT_POSTGRES, record.unit)
+    row_count = _count_rows(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
+    missing.handle_lost_object(
+        run, objects, record, row_count, lambda: run.replace_unit(record.unit, None, "is hot again")
+    )
 
 
 def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> bool:
@@ -262,8 +265,12 @@ def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
     undone = run.undone_sources(HOT_POSTGRES)
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = [name for name in trash_tables(connection) if ("hot", name) not in run.trashed or name in undone]
-    parsed = ((parse_hot_trash(run.dataset, name), name) for name in names)
-    return sorted(((*origin, name) for origin, name in parsed if origin), reverse=True)
+    retired_tables = []
+    for name in names:
+        if origin := parse_hot_trash(run.dataset, name):
+            move_id, unit = origin
+            retired_tables.append((move_id, unit, name))
+    return sorted(retired_tables, reverse=True)
 
 
 def _keep_delete_trash(run: ReconcileRun) -> None:
@@ -271,11 +278,13 @@ def _keep_delete_trash(run: ReconcileRun) -> None:
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = sorted(name for name in trash_tables(connection) if ("hot", name) not in run.trashed)
     for name in names:
-        if (origin := parse_hot_trash(run.dataset, name, "deleted")) and run.report_repair(
-            origin[1], f"kept {name} for two weeks"
-        ):
+        origin = parse_hot_trash(run.dataset, name, "deleted")
+        if origin is None:
+            continue
+        _, unit = origin
+        if run.report_repair(unit, f"kept {name} for two weeks"):
             with run.transaction() as connection:
-                run.put_in_trash(connection, origin[1], "hot", name)
+                run.put_in_trash(connection, unit, "hot", name)
 
 
 def _restore_retired_rows(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) -> None:

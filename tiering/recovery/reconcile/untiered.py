@@ -24,7 +24,8 @@ def repair_untiered_units(
     if not run.is_behind(store):
         return
     newest_mark = marks.newest_mark_number(run.stores, store)
-    for move in [move for move in run.untier_moves.values() if move.details.mark_number > newest_mark]:
+    lost_untiers = [move for move in run.untier_moves.values() if move.details.mark_number > newest_mark]
+    for move in lost_untiers:
         del run.untier_moves[move.unit.begin]
         if not _revert_untier(run, objects, move) and not run.was_hot(store, move.unit):
             _report_loss(run, move, salvage(move.unit))

@@ -239,15 +239,13 @@ class AppendSnapshot(_MergeAppendFiles):
         super().__init__(Operation.APPEND, transaction, io)
 
     def _process_manifests(self, manifests: list[ManifestFile]) -> list[ManifestFile]:
-        full_manifests = [
-            manifest
-            for manifest in manifests
-            if (manifest.added_files_count or 0) + (manifest.existing_files_count or 0) >= MANIFEST_FILES_MAX
-        ]
-        return (
-            super()._process_manifests([manifest for manifest in manifests if manifest not in full_manifests])
-            + full_manifests
-        )
+        full_manifests = []
+        for manifest in manifests:
+            file_count = (manifest.added_files_count or 0) + (manifest.existing_files_count or 0)
+            if file_count >= MANIFEST_FILES_MAX:
+                full_manifests.append(manifest)
+        small_manifests = [manifest for manifest in manifests if manifest not in full_manifests]
+        return super()._process_manifests(small_manifests) + full_manifests
 
 
 class OverwriteSnapshot(_OverwriteFiles):

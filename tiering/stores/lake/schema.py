@@ -157,8 +157,8 @@ def _is_widening(old: IcebergType, new: IcebergType) -> bool:
 
 
 def _partition_transform(unit: Span) -> Transform[int, int] | None:
-    one_part = sum(bool(part) for part in (unit.months, unit.days, unit.hours)) == 1
-    if not one_part:
+    nonzero_parts = [part for part in (unit.months, unit.days, unit.hours) if part]
+    if len(nonzero_parts) != 1:
         return None
     if unit.months:
         return {1: MonthTransform(), 12: YearTransform()}.get(unit.months)

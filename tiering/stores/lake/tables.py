@@ -243,7 +243,8 @@ class IcebergLake:
         """List the data files of the current snapshot."""
         files = self._live_data_files(self._load_table(dataset))
         return tuple(
-            LakeFile(f.file_path, f.file_size_in_bytes, f.record_count, len(f.split_offsets or ())) for f in files
+            LakeFile(file.file_path, file.file_size_in_bytes, file.record_count, len(file.split_offsets or ()))
+            for file in files
         )
 
     def files_without_columns(self, dataset: str, field_ids: set[int]) -> set[str]:
@@ -342,9 +343,9 @@ class IcebergLake:
     @property
     def _catalog(self) -> StagingCatalog:
         """The catalog. It is reopened when a password changes, because its connections keep the old one."""
-        secrets = hash((self._database.url, self._objects.access_key, self._objects.secret_key))
-        if self._opened is None or self._opened[0] != secrets:
-            self._opened = secrets, self._open_catalog()
+        credentials_hash = hash((self._database.url, self._objects.access_key, self._objects.secret_key))
+        if self._opened is None or self._opened[0] != credentials_hash:
+            self._opened = credentials_hash, self._open_catalog()
         return self._opened[1]
 
     def _open_catalog(self) -> StagingCatalog:
@@ -438,7 +439,9 @@ def _metadata_for_file(table: Table, location: str) -> TableMetadata:
     ):
         return metadata
     fields = []
-    for field in (field for field in table.schema().fields if field.field_id in file_fields):
+    for field in table.schema().fields:
+        if field.field_id not in file_fields:
+            continue
         name = file_fields[field.field_id].name
         kind = file_fields[field.field_id].type
         stored_type = DecimalType(kind.precision, kind.scale) if pa.types.is_decimal(kind) else field.field_type
@@ -455,7 +458,9 @@ def _without_time_bounds(table: TableMetadata) -> TableMetadata:
     sources = {field.source_id for field in table.spec().fields}
     time_types = (DateType, TimestampType, TimestamptzType)
     time_columns = [
-        f.name for f in table.schema().fields if isinstance(f.field_type, time_types) and f.field_id not in sources
+        field.name
+        for field in table.schema().fields
+        if isinstance(field.field_type, time_types) and field.field_id not in sources
     ]
     properties = {f"write.metadata.metrics.column.{name}": "counts" for name in time_columns}
     return table.model_copy(update={"properties": {**table.properties, **properties}})

@@ -59,8 +59,9 @@ def table_identity(connection: Connection, table: str) -> str:
         (regclass(table),),
     )
     assert row is not None
-    parts = [str(row[0]), str(row[1])]
-    if row[2]:
+    database_oid, table_oid, may_read_control = row
+    parts = [str(database_oid), str(table_oid)]
+    if may_read_control:
         statement = "SELECT system_identifier, timeline_id FROM pg_control_system(), pg_control_checkpoint()"
         parts += [str(part) for part in fetch_one(connection, statement) or ()]
     return ".".join(parts)
@@ -76,7 +77,9 @@ def find_table_by_identity(connection: Connection, identity: str) -> str:
     statement = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE c.oid::text = split_part(%s, '.', 2) AND relkind IN ('r', 'p')"""
     table: str = fetch_value(connection, statement, (identity,)) or ""
-    return table if table and without_timeline(table_identity(connection, table)) == without_timeline(identity) else ""
+    if table and without_timeline(table_identity(connection, table)) == without_timeline(identity):
+        return table
+    return ""
 
 
 def find_missing_types(connection: Connection, pg_types: Sequence[str]) -> set[str]:
@@ -106,11 +109,13 @@ def were_columns_renamed(connection: Connection, dataset: str, names: Mapping[in
     if fetch(connection, "SELECT 1 WHERE NOT has_column_privilege('tiering.audit', 'details', 'SELECT')"):
         return True  # an application's role may read only some columns of the audit trail
     history = column_history(connection, dataset)
-    return any(
-        (field_id == old_id) != text.startswith(f"{name} ")
-        for field_id, name in names.items()
-        for old_id, text in history
-    )
+    for field_id, name in names.items():
+        for old_id, text in history:
+            has_same_id = field_id == old_id
+            has_same_name = text.startswith(f"{name} ")
+            if has_same_id != has_same_name:
+                return True
+    return False
 
 
 def column_history(connection: Connection, dataset: str) -> list[tuple[int, str]]:
@@ -190,7 +195,7 @@ def would_change_types(connection: Connection, table: str, wanted: Sequence[Want
     """Return whether `sync_columns` would change a column's type, which fails while a view depends on the column."""
     types = {name: kind for _, name, kind, _ in numbered_columns(connection, table)}
     ids = _match_columns(connection, table, wanted)
-    return any(c.field_id in ids and types[ids[c.field_id]] != c.pg_type for c in wanted)
+    return any(column.field_id in ids and types[ids[column.field_id]] != column.pg_type for column in wanted)
 
 
 def are_columns_synced(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
@@ -198,9 +203,9 @@ def are_columns_synced(connection: Connection, table: str, wanted: Sequence[Want
     current_columns = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
     tagged_names = tagged_columns(connection, table)
     return all(
-        tagged_names.get(c.field_id) == c.name
-        and current_columns[c.name] in ((c.pg_type, False), (c.pg_type, not c.is_nullable))
-        for c in wanted
+        tagged_names.get(column.field_id) == column.name
+        and current_columns[column.name] in ((column.pg_type, False), (column.pg_type, not column.is_nullable))
+        for column in wanted
     )
 
 
@@ -210,7 +215,11 @@ def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColu
     Renames go through temporary names, because two columns may have swapped names. Widening rewrites the table.
     """
     current_names = _match_columns(connection, table, wanted)
-    renamed_columns = [c for c in wanted if c.field_id in current_names and current_names[c.field_id] != c.name]
+    renamed_columns = [
+        column
+        for column in wanted
+        if column.field_id in current_names and current_names[column.field_id] != column.name
+    ]
     for column in renamed_columns:
         _rename_column(connection, table, current_names[column.field_id], f"tiering_f{column.field_id}")
     for column in renamed_columns:

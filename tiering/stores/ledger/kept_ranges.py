@@ -32,5 +32,7 @@ def require_not_kept(connection: Connection, plan: Plan) -> None:
     """Refuse a plan that would move a kept unit, and let no range be kept until the transaction ends."""
     take_advisory_lock(connection, f"tiering.kept.{plan.dataset}", shared=True)
     ranges = kept_ranges(connection, plan.dataset)
-    for unit in (move.unit for move in plan.moves if overlaps_any(move.unit.begin, move.unit.end, ranges)):
-        raise errors.PermanentError("move", unit.name, "it was untiered after this run was planned", "Run it again.")
+    for move in plan.moves:
+        if overlaps_any(move.unit.begin, move.unit.end, ranges):
+            cause = "it was untiered after this run was planned"
+            raise errors.PermanentError("move", move.unit.name, cause, "Run it again.")

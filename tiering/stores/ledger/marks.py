@@ -89,7 +89,8 @@ def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
         horizons = fetch(connection, _HORIZONS, (list(datasets),))
         ids_query = f"SELECT name, coalesce(pg_sequence_last_value({_SEQUENCE}), 0) FROM unnest(%s::text[]) AS name"
         rows = fetch(connection, "SELECT dataset, sum(row_count)::bigint FROM tiering.unit GROUP BY dataset")
-        return Mark(number, token, dict(horizons), dict(fetch(connection, ids_query, (list(SEQUENCES),))), dict(rows))
+        last_ids = fetch(connection, ids_query, (list(SEQUENCES),))
+        return Mark(number, token, dict(horizons), dict(last_ids), dict(rows))
 
 
 def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:

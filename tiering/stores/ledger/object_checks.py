@@ -62,10 +62,11 @@ def list_live_objects(connection: Connection, dataset: str | None = None) -> lis
             ORDER BY coalesce(checked_at, changed_at) NULLS FIRST, location""",
         {"dataset": dataset},
     )
-    return [
-        LiveObject(name, Unit(name, begin, end, generation) if generation else None, *fields)
-        for name, begin, end, generation, *fields in rows
-    ]
+    live_objects = []
+    for name, begin, end, generation, *fields in rows:
+        unit = Unit(name, begin, end, generation) if generation else None
+        live_objects.append(LiveObject(name, unit, *fields))
+    return live_objects
 
 
 def list_damaged(connection: Connection) -> dict[str, str]:

@@ -13,7 +13,10 @@ def read_retention(connection: Connection, dataset: str) -> RecordedRetention | 
     """Read a dataset's recorded retention; None if there is no record yet."""
     statement = "SELECT usual, shorter, shortened_at FROM tiering.retention WHERE dataset = %s"
     row = fetch_one(connection, statement, (dataset,))
-    return RecordedRetention(row[0] and parse_span(row[0]), row[1] and parse_span(row[1]), row[2]) if row else None
+    if row is None:
+        return None
+    usual, shorter, shortened_at = row
+    return RecordedRetention(usual and parse_span(usual), shorter and parse_span(shorter), shortened_at)
 
 
 def put_retention(connection: Connection, dataset: str, known: RecordedRetention) -> None:

@@ -322,7 +322,12 @@ class Ledger:
 
         A location that another move trashes again starts a new undo window.
         """
-        move_id, unit = (0, origin) if isinstance(origin, Unit) else (origin.move_id, origin.unit)
+        if isinstance(origin, Unit):
+            move_id = 0
+            unit = origin
+        else:
+            move_id = origin.move_id
+            unit = origin.unit
         execute(
             connection,
             """INSERT INTO tiering.trash AS t (move_id, dataset, begin_at, store, location, size_bytes, trashed_at,

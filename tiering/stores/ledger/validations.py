@@ -53,8 +53,10 @@ def put_result(
     `summary` has the suite's name, the numbers of expectations and failures, and the verdict. `result` and `samples`
     are JSON.
     """
-    arguments = dict(zip(("suite", "expectations", "failures", "success"), summary, strict=True))
+    arguments: dict[str, object] = dict(zip(("suite", "expectations", "failures", "success"), summary, strict=True))
     arguments |= {"dataset": move.unit.dataset, "begin": move.unit.begin, "transition": move.transition}
+    arguments |= {"unit": move.unit.name, "move_id": move.move_id}
+    arguments |= {"result": result, "samples": samples, "has_samples": samples is not None}
     execute(
         connection,
         f"""DELETE FROM tiering.validation_result WHERE {_KEY};
@@ -64,9 +66,7 @@ def put_result(
                     %(failures)s, %(success)s, %(result)s);
             INSERT INTO {SAMPLES} (dataset, begin_at, transition, samples)
             SELECT %(dataset)s, %(begin)s, %(transition)s, %(samples)s::json WHERE %(has_samples)s""",
-        arguments
-        | {"unit": move.unit.name, "move_id": move.move_id}
-        | {"result": result, "samples": samples, "has_samples": samples is not None},
+        arguments,
     )
 
 

@@ -72,8 +72,9 @@ class Ownership:
         """Compare the database with the named stores. Read-only. Only a store in `needs` must be reachable."""
         facts = ledger.read_facts(self.warm, self.hot)
         is_recovered = facts.claim and facts.database.recovery_id not in ("", facts.claim.database.recovery_id)
-        stores = tuple(self._read_stores(self.holders if facts.claim is None or is_recovered else names, needs))
-        if facts.claim is None:  # it must not get a new ID if it had one before a restore
+        names_to_read = self.holders if facts.claim is None or is_recovered else names
+        stores = tuple(self._read_stores(names_to_read, needs))
+        if facts.claim is None:
             related_names = [
                 store.name for store in stores if store.claim and store.claim.names_lineage_of(facts.database)
             ]

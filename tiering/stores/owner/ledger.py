@@ -39,9 +39,8 @@ def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
             return facts
         is_used = installation.has_units_or_marks(connection)
         sources = installation.list_table_identities(connection)
-    return replace(
-        facts, is_used=is_used, was_copied=is_used and bool(sources) and not _is_recorded_source(hot, sources)
-    )
+    was_copied = is_used and bool(sources) and not _is_recorded_source(hot, sources)
+    return replace(facts, is_used=is_used, was_copied=was_copied)
 
 
 def has_cold_units(warm: Postgres) -> bool:
@@ -53,12 +52,13 @@ def has_cold_units(warm: Postgres) -> bool:
 def _read_identity(connection: Connection) -> LedgerFacts:
     [row] = fetch(connection, _FACTS)
     name, oid, started_at, is_standby, side_copy, recovery_id, folder, may_identify, may_read, may_write = row
-    parts = (_SYSTEM_ID if may_identify else "SELECT ''", installation.CLAIM_QUERY if may_read else "SELECT ''")
-    [(system_id, claim_json)] = fetch(connection, "SELECT ({}), ({})".format(*parts))
+    system_id_query = _SYSTEM_ID if may_identify else "SELECT ''"
+    claim_query = installation.CLAIM_QUERY if may_read else "SELECT ''"
+    [(system_id, claim_json)] = fetch(connection, f"SELECT ({system_id_query}), ({claim_query})")
+
     parameters = connection.info.dsn_parameters
-    addresses = [
-        canonical_address(parameters.get("host") or parameters.get("hostaddr", ""), parameters.get("port", ""))
-    ]
+    hosts = parameters.get("host") or parameters.get("hostaddr", "")
+    addresses = [canonical_address(hosts, parameters.get("port", ""))]
     if folder:
         addresses.append(f"folder {folder}")
     database = DatabaseIdentity(

@@ -211,10 +211,10 @@ def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerCl
     own_claim = ledger.claim
     database = ledger.database
     for claim in sorted((store.claim for store in stores if store.claim), key=lambda claim: claim.epoch):
-        if ledger.claim:  # a take-over was interrupted
+        if ledger.claim:
             is_newer = claim.installation_id == ledger.claim.installation_id and claim.epoch > ledger.claim.epoch
             is_own = is_newer and not claim.is_ended and database.is_running_as(claim.database)
-        else:  # a restore from before the claim, but not a new database under the old name
+        else:
             is_restored = ledger.is_used or claim.names_lineage_of(database)
             is_own = not claim.is_ended and is_restored and database.continues_owner(claim.database)
         if is_own:
@@ -322,9 +322,8 @@ def _refuse_stranger(store: StoreFacts) -> OwnerRefusal:
 
 
 def _refuse_wrong_lake(store: StoreFacts, own_claim: OwnerClaim) -> OwnerRefusal:
-    label, directory = [entry for entry in own_claim.locations.items() if entry[0].startswith(store_label(LAKE, ""))][
-        -1
-    ]
+    lakes = [entry for entry in own_claim.locations.items() if entry[0].startswith(store_label(LAKE, ""))]
+    label, directory = lakes[-1]
     cause = f"{store} is empty, and the cold rows are in {label}, which was used from the folder {directory}"
     hint = f"Run the command in that folder, or correct TIERING_S3_URL and {SETTINGS[LAKE]}."
     return OwnerRefusal(RefusalKind.WRONG_LAKE, cause, f"{hint} If the lake has moved or is lost, see {GUIDE}.")

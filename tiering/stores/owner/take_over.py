@@ -140,9 +140,11 @@ def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan
     claims = [store.claim for store in survey.stores if store.claim]
     # A database that has never been used joins the installation of the stores.
     newest_claim = next((claim for claim in (facts.claim, *claims) if claim), None)
-    installation_id = (
-        newest_claim.installation_id if newest_claim else _read_installation_id(ownership) or str(uuid.uuid4())
-    )
+    if newest_claim:
+        installation_id = newest_claim.installation_id
+    else:
+        installation_id = _read_installation_id(ownership) or str(uuid.uuid4())
+
     for store in survey.stores:
         if store.claim and plan.has_foreign_owner(store, installation_id):
             cause = f"{store} belongs to installation {store.claim.installation_id}, not to {installation_id}"
