@@ -131,7 +131,7 @@ class EpochLog:
         return self.put_once(epoch, CLOSED, json.dumps({"token": token}).encode(), token)
 
     def put_once(self, epoch: int, name: str, data: bytes, token: str) -> bool:
-        """Write an object once; return whether we wrote it, possibly in an attempt whose response was lost."""
+        """Write an object once; return whether the caller wrote it, possibly in an attempt whose response was lost."""
         try:
             self.records.put(self.epoch_prefix(epoch) + name, data)
             return True
@@ -170,6 +170,8 @@ def past_epoch_names(records: RecordStore, before: datetime) -> list[str]:
         subject, epoch, _ = stat.key.rsplit("/", 2)
         newest[subject] = max(newest.get(subject, 0), int(epoch))
         objects.append((subject, int(epoch), stat))
+
+    # The newest epoch stays even if it is closed, because the next epoch's number is derived from it.
     recent_epochs = {(subject, epoch) for subject, epoch, stat in objects if stat.modified_at >= before}
     return [
         stat.key

@@ -1,4 +1,4 @@
-"""pyiceberg's SQL catalog, changed to commit without moving the metadata pointer and to use our object store.
+"""pyiceberg's SQL catalog, changed to commit without moving the metadata pointer and to use a `Bucket`.
 
 `tables.py` moves the pointer, inside the caller's transaction. Nothing here deletes objects.
 """
@@ -94,7 +94,8 @@ class StagingCatalog(SqlCatalog):
         self.guard: BeforeWrite | None = None
 
     def _init_catalog(self) -> None:
-        self.engine = self._own_engine  # the inherited one knows only a URI, which cannot pass settings to a pooler
+        # The inherited engine has only a URI, which cannot pass session settings through a connection pooler.
+        self.engine = self._own_engine
         super()._init_catalog()
 
     def _load_file_io(self, properties: Properties = EMPTY_DICT, location: str | None = None) -> FileIO:  # noqa: ARG002
@@ -149,7 +150,8 @@ class StagingCatalog(SqlCatalog):
             data_files = self._data_files.get(manifest.manifest_path)
         if data_files is None:
             data_files = tuple(entry.data_file for entry in manifest.fetch_manifest_entry(files, discard_deleted=True))
-            with self._lock, suppress(ValueError):  # larger than the whole cache
+            # The cache raises ValueError for an entry that is larger than the whole cache.
+            with self._lock, suppress(ValueError):
                 self._data_files[manifest.manifest_path] = data_files
         return data_files
 
@@ -163,6 +165,7 @@ def manifest_may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> b
     value = file.partition[0]
     if not (isinstance(value, int) and bounds[0] and bounds[1]):
         return True
+    # Iceberg stores the bounds of an integer partition value in little-endian order.
     low, high = (int.from_bytes(bound or b"", "little", signed=True) for bound in bounds)
     return low <= value <= high
 
@@ -272,7 +275,8 @@ class ObjectFiles(FileIO):
         properties = self.properties
         bucket = strip_scheme(properties["warehouse"]).removesuffix("/iceberg")
         path = strip_scheme(location)
-        if not path.startswith(f"{bucket}/"):  # where the lake was before it moved
+        # After the lake has moved, the metadata names the old bucket until a reconciliation rebuilds the table.
+        if not path.startswith(f"{bucket}/"):
             bucket = path.partition("/")[0]
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
@@ -367,6 +371,7 @@ class _Upload(io.BytesIO):
 
     def __exit__(self, *error: Any) -> None:
         if error[0] is not None:
+            # Objects are write-once, so a partial file is discarded instead of uploaded.
             super().close()
         else:
             self.close()

@@ -57,6 +57,7 @@ class ExternalCatalog:
             with suppress(NotImplementedError, TableAlreadyExistsError):  # only newer REST catalogs replace in place
                 self._catalog.register_table(identifier, location, overwrite=True)
                 return "refreshed"
+            # `drop_table` removes only the entry. Unlike `purge_table`, it deletes no file.
             self._catalog.drop_table(identifier)
             self._catalog.register_table(identifier, location)
             return "refreshed"
@@ -76,7 +77,9 @@ class ExternalCatalog:
         except (NoSuchTableError, NoSuchNamespaceError):
             return None
         except FileNotFoundError as exc:
-            names_file = ".metadata.json" in str(exc)  # that depends on the catalog's file system
+            # The sweep may have deleted the metadata that a stale entry points to. The path in the message then shows
+            # whose table it was, but not every file system includes the path.
+            names_file = ".metadata.json" in str(exc)
             if names_file and f"/{self._lake.metadata_prefix(table)}" not in str(exc):
                 raise self._foreign_table_error(table, f"which cannot be read: {exc}") from exc
             return ""
@@ -93,7 +96,7 @@ class ExternalCatalog:
 
 
 def _is_own_catalog(catalog: Catalog) -> bool:
-    """Return whether this is a reader's configuration of our catalog, where an entry is a table's only pointer."""
+    """Return whether this is the lake's own catalog, in which dropping an entry would lose a table's only pointer."""
     if not isinstance(catalog, SqlCatalog) or catalog.name != CATALOG:
         return False
     return inspect(catalog.engine).default_schema_name == CATALOG_SCHEMA

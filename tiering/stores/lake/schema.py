@@ -129,7 +129,7 @@ def table_properties(schema: Schema) -> dict[str, str]:
         "commit.manifest-merge.enabled": "true",
         "commit.manifest.min-count-to-merge": "20",
         "commit.manifest.target-size-bytes": str(512 << 10),
-        # Before Iceberg 1.11, Spark's vectorized reader does not support our encodings.
+        # Before Iceberg 1.11, Spark's vectorized reader does not support the lake files' encodings.
         # Source: https://iceberg.apache.org/releases/ (vectorized Parquet reads)
         "read.parquet.vectorization.enabled": "false",
         "schema.name-mapping.default": schema.name_mapping.model_dump_json(),

@@ -1,4 +1,4 @@
-"""The data lake: Iceberg tables whose metadata pointer moves inside our own PostgreSQL transaction.
+"""The data lake: Iceberg tables whose metadata pointer moves inside the ledger's PostgreSQL transaction.
 
 A commit has two phases. `stage` writes manifests and new metadata to the object store, invisible to readers. `apply`
 swaps the pointer by compare-and-set in the caller's transaction, atomically with the ledger update. A crash or rollback
@@ -108,9 +108,10 @@ class IcebergLake:
             return
         except NotFound:
             schema = lake_schema(dataset, columns)
+
         spec = partition_spec(unit, schema, time_column)
         location = self._objects.location(self.metadata_prefix(dataset).rstrip("/"))
-        # catalog.create_table() would renumber the fields, but our Parquet files carry our own field ids.
+        # catalog.create_table() would renumber the fields, but the Parquet files have the ledger's field ids.
         metadata = TableMetadataV2.model_validate(
             {
                 "location": location,
@@ -133,10 +134,11 @@ class IcebergLake:
             try:
                 self._catalog.register_table((NAMESPACE, dataset), metadata_location)
             except TableAlreadyExistsError:
+                # Another run has created the table meanwhile, possibly with other columns.
                 self.evolve(dataset, columns)
 
     def _update_partition_spec(self, dataset: str, unit: Span, time_column: str) -> None:
-        """Partition new files by the time column. The dataset can get another one while the table has no files."""
+        """Partition new files by the time column, which the policy may change while the table has no files."""
         table = self._load_table(dataset)
         source_id = table.schema().find_field(time_column).field_id
         if all(field.source_id == source_id for field in table.spec().fields):
@@ -203,6 +205,7 @@ class IcebergLake:
         )
         if duplicates := {file.file_path for file in added} & {file.file_path for file in live_files}:
             raise AlreadyExists("add to lake", min(duplicates), f"is already in lake table {dataset}")
+
         old_location = table.metadata_location
         with (
             _map_errors("stage lake commit", dataset),
@@ -356,6 +359,7 @@ class IcebergLake:
                 # Commit now: the catalog creates its tables in this schema over its own connection.
                 execute(connection, "CREATE SCHEMA tiering")
                 connection.commit()
+                # The commit has released the lock.
                 execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
             catalog = open_catalog(self._database.url, self._objects)
             if not catalog.namespace_exists(NAMESPACE):
@@ -429,6 +433,7 @@ def _metadata_for_file(table: Table, location: str) -> TableMetadata:
     """
     metadata = table.metadata
     variants = {(f.field_id, (f.name, f.field_type)) for schema in metadata.schemas for f in schema.fields}
+    # The dictionary has one entry per field id, so the sizes differ if a field ever had another name or type.
     is_unchanged = len(variants) == len(dict(variants))
     if is_unchanged and metadata.snapshots:  # a table that a reconcile has just rebuilt lacks its earlier schemas
         return metadata
@@ -438,6 +443,7 @@ def _metadata_for_file(table: Table, location: str) -> TableMetadata:
         file_fields[number].name == name for number, (name, _) in variants if number in file_fields
     ):
         return metadata
+
     fields = []
     for field in table.schema().fields:
         if field.field_id not in file_fields:

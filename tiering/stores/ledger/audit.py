@@ -66,7 +66,10 @@ def audit_position(connection: Connection) -> int:
 
 
 def require_nothing_given_back(connection: Connection, dataset: str, position: int) -> None:
-    """Raise NotFound if an undo has given rows back since: a reader that reads the hot tier first may miss them."""
+    """Raise NotFound if an undo has returned rows to the hot tier since an audit position.
+
+    A reader that had already read the hot tier would miss those rows.
+    """
     statement = "SELECT 1 FROM tiering.audit WHERE audit_id > %s AND action = %s AND dataset = %s LIMIT 1"
     if fetch_one(connection, statement, (position, GIVE_BACK, dataset)):
         raise errors.NotFound("query", dataset, "rows returned to the hot tier while being read")

@@ -77,6 +77,7 @@ def find_table_by_identity(connection: Connection, identity: str) -> str:
     statement = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE c.oid::text = split_part(%s, '.', 2) AND relkind IN ('r', 'p')"""
     table: str = fetch_value(connection, statement, (identity,)) or ""
+    # In a restored dump or another database, the same OID may belong to an unrelated table.
     if table and without_timeline(table_identity(connection, table)) == without_timeline(identity):
         return table
     return ""
@@ -102,7 +103,7 @@ def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeC
 
 
 def were_columns_renamed(connection: Connection, dataset: str, names: Mapping[int, str]) -> bool:
-    """Return whether one of these field ids ever had another name, or its name another field id. It may err to True.
+    """Return whether one of these field ids ever had another name, or its name another field id. True if unknown.
 
     The audit trail has every recorded state of the columns, as field id → name and type.
     """
@@ -151,7 +152,7 @@ def relabel_initial_default(connection: Connection, dataset: str, field_id: int,
 
 
 def replace_columns(connection: Connection, dataset: str, source: str, columns: Sequence[LakeColumn]) -> None:
-    """Record other field ids for a dataset. Only for one whose recorded ids no copy has used."""
+    """Replace a dataset's recorded columns. Only safe while no copy of its rows uses the recorded field ids."""
     execute(connection, "DELETE FROM tiering.lake_column WHERE dataset = %s", (dataset,))
     execute(connection, "DELETE FROM tiering.table_evidence WHERE dataset = %s", (dataset,))  # it has the old ids
     put_columns(connection, dataset, source, columns)
@@ -186,7 +187,7 @@ def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
 
 
 def has_dropped_column(connection: Connection, table: str) -> bool:
-    """Return whether a companion has ever lost a column. We drop none, but `CASCADE` does with its type."""
+    """Return whether a companion has lost a column. Tiering drops none, but `DROP TYPE … CASCADE` does."""
     statement = "SELECT FROM pg_attribute WHERE attrelid = to_regclass(%s) AND attisdropped"
     return bool(fetch(connection, statement, (regclass(table),)))
 
@@ -224,6 +225,7 @@ def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColu
         _rename_column(connection, table, current_names[column.field_id], f"tiering_f{column.field_id}")
     for column in renamed_columns:
         _rename_column(connection, table, f"tiering_f{column.field_id}", column.name)
+
     current_columns = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
     tagged_names = tagged_columns(connection, table)
     for column in wanted:
@@ -243,7 +245,10 @@ def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColu
 
 
 def _is_in_primary_key(connection: Connection, table: str, column: str) -> bool:
-    """Return whether a primary key has the column. The owner's time may be nullable, but no row leaves without one."""
+    """Return whether a column is in the primary key of a table or of one of its partitions.
+
+    Such a column stays NOT NULL. The application's time column may be nullable, but rows without a time never move.
+    """
     statement = """SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
                    WHERE indisprimary AND attname = %(column)s AND indrelid IN (
                        SELECT %(table)s::regclass UNION SELECT relid FROM pg_partition_tree(%(table)s::regclass))"""

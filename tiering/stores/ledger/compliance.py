@@ -58,6 +58,7 @@ def put_records(database: Postgres, bodies: Mapping[str, bytes]) -> None:
     """Add records in one transaction. Idempotent."""
     if bodies:
         with database.transaction("write", "compliance records") as connection:
+            # The rows are inserted in name order, so that two concurrent writers cannot deadlock.
             execute(
                 connection,
                 """INSERT INTO tiering.compliance_record SELECT * FROM unnest(%s::text[], %s::bytea[]) ORDER BY 1

@@ -23,7 +23,7 @@ def read_conflict_count(connection: Connection, dataset: str) -> int:
 
 
 def put_conflict_count(connection: Connection, dataset: str, count: int, *, is_partial: bool = False) -> None:
-    """Record the result of a check. That of a partial one never lowers the count."""
+    """Record the result of a check. A partial check never lowers the count."""
     statement = """INSERT INTO tiering.conflict_check AS c VALUES (%s, %s, now()) ON CONFLICT (dataset) DO UPDATE
                    SET conflict_count = excluded.conflict_count, checked_at = excluded.checked_at
                    WHERE NOT %s OR c.conflict_count < excluded.conflict_count"""

@@ -22,7 +22,7 @@ _DEPENDENT_UNITS = """
           AND (%(all_trash)s OR (transition <> 'untier' AND NOT details ? 'undone'))) units"""
 
 UNITS_AWAY = _DEPENDENT_UNITS % {"dataset": "$1", "in_lake": "false", "all_trash": "false"}
-"""For the client: counts the units of a dataset that are not, or may not stay, in the hot tier."""
+"""The client's query for the number of units that depend on the definition of dataset $1."""
 
 
 def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dict[str, str]]:

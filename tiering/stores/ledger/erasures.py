@@ -17,7 +17,7 @@ from tiering.stores.ledger.units import append_audit, lock_hold_reason
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
 _SCAN = "scan"
-"""In place of a digest, marks the rows of tiering.erasure_checked that hold the progress of a search for traces."""
+"""Stored in place of a digest in the rows of tiering.erasure_checked that record a trace search's progress."""
 _SEQUENCE = "pg_get_serial_sequence('tiering.erasure', 'erasure_id')"
 
 
@@ -30,6 +30,7 @@ def next_erasure_id(database: Postgres) -> int:
 def put_erasure(database: Postgres, row: ErasureRow, actor: str, action: str) -> int:
     """Insert an open erasure and return its id: the row's, or a new one if another erasure has taken that."""
     with database.transaction("open", "erasure") as connection:
+        # An erasure that is reapplied after a restore keeps its id, which the restored sequence must not issue again.
         last_id = fetch_value(connection, f"SELECT pg_sequence_last_value({_SEQUENCE})")
         if (last_id or 0) < row.erasure_id:
             execute(connection, f"SELECT setval({_SEQUENCE}, %s)", (row.erasure_id,))
@@ -138,6 +139,7 @@ def record_place(
     count: int,
 ) -> None:
     """Record a location before it is modified, so that the counts survive a killed run."""
+    # If a location was already erased, these are further rows. Otherwise a killed run may have counted the same ones.
     execute(
         connection,
         """INSERT INTO tiering.erasure_place (erasure_id, place, store, dataset, begin_at, row_count)
@@ -183,6 +185,7 @@ def close_erasure(database: Postgres, erasure_id: int, certificate: Mapping[str,
                WHERE erasure_id = %s AND state = 'OPEN'""",
             (json.dumps(dict(certificate), default=str), certificate["closed_at"], erasure_id),
         )
+        # A repeated call changes no row, and adds no second audit row.
         if closed_count:
             details = {
                 "erasure": erasure_id,

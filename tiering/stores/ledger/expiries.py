@@ -35,6 +35,7 @@ def update_open_expiries(connection: Connection, dataset: str, details: MoveDeta
 
 def note_overdue_arrival(connection: Connection, dataset: str, begins: Sequence[datetime], at: datetime) -> None:
     """Record in the units' open moves that they take rows out of the hot tier which are past their retention."""
+    # The stored details are the right operand, so a time that was recorded earlier is kept.
     statement = f"""UPDATE tiering.move SET details = %s::jsonb || details
                     WHERE dataset = %s AND begin_at = ANY(%s) AND {_IS_OPEN}"""
     execute(connection, statement, (json.dumps(MoveDetails(overdue_at=at).to_json()), dataset, list(begins)))
@@ -62,6 +63,7 @@ def accept_expiries(connection: Connection, dataset: str) -> int:
     statement = f"""UPDATE tiering.move SET details = details - 'keep_until' - 'unusual' || '{{"accepted": true}}'
                     WHERE {_EXPIRIES}"""
     execute(connection, statement, {"dataset": dataset})
+    # Trash without a move, such as that of a reconciliation, is not from an expiry and stays kept.
     statement = """UPDATE tiering.trash SET keep_until = NULL
                    WHERE dataset = %s AND move_id > 0 AND keep_until IS NOT NULL AND reclaimed_at IS NULL
                    RETURNING begin_at"""

@@ -49,7 +49,7 @@ def has_backups(connection: Connection) -> bool:
 
 
 def replace_claim(connection: Connection, installation_id: str, claim_json: str, previous_token: str) -> bool:
-    """Record a claim, and return True, unless the recorded one has neither its token nor `previous_token`."""
+    """Record a claim by compare-and-set. Return False if the stored token is neither `previous_token` nor its own."""
     statement = """INSERT INTO tiering.installation AS old (installation_id, claim) VALUES (%s, %s)
                    ON CONFLICT (is_only_row) DO UPDATE
                    SET installation_id = excluded.installation_id, claim = excluded.claim
@@ -75,7 +75,7 @@ def list_table_identities(connection: Connection) -> list[str]:
 def _select_if_readable(
     connection: Connection, table: str, columns: str, clauses: str = ""
 ) -> list[tuple[object, ...]]:
-    """Read a table of the ledger; no rows if it does not exist, or the role may not."""
+    """Read a table of the ledger. Return no rows if it does not exist, or if the role may not read it."""
     if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
         return []
     return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")

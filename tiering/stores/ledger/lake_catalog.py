@@ -32,7 +32,7 @@ def read_table_pointers(database: Postgres) -> dict[str, str]:
 
 
 def swap_table_pointer(connection: Connection, catalog: str, namespace: str, dataset: str, old: str, new: str) -> bool:
-    """Point a table at new metadata, and return True, unless it no longer points at `old`."""
+    """Point a table at new metadata by compare-and-set. Return False if it no longer points at `old`."""
     arguments = {"catalog": catalog, "namespace": namespace, "dataset": dataset, "old": old, "new": new}
     return execute(connection, _SWAP_POINTER, arguments) == 1
 

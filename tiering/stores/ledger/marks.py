@@ -13,6 +13,8 @@ from tiering import errors
 from tiering.model.marks import SEQUENCES, Divergence, Horizons, Mark, MarkState, horizons_to_json
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, map_errors
 
+# A divergence's `since` is the last settlement at the time it was seen. A new settlement therefore ends all of them
+# without an update, and their declarations become accepted.
 STATE_QUERY = """
     WITH last AS (SELECT coalesce(max(number), 0) AS settled FROM tiering.mark WHERE is_settlement)
     SELECT jsonb_build_object(
@@ -95,6 +97,7 @@ def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
 
 def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:
     """Record that stores have received a mark. The rows are locked in name order, which rules out deadlocks."""
+    # Concurrent runs may confirm their marks out of order, so the number is only ever raised.
     execute(
         connection,
         """INSERT INTO tiering.mark_confirmed AS old SELECT unnest(%s::text[]), %s
@@ -117,7 +120,7 @@ def record_divergences(ledger: Postgres, divergences: Iterable[Divergence], sett
 
 
 def mark_settled(connection: Connection, number: int) -> None:
-    """Make a mark that of a reconciliation, which ends all recorded divergences."""
+    """Flag a mark as the end of a reconciliation, which ends all recorded divergences."""
     execute(connection, "UPDATE tiering.mark SET is_settlement = true WHERE number = %s", (number,))
 
 

@@ -70,7 +70,7 @@ class MoveDetails(BaseModel):
     is_copied_at_check: bool | None = None
     """The check step made the copy. The copy step clears this, so that a later attempt copies again."""
     resume_state: State | None = None
-    """Where a quarantined move continues after its release."""
+    """The state in which a quarantined move continues after its release."""
     is_unequal: bool = False
     """It was quarantined because the copy differs from its source."""
     superseded: SupersededCopy | None = None
@@ -84,11 +84,11 @@ class MoveDetails(BaseModel):
     object_key: str = ""
     sha256: str = ""
     row_bytes_max: int = 0
-    """From the file's receipt. cold_rows.sql sizes PostgreSQL's fetches by it."""
+    """The size of the largest row, from the file's receipt. cold_rows.sql sizes PostgreSQL's fetches by it."""
     field_id_max: int | None = None
     """The newest column in the file. Later ones have their initial default in all of its rows."""
     fingerprint: FingerprintJson | None = None
-    """Of the object, once it is verified."""
+    """The object's fingerprint, once it is verified."""
 
     # Tables
     partition: str = ""
@@ -99,21 +99,21 @@ class MoveDetails(BaseModel):
     stage_table: str = ""
     """The table in which a merge builds the next generation of a warm unit."""
     kept_fingerprint: FingerprintJson | None = None
-    """Of the older rows in the file that a merge has written, until it is verified."""
+    """The fingerprint of the older rows in the file that a merge has written, until the file is verified."""
     written_columns: tuple[str, ...] = ()
     """The columns to which `kept_fingerprint` applies."""
     late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""
     """A merge's late rows in the warm database. Releases up to 0.3.0 also stored `true` here, for late documents."""
     compressed_fingerprint: FingerprintJson | None = None
-    """Of the rows before their compression."""
+    """The fingerprint of the rows before their compression."""
     segments_stamp: str = ""
     """Identifies the segments that were found to have `compressed_fingerprint`."""
 
     # Documents
     copied_fingerprint: FingerprintJson | None = None
-    """Of the bytes that the source sent."""
+    """The fingerprint of the bytes that the source sent."""
     ids_digest: str = ""
-    """Of the copied `_id`s, to notice a change of the source before the commit."""
+    """A digest of the copied `_id`s, to detect a change of the source before the commit."""
     untyped_counts: dict[str, int] = Field(default_factory=dict)
     """Declared field → how many of its values are of another type."""
     has_unretired_source: bool | None = None
@@ -127,7 +127,7 @@ class MoveDetails(BaseModel):
     storage_class: StorageClass = StorageClass.STANDARD
     class_before: StorageClass = StorageClass.STANDARD
     etag: str = ""
-    """Of the object in its new class."""
+    """The ETag of the object in its new class."""
 
     # Expiry
     overdue_at: datetime | None = None

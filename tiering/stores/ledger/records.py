@@ -15,7 +15,7 @@ OPEN_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.
 STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMITTED, State.RECLAIMED)
 
 UNUSUAL_KEEP = timedelta(weeks=2)
-"""How long trash is kept that a person should look at first, such as that of an unusual expiry."""
+"""How long trash is kept that a person should review first, such as that of an unusual expiry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,8 @@ def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None
     if value is None:
         return None
     columns = tuple(ColumnPrint(name, count, int(digits, 16)) for name, count, digits in value["columns"])
-    is_of_documents = [column.name for column in columns] == [RAW_COLUMN]  # which versions 1 and 2 hash alike
+    # Versions 1 and 2 hash documents alike, so an unversioned fingerprint of documents counts as version 2.
+    is_of_documents = [column.name for column in columns] == [RAW_COLUMN]
     return Fingerprint(value["rows"], columns, value.get("version", 2 if is_of_documents else 1))
 
 

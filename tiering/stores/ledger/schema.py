@@ -57,6 +57,7 @@ class LedgerDatabase(Postgres):
             require_known_version(version)
             if self._migrates and NOT_INSTALLED < version < LEDGER_VERSION and fetch_value(connection, _MAY_MIGRATE):
                 log.info("migrating the ledger from version %d to %d", version, LEDGER_VERSION)
+                # The migration runs on another connection, so this one releases its locks first.
                 connection.rollback()
                 _migrate(self)
                 version = LEDGER_VERSION
@@ -103,4 +104,5 @@ def install_ledger(database: Postgres, *, repair: bool = False) -> None:
 def _migrate(database: Postgres, repair: bool = False) -> None:
     from tiering.stores.ledger.migrations import upgrade
 
+    # A plain `Postgres`, because a `LedgerDatabase` would start the migration again when it connects.
     upgrade(Postgres(database.url, database.name), repair=repair)

@@ -25,10 +25,10 @@ class SearchRecord:
     """What a search found.
 
     Attributes:
-        signature: of the table's files and the dataset's units.
+        signature: identifies the table's files and the dataset's units.
         audit_id, write_count: the end of the audit trail, and the server's count of writes, when it began.
         read_share: the share of the table's pages that it read.
-        row_counts: by their start, of all non-empty units that end by `before`.
+        row_counts: unit start → row count, for all non-empty units that end by `before`.
     """
 
     signature: str

@@ -63,7 +63,7 @@ def reserve_bytes(connection: Connection, sizes: Mapping[int, int]) -> None:
 
 
 def record_wait(connection: Connection, plan: Plan) -> datetime:
-    """Record that a plan's moves wait, and return since when such moves have."""
+    """Record that a plan's moves wait for the budget. Return since when moves of that transition have waited."""
     statement = """INSERT INTO tiering.budget_wait AS w VALUES (%s, %s, %s) ON CONFLICT (dataset, transition)
                    DO UPDATE SET since = least(w.since, excluded.since) RETURNING since"""
     since: datetime = fetch_value(connection, statement, (plan.dataset, plan.moves[0].transition, plan.now))
@@ -71,7 +71,8 @@ def record_wait(connection: Connection, plan: Plan) -> datetime:
 
 
 def end_wait(connection: Connection, dataset: str, moves: Iterable[Move]) -> None:
-    """Record that moves of these transitions make progress. A role whose moves never wait needs no right to write."""
+    """Record that moves of these transitions no longer wait."""
+    # The table is read first, so that a role whose moves never wait needs no privilege to delete from it.
     if not fetch(connection, "SELECT FROM tiering.budget_wait WHERE dataset = %s", (dataset,)):
         return
     statement = "DELETE FROM tiering.budget_wait WHERE dataset = %s AND transition = ANY(%s)"

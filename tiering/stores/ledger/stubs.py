@@ -27,7 +27,7 @@ class StubTables:
         return self._read("SELECT namespace, stubs_uuid, complete_uuid FROM tiering.trimmed_collection")
 
     def put_identity(self, namespace: str, stubs_uuid: str | None, *, has_stubs: bool = True) -> None:
-        """Record where a collection's stubs are, or with None that it needs none any longer.
+        """Record the UUID of the collection that has the stubs; None if it no longer needs any.
 
         If it `has_stubs` before its first record, as after 0.3.0, what was trimmed until now is unknown.
         """

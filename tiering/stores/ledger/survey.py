@@ -180,5 +180,6 @@ def list_stale_moves(
 
 def read_ledger_state(connection: Connection) -> object:
     """Return a value that changes with every write to a move or the audit trail; None if there is no ledger."""
+    # Each write gives a row a new xmin, also where it leaves `changed_at` as it is.
     statement = "SELECT (SELECT sum(xmin::text::bigint) FROM tiering.move), (SELECT count(*) FROM tiering.audit)"
     return fetch_value(connection, "SELECT to_regclass('tiering.move')") and fetch(connection, statement)

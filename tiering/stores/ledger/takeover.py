@@ -33,7 +33,7 @@ def take_unit(connection: Connection, unit: Unit, operation: str) -> int | None:
 def block_moves(connection: Connection, unit: Unit, operation: str) -> int | None:
     """Keep schedulers from opening a move of the unit until the transaction ends. Return the id of its open move.
 
-    An open move cannot advance meanwhile. Otherwise a row that is inserted and deleted again makes a scheduler wait on
+    An open move is locked, and cannot advance. Without one, an inserted and deleted row makes a scheduler wait on
     the unique index of open moves; afterwards it checks whether its plan still fits the unit.
     """
     placeholder = fetch_one(
@@ -47,6 +47,7 @@ def block_moves(connection: Connection, unit: Unit, operation: str) -> int | Non
         return None
     statement = "SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s AND state = ANY(%s) FOR UPDATE"
     move_id = fetch_value(connection, statement, (unit.dataset, unit.begin, _OPEN))
+    # The move that blocked the insert has committed since, so this transaction holds no lock on the unit.
     if move_id is None:
         raise errors.CommitConflict(operation, unit.name, "a move has just finished", "Run it again.")
     return int(move_id)
@@ -55,6 +56,7 @@ def block_moves(connection: Connection, unit: Unit, operation: str) -> int | Non
 def take_leases(connection: Connection, unit: Unit, move_ids: Sequence[int], operation: str = "undo") -> None:
     """Hold the leases of a unit's moves until the transaction ends; LeaseHeld if a run has one."""
     statement = "SELECT bool_and(pg_try_advisory_xact_lock(%s, id)) FROM unnest(%s::int[]) AS id"
+    # For an empty list, `bool_and` returns NULL, which is not a failure.
     if fetch_value(connection, statement, (LEASE_SPACE, list(move_ids))) is False:
         raise errors.LeaseHeld(operation, unit.name, "a run is moving it", "Try again when that run has finished.")
 
@@ -87,6 +89,7 @@ def _take_moves(
 
 def reset_move(connection: Connection, move_id: int, quarantine_problem: str | None = None) -> None:
     """Make an open move, whose lease the transaction holds, validate and copy its rows again."""
+    # The new epoch fences a run that has lost its lease's connection but is still working.
     statement = """UPDATE tiering.move SET lease_epoch = lease_epoch + 1, details = details - 'checked',
                           state = CASE WHEN state IN ('COPIED', 'VERIFIED') THEN 'SEALED' ELSE state END,
                           problem = CASE WHEN %(problem)s IS NULL THEN problem
@@ -157,7 +160,7 @@ def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int
 
 
 def mark_moves_undone(connection: Connection, unit: Unit) -> None:
-    """Mark the moves that took a unit away as undone. If it leaves again, its tables get the same names again."""
+    """Mark the moves that tiered a unit as undone. If it leaves again, its tables get the same names again."""
     statement = """SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s
                    AND transition NOT IN ('delete', 'untier') AND NOT details ? 'undone'"""
     mark_undone(connection, [move_id for (move_id,) in fetch(connection, statement, (unit.dataset, unit.begin))], 1)

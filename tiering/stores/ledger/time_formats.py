@@ -22,7 +22,10 @@ CONFLICT = f"""
     SELECT format, zone, min(begin_at), count(*) FROM tiering.time_format f
     WHERE dataset = {{}} AND NOT (format = {{}} AND zone IN ('', {{}})) AND {_HAS_COPY}
     GROUP BY 1, 2 ORDER BY 2 DESC LIMIT 1"""
-"""Given a dataset, a format and a zone: another format and zone that copies need, their first unit and number."""
+"""Given a dataset, a format and a zone, returns another format and zone that copies were dated by.
+
+The row also has the start of the first such unit, and the number of these units.
+"""
 
 
 def put_format(connection: Connection, unit: Unit, field: TimeField) -> None:

@@ -26,13 +26,15 @@ def server_time(connection: Connection) -> datetime:
 
 
 def lock_items(connection: Connection, items: Sequence[TrashRecord]) -> list[TrashRecord]:
-    """Lock trash rows until the transaction ends, and return those that still wait unchanged."""
+    """Lock trash rows until the transaction ends, and return those that are unchanged and not yet reclaimed."""
+    # Rows are locked in id order, here and in `lock_unit_trash`, so that the sweep and an undo cannot deadlock on them.
     rows = fetch(
         connection,
         f"""SELECT {TRASH_COLUMNS} FROM tiering.trash WHERE trash_id = ANY(%s) AND reclaimed_at IS NULL
             ORDER BY trash_id FOR UPDATE""",
         ([item.trash_id for item in items],),
     )
+    # Whole records are compared: a location that was trashed again keeps its id, but has a new undo window.
     expected_items = set(items)
     return [item for row in rows if (item := TrashRecord(*row)) in expected_items]
 
@@ -134,6 +136,7 @@ def count_collection_items(connection: Connection, collection: str) -> int:
 
 def close_moves(connection: Connection) -> None:
     """Advance the moves whose superseded copies are all gone to RECLAIMED."""
+    # A move whose source still has its documents stays COMMITTED, so that a later run finds it and retires them.
     execute(
         connection,
         """UPDATE tiering.move m SET state = 'RECLAIMED', changed_at = clock_timestamp()

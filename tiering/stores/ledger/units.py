@@ -41,10 +41,10 @@ from tiering.stores.postgres.connection import (
 )
 
 STEP_GATE = "tiering.steps"
-"""No step of a move begins while somebody holds this advisory lock."""
+"""No step of a move begins while this advisory lock is held. A logical backup uses it to get its snapshots."""
 
 LEASE_SPACE = 0x7 << 28
-"""The first of our two advisory lock keys, chosen to avoid collisions with applications' locks."""
+"""The first key of a lease's advisory lock, chosen to avoid applications' locks. The second is the move id."""
 
 Leases = dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]
 """Move id → the leased move, or the error that prevented its lease."""
@@ -106,7 +106,7 @@ class Ledger:
                 ORDER BY move_id DESC LIMIT 1""",
             (unit.dataset, unit.begin, [str(state) for state in OPEN_STATES]),
         )
-        if move_id is None:  # another scheduler has committed it since we planned
+        if move_id is None:  # another scheduler has committed it since the plan was made
             statement = "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s"
             move_id = fetch_value(connection, statement, (unit.dataset, unit.begin))
         return int(move_id)
@@ -163,12 +163,13 @@ class Ledger:
         try:
             with map_errors("lease move", subject):
                 connection.autocommit = True
-                take_advisory_lock(connection, STEP_GATE, shared=True)  # only waits: it is released at once
+                # In autocommit mode the lock is released at once, so this only waits until the gate is open.
+                take_advisory_lock(connection, STEP_GATE, shared=True)
                 leases = _acquire_leases(connection, move_ids, owner)
             yield leases
         finally:
             with contextlib.suppress(psycopg2.Error):
-                # Unlock explicitly: the server notices a closed connection asynchronously, and our own next step could
+                # Unlock explicitly: the server notices a closed connection asynchronously, and the next step could
                 # find the lease still held.
                 execute(connection, "SELECT pg_advisory_unlock_all()")
                 connection.close()
@@ -187,6 +188,7 @@ class Ledger:
         Raises:
             LeaseHeld: another run took the lease or advanced the move.
         """
+        # The names are formatted into the statement, so only known columns may pass.
         assert update.keys() <= MoveUpdate.__optional_keys__, f"not all are columns of a move: {list(update)}"
         details = update.pop("details", MoveDetails())
         assignments = "".join(f", {name} = %({name})s" for name in update)
@@ -218,6 +220,7 @@ class Ledger:
         Raises:
             LeaseHeld: another run has already taken over.
         """
+        # Taking a lease updates this row, and so waits for the share lock.
         statement = "SELECT 1 FROM tiering.move WHERE move_id = %s AND lease_epoch = %s FOR SHARE"
         if fetch_one(connection, statement, (record.move_id, record.lease_epoch)) is None:
             raise _lease_lost_error("hold lease", record)
@@ -328,6 +331,7 @@ class Ledger:
         else:
             move_id = origin.move_id
             unit = origin.unit
+        # A trashed table does not follow later renames, so its field ids are recorded for an undo.
         execute(
             connection,
             """INSERT INTO tiering.trash AS t (move_id, dataset, begin_at, store, location, size_bytes, trashed_at,
@@ -398,6 +402,7 @@ class Ledger:
 def _acquire_leases(connection: Connection, move_ids: Sequence[int], owner: str) -> Leases:
     try_locks = "SELECT id FROM unnest(%s::int[]) AS id WHERE pg_try_advisory_lock(%s, id)"
     locked_ids = fetch(connection, try_locks, (list(move_ids), LEASE_SPACE))
+    # Only the locked moves get a new epoch. Raising it for another run's move would fence that run.
     rows = fetch(
         connection,
         f"""UPDATE tiering.move SET lease_epoch = lease_epoch + 1, lease_owner = %s
@@ -429,13 +434,16 @@ def lock_move(connection: Connection, move_id: int) -> MoveRecord:
 
 def _move_still_applies(move: Move, unit: UnitRecord | None) -> bool:
     """Return whether a planned move still applies to its unit's current state (None: hot)."""
-    if move.transition is Transition.DELETE:  # the plan meant to wait for one that has ended since
+    # Deletes are never planned. The plan only meant to wait for an open one, which has ended since.
+    if move.transition is Transition.DELETE:
         return False
     if move.transition is Transition.HOT_TO_WARM:
         return unit is None
     if unit is None:
         # A unit of files is recorded only once its objects have left STANDARD.
         return move.transition in (Transition.ARCHIVE, Transition.EXPIRE)
+
+    # A move that takes late rows names the generation that it will create. Any other names the current one.
     is_next = unit.unit.generation == move.unit.generation - 1
     is_same = unit.unit.generation == move.unit.generation
     if move.transition is Transition.MERGE:

@@ -57,6 +57,7 @@ def put_result(
     arguments |= {"dataset": move.unit.dataset, "begin": move.unit.begin, "transition": move.transition}
     arguments |= {"unit": move.unit.name, "move_id": move.move_id}
     arguments |= {"result": result, "samples": samples, "has_samples": samples is not None}
+    # The old result is deleted instead of updated, so that the cascade removes its samples too.
     execute(
         connection,
         f"""DELETE FROM tiering.validation_result WHERE {_KEY};

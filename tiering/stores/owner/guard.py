@@ -41,12 +41,12 @@ _ATTEMPTS = 5
 
 @dataclass(frozen=True, slots=True)
 class OwnerSurvey:
-    """What the database and the reachable stores say.
+    """The claims of the database and the reachable stores, and whether the database may write.
 
     Attributes:
         claim: this database's claim, which a copy has too.
-        recovered_from: the claim that it may replace without asking, because our own recovery has restored it.
-        rival: the same, if that claim's database still answers. Then a person must decide.
+        recovered_from: the claim that it may replace unconfirmed, because `recover` or `rebuild` restored it.
+        rival: set instead of `recovered_from` if that claim's database still answers. An operator must then decide.
     """
 
     ledger: LedgerFacts
@@ -65,28 +65,37 @@ class Ownership:
         self.hot = hot
         self.holders = holders
         self.accepts_new_lake = False
-        """An empty lake in a new place is about to be restored, so it is no sign of a wrong folder or setting."""
+        """Set when the lake is about to be restored, so that a new, empty bucket is not taken for a wrong setting."""
         self._installation_id = ""
 
     def survey(self, names: Collection[str], needs: Collection[str] = ()) -> OwnerSurvey:
         """Compare the database with the named stores. Read-only. Only a store in `needs` must be reachable."""
         facts = ledger.read_facts(self.warm, self.hot)
         is_recovered = facts.claim and facts.database.recovery_id not in ("", facts.claim.database.recovery_id)
+        # A database that has no claim, or has just been recovered, may find its newest claim in any store.
         names_to_read = self.holders if facts.claim is None or is_recovered else names
         stores = tuple(self._read_stores(names_to_read, needs))
+        # A ledger that was restored to before its first claim must not get a second installation ID.
         if facts.claim is None:
             related_names = [
                 store.name for store in stores if store.claim and store.claim.names_lineage_of(facts.database)
             ]
             names = {*names, *related_names, LAKE}
+
         claim = plan.find_own_claim(facts, stores)
+        # An empty lake at an unknown address is harmless unless the ledger has cold units. Then it means a wrong
+        # setting or working directory.
         if claim and not self.accepts_new_lake and any(store.is_new_lake_of(claim) for store in stores):
             facts = replace(facts, needs_lake=ledger.has_cold_units(self.warm))
         named_stores = [store for store in stores if store.name in names]
         refusal = plan.find_refusal(facts, claim, named_stores)
+
+        # A recovered database replaces its original without confirmation, unless the original is still running and uses
+        # one of the same stores.
         needs_take_over = refusal or (is_recovered and plan.find_refusal(facts, claim, stores))
         source = plan.find_recovered_claim(facts, stores) if needs_take_over else None
         if source and not (self.shares_a_store(source) and _is_owner_alive(source, facts)):
+            # The take-over will claim this installation's stores, so only another installation's can still refuse.
             foreign_stores = [store for store in named_stores if plan.has_foreign_owner(store, source.installation_id)]
             refusal = plan.find_refusal(facts, replace(source, database=facts.database), foreign_stores)
             return OwnerSurvey(facts, stores, claim, refusal, source)
@@ -99,6 +108,7 @@ class Ownership:
             NotOwner: the database is a copy, has been replaced, or a store belongs to another installation.
             TieringError: the database, or a store in `needs`, cannot be read or written.
         """
+        # Each claim is written by compare-and-set. After a lost race or a take-over, the claims are read again.
         for _ in range(_ATTEMPTS):
             survey = self.survey(names, needs)
             if survey.rival and survey.ledger.may_record:
@@ -119,6 +129,7 @@ class Ownership:
 
     def guard(self, name: str) -> WriteGuard:
         """Return the guard for a store's adapter."""
+        # If both tiers are in one MongoDB database, it has a single claim, under the hot tier's name.
         is_one_mongo = name == plan.WARM_MONGO and name not in self.holders
         return WriteGuard(_StoreCheck(self, plan.HOT_MONGO if is_one_mongo else name))
 
@@ -138,19 +149,26 @@ class Ownership:
         claims = plan.list_claims(survey.ledger, survey.stores)
         epoch = 1 + max((claim.epoch for claim in claims), default=0)
         claim = replace(self._new_claim(survey.ledger, installation_id, epoch, actor), is_ended=is_ended)
+
         # A store without a claim may be an empty server that awaits its restore.
         claimed_stores = [store for store in survey.stores if store.claim or store.name == LAKE]
         own_stores = [store for store in claimed_stores if not plan.has_foreign_owner(store, installation_id)]
+        # Competing databases have separate ledgers, so a shared store is written before the ledger.
         if own_stores and not self._write_claim(own_stores[0], claim, needs):
             return False
         if survey.ledger.may_record and not ledger.record_claim(self.warm, claim, survey.ledger.claim):
             return False
+
         self._installation_id = installation_id
+        # A list, so that a conflict in one store does not leave the following ones without the claim.
         outcomes = [self._write_claim(store, claim, needs) for store in own_stores[1:]]
         return all(outcomes)
 
     def _forfeit_recovery(self, facts: LedgerFacts, claim: OwnerClaim) -> None:
-        """Use up a recovery that runs beside its original. It would otherwise take over when that restarts."""
+        """Record a recovery's ID as used, because its original is still running.
+
+        Otherwise the recovered database would take over as soon as the original is down, even for a restart.
+        """
         original = replace(claim.database, recovery_id=facts.database.recovery_id)
         ledger.record_claim(self.warm, replace(claim, database=original), facts.claim)
 
@@ -176,8 +194,10 @@ class Ownership:
         claim = survey.claim
         if claim is None:
             if not facts.may_record or all(store.name != LAKE for store in survey.stores):
-                return True  # the lake may have the ID that this ledger had before it was restored
+                # No ID is drawn before the lake has been read: it may have this ledger's ID from before a restore.
+                return True
             claim = self._new_claim(facts, str(uuid.uuid4()), 1, "the installation")
+
         named_stores = [store for store in survey.stores if store.name in (LAKE, *names)]
         own_stores = [store for store in named_stores if plan.find_refusal(facts, claim, [store]) is None]
         for store in own_stores:
@@ -186,9 +206,12 @@ class Ownership:
             is_unprobed = str(store) not in claim.locations if store.claim else operation != "install"
             if store.name == LAKE and is_unprobed and isinstance(holder, BucketClaims):
                 holder.probe(store)
+
         claim = claim.with_current_identity(
             facts.database, {str(store): str(Path.cwd()) for store in own_stores if store.exists}
         )
+        # The ledger is written first, so that of two processes that each drew an installation ID, only one writes its
+        # ID to the stores.
         if claim != facts.claim and facts.may_record and not ledger.record_claim(self.warm, claim, facts.claim):
             return False
         self._installation_id = claim.installation_id
@@ -196,12 +219,14 @@ class Ownership:
         return claim.is_ended or all(self._write_claim(store, claim, needs) for store in stale_stores)
 
     def _write_claim(self, store: StoreFacts, claim: OwnerClaim, needs: Collection[str]) -> bool:
-        if not store.exists:  # some object stores would create the bucket, without versioning or Object Lock
+        # Some object stores create a missing bucket on the first write, without versioning or Object Lock.
+        if not store.exists:
             return True
         try:
             return self.holders[store.name].write(claim, store)
         except errors.TieringError as exc:
-            if store.name in needs and not isinstance(exc, errors.NotFound):  # a bucket that is yet to be created
+            # A bucket that has not been created yet gets its claim from a later check.
+            if store.name in needs and not isinstance(exc, errors.NotFound):
                 raise
             log.info("owner not recorded store=%s cause=%s", store.name, exc.cause)
             return True
@@ -250,7 +275,8 @@ class _StoreCheck:
         """Return the claim in force; NotOwner if it is not this database's."""
         ownership = self._ownership
         name = self._name
-        if name not in ownership.holders:  # the write fails by itself
+        # The store is not configured, so the write will fail with an error of its own.
+        if name not in ownership.holders:
             return None
         claim = ownership.holders[name].read(is_needed=True).claim
         if _claim_token(claim) == self._passed_token:
@@ -260,6 +286,7 @@ class _StoreCheck:
         except errors.NotOwner:
             raise
         except errors.TieringError:
+            # The token is not remembered in this case, so the next check tries the database again.
             if claim and not ledger.url_matches_database(ownership.warm, claim.database):
                 raise
         else:
@@ -281,7 +308,7 @@ def open_ownership(settings: Settings) -> Iterator[Ownership]:
 
 
 def _create_ownership(settings: Settings, exit_stack: ExitStack) -> Ownership:
-    """MongoDB is rarely needed here, so it is opened for each request, and closed with `exit_stack`."""
+    """Create an `Ownership` that opens MongoDB only when it is used. `exit_stack` closes those connections."""
     warm = Postgres(settings.warm_pg_url, "warm PostgreSQL")
     hot = Postgres(settings.hot_pg_url, "hot PostgreSQL")
     return Ownership(warm, hot, open_claim_holders(settings, lambda: open_documents(settings, exit_stack)))
@@ -321,6 +348,7 @@ def recovery_kit_guard(kit: RecoverySettings) -> WriteGuard:
     def check() -> None:
         try:
             if guard := open_guard():
+                # Each check counts as a deletion, so that the inner guard's cached result is at most a second old.
                 guard(True)
         except errors.NotOwner:
             raise

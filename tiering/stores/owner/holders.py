@@ -43,7 +43,7 @@ _LOCK_TTL = timedelta(minutes=5)
 """Longer than the requests under the lock can take, with their retries."""
 _NESTED_KEYS_MAX = 10_000
 _HISTORY = {LAKE: ("_marks/0", "compliance/"), VAULT: ("compliance/",)}
-"""Where an installation from before claims has left records that another one would take for its own.
+"""The prefixes in which a release without claims left records that a new installation would mistake for its own.
 
 Only numbered marks count. `recover` also leaves a declaration there for a database that has never been installed.
 """
@@ -79,7 +79,7 @@ class BucketClaims:
         return str(self.objects.root)
 
     def read(self, *, is_needed: bool) -> StoreFacts:
-        """Send one request, unless the claim is new. A bucket that does not exist has no owner."""
+        """Read the newest claim: one listing if it is cached. A bucket that does not exist has no owner."""
         objects = self.objects
         if isinstance(objects, Bucket) and not is_needed:
             objects = objects.with_timeout(WAIT_SECONDS)
@@ -87,13 +87,17 @@ class BucketClaims:
             entries = [(int(match[1]), stat) for stat in objects.list(PREFIX) if (match := _KEY.fullmatch(stat.key))]
         except errors.NotFound:
             return StoreFacts(self.name, self.location, exists=False)
+
         number = 0
         claim = None
         if entries:
+            # The numbers in the keys are zero-padded, so the listing ends with the newest claim.
             number, stat = entries[-1]
             if (claim := self._parsed.get((stat.key, stat.etag))) is None:
                 claim = _read_claim(objects, stat.key)
                 self._parsed[stat.key, stat.etag] = claim
+
+        # A store without a claim in force may still have the data of an older or uninstalled installation.
         prefixes = () if claim else _HISTORY.get(self.name, ())
         if self.name == LAKE and (claim is None or claim.is_ended):
             prefixes = (*prefixes, "lake/")
@@ -103,6 +107,7 @@ class BucketClaims:
     def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
         """Create the next object. Of concurrent writers, one succeeds."""
         data = claim.to_json().encode()
+        # The number must exceed the store's own newest one, even if this installation's epoch is lower.
         key = f"{PREFIX}{max(claim.epoch, facts.number + 1):010d}.json"
         try:
             with _lock_claims(self.objects):
@@ -119,13 +124,15 @@ class BucketClaims:
         with suppress(errors.TransientError, errors.AccessDenied, errors.StoreFull, errors.ObjectLocked):
             if facts.claim:
                 probe_existing_object(bucket, f"{PREFIX}{facts.number:010d}.json")
-            elif not bucket.default_retention():  # which would keep the probe's object
+            elif not bucket.default_retention():  # Object Lock would keep the probe's object
                 probe_bucket(bucket)
 
 
 @contextmanager
 def _lock_claims(objects: BackupObjects) -> Iterator[None]:
-    """Exclude other writers of claims where the store cannot. A ledger's lock would not: a rival has another ledger.
+    """Exclude other writers of claims in a store without create-only writes.
+
+    A lock in the ledger would not do, because a competing database has its own ledger.
 
     Each writer adds an object and then lists them, so at least one of two sees the other, and raises CommitConflict.
     """
@@ -136,6 +143,7 @@ def _lock_claims(objects: BackupObjects) -> Iterator[None]:
     objects.put_new(key, io.BytesIO(), 0, hashlib.sha256().hexdigest())
     expired_keys: list[str] = []
     try:
+        # A killed process leaves its lock behind. Its age is measured by the bucket's clock, not this machine's.
         cutoff = objects.stat(key).modified_at - _LOCK_TTL
         rivals = [stat for stat in objects.list(_LOCK_PREFIX) if stat.key != key]
         expired_keys = [stat.key for stat in rivals if stat.modified_at < cutoff]
@@ -145,6 +153,7 @@ def _lock_claims(objects: BackupObjects) -> Iterator[None]:
     finally:
         with suppress(errors.ObjectLocked):
             objects.delete([key, *expired_keys])
+    # Both writers may have seen each other and given up. The random delay separates their retries.
     time.sleep(random.uniform(0, 0.5))
     raise errors.CommitConflict("claim", objects.location(""), "another process is claiming it")
 
@@ -208,6 +217,7 @@ class MongoClaims:
         """Replace the document if it is still the one that was seen."""
         from pymongo.errors import DuplicateKeyError
 
+        # If another process has changed the token, the filter matches nothing, and the upsert fails on the `_id`.
         query = {"_id": DOCUMENT_ID, "token": facts.claim.token if facts.claim else ""}
         documents = self.open_documents()
         with (
@@ -228,7 +238,8 @@ def open_claim_holders(
         name: BucketClaims(name, open_unguarded_bucket(settings, bucket)) for name, bucket in buckets.items()
     }
     if settings.backup_key:
-        with suppress(errors.SettingsError):  # then nothing can write there
+        # A misconfigured backup location cannot be written, so it needs no claim.
+        with suppress(errors.SettingsError):
             holders[VAULT] = BucketClaims(VAULT, open_backup_location(settings))
     if hot_url := settings.hot_mongo_url:
         holders[HOT_MONGO] = MongoClaims(HOT_MONGO, hot_url, lambda: open_documents()[0])

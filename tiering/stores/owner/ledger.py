@@ -32,13 +32,14 @@ _SYSTEM_ID = "SELECT system_identifier::text FROM pg_control_system()"
 
 
 def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
-    """Read the identity of the ledger's database and its claim. Any role may, in any version of the ledger or none."""
+    """Read the identity of the ledger's database and its claim. Works for any role, and without a ledger."""
     with warm.transaction("identify", warm.name) as connection:
         facts = _read_identity(connection)
         if facts.claim:
             return facts
         is_used = installation.has_units_or_marks(connection)
         sources = installation.list_table_identities(connection)
+    # Without a claim, the only sign of a copy is that its hot tables were recorded in another database.
     was_copied = is_used and bool(sources) and not _is_recorded_source(hot, sources)
     return replace(facts, is_used=is_used, was_copied=was_copied)
 
@@ -52,6 +53,7 @@ def has_cold_units(warm: Postgres) -> bool:
 def _read_identity(connection: Connection) -> LedgerFacts:
     [row] = fetch(connection, _FACTS)
     name, oid, started_at, is_standby, side_copy, recovery_id, folder, may_identify, may_read, may_write = row
+    # A missing table or privilege would fail the whole statement, so the first query decides what this one reads.
     system_id_query = _SYSTEM_ID if may_identify else "SELECT ''"
     claim_query = installation.CLAIM_QUERY if may_read else "SELECT ''"
     [(system_id, claim_json)] = fetch(connection, f"SELECT ({system_id_query}), ({claim_query})")
@@ -59,6 +61,7 @@ def _read_identity(connection: Connection) -> LedgerFacts:
     parameters = connection.info.dsn_parameters
     hosts = parameters.get("host") or parameters.get("hostaddr", "")
     addresses = [canonical_address(hosts, parameters.get("port", ""))]
+    # An embedded server keeps its folder when its port changes.
     if folder:
         addresses.append(f"folder {folder}")
     database = DatabaseIdentity(
@@ -69,18 +72,19 @@ def _read_identity(connection: Connection) -> LedgerFacts:
 
 
 def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
-    """Return whether a ledger from before claims recorded a hot table in this database, as `oid.table.system_id.…`."""
+    """Return whether one of the recorded table identities (`oid.table.system_id.…`) names the hot database."""
     with hot.transaction("identify", hot.name) as connection:
         database = _read_identity(connection).database
     for source in sources:
         oid, _, system_id = [*source.split("."), "", ""][:3]
+        # The system identifier is missing where the role could not read it. The database's OID then decides alone.
         if oid == str(database.oid) and (system_id == database.system_id or not (system_id and database.system_id)):
             return True
     return False
 
 
 def canonical_address(hosts: str, ports: str) -> str:
-    """Spell libpq's lists of hosts and ports in one way. All of them are one address: any host may be the primary."""
+    """Normalize libpq's lists of hosts and ports. They form one address, because any host may be the primary."""
     pairs = set()
     for host, port in zip(hosts.lower().split(","), cycle(ports.split(",")), strict=False):
         is_local = host in _LOOPBACK or host.startswith(("/", "@"))

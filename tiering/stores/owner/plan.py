@@ -1,4 +1,4 @@
-"""The claim that names an installation's database, and the rules that tell that database from its copies."""
+"""The claim that names an installation's database, and the rules that distinguish that database from its copies."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from json import dumps, loads
 from tiering import errors
 
 PREFIX = "_owner/"
-"""Of the claims in a bucket. They are written once, and never deleted."""
+"""The key prefix of the claims in a bucket. They are written once, and never deleted."""
 
 LAKE = "lake"
 FILES = "files bucket"
@@ -30,12 +30,12 @@ SETTINGS = {
 GUIDE = "docs/guides/copies.md"
 _TAKE_OVER_HINT = "`tiering take-over` shows what that would change"
 _ADDRESSES_MAX = 32
-"""Beyond these, only the latest are kept: a tunnel may have a new port each time."""
+"""A claim keeps this many addresses plus the current ones, because a tunnel may have a new port each time."""
 
 
 @dataclass(frozen=True, slots=True)
 class DatabaseIdentity:
-    """What tells a database from its copies.
+    """The properties that distinguish a database from its copies.
 
     Attributes:
         system_id: the cluster's system identifier; empty if the role may not read it.
@@ -66,12 +66,15 @@ class DatabaseIdentity:
 
     def continues_owner(self, owner: DatabaseIdentity) -> bool:
         """Return whether this is the owner, possibly after a restart, a promotion or a restore in its place."""
+        # A side copy from `tiering restore` is a copy even at the owner's address.
         if self.is_side_copy and not owner.is_side_copy:
             return False
         is_in_place = self._has_same_cluster(owner) and not set(self.addresses).isdisjoint(owner.addresses)
         return is_in_place or self.is_running_as(owner)
 
     def _has_same_cluster(self, other: DatabaseIdentity) -> bool:
+        # The OID is only a fallback: a dump that is restored under the same name in the same cluster gets a new OID,
+        # but is still the owner.
         if self.system_id and other.system_id:
             return (self.system_id, self.name) == (other.system_id, other.name)
         return self.has_lineage_of(other)
@@ -83,7 +86,7 @@ class OwnerClaim:
 
     Attributes:
         epoch: rises with each take-over.
-        token: random; tells two take-overs of the same epoch apart.
+        token: random; distinguishes two take-overs of the same epoch.
         locations: each store that the claim was made for, as `store_label` → the working directory at that time.
         is_ended: the installation was uninstalled.
     """
@@ -99,6 +102,8 @@ class OwnerClaim:
 
     def to_json(self) -> str:
         """Return the claim as the stores hold it."""
+        # A list of pairs, because the order of the locations matters and the ledger's jsonb would sort an object's
+        # keys.
         return dumps(asdict(self) | {"locations": list(self.locations.items())})
 
     @classmethod
@@ -120,7 +125,7 @@ class OwnerClaim:
         return database.has_lineage_of(self.database)
 
     def with_current_identity(self, database: DatabaseIdentity, locations: Mapping[str, str]) -> OwnerClaim:
-        """Return the claim with what its owner looks like now, and with the addresses that were not known yet."""
+        """Return the claim with the owner's current identity, and with any new addresses and locations added."""
         old_identity = self.database
         addresses = tuple(dict.fromkeys((*old_identity.addresses[:_ADDRESSES_MAX], *database.addresses)))
         if set(database.addresses) <= set(old_identity.addresses):
@@ -134,11 +139,11 @@ class OwnerClaim:
 
 @dataclass(frozen=True, slots=True)
 class LedgerFacts:
-    """What the configured database says about itself.
+    """The identity and the state of the configured database.
 
     Attributes:
         may_record: it has the table for the claim, and this session may write to it.
-        is_used: it has units or high-water marks. Like the next, this is only read while it has no claim.
+        is_used: it has units or high-water marks. This and `was_copied` are only read while it has no claim.
         was_copied: it recorded its hot tables in another database or cluster than the one that has them now.
         needs_lake: it has cold units. Only read while the lake is new and empty.
     """
@@ -154,10 +159,10 @@ class LedgerFacts:
 
 @dataclass(frozen=True, slots=True)
 class StoreFacts:
-    """What a store says about its owner.
+    """A store's claim, and whether the store has been used.
 
     Attributes:
-        number: that of its newest claim, in its own sequence; 0 if it has none.
+        number: the number in the key of a bucket's newest claim; 0 if it has none.
         has_history: some installation has written to it. Only read while it has no claim in force.
     """
 
@@ -212,9 +217,12 @@ def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerCl
     database = ledger.database
     for claim in sorted((store.claim for store in stores if store.claim), key=lambda claim: claim.epoch):
         if ledger.claim:
+            # A take-over writes a store before the ledger, and may have been killed in between. The server's start time
+            # shows that this database made the claim, and not one that it was restored over.
             is_newer = claim.installation_id == ledger.claim.installation_id and claim.epoch > ledger.claim.epoch
             is_own = is_newer and not claim.is_ended and database.is_running_as(claim.database)
         else:
+            # A database that was restored to before its claim gets it back. A new one under the old name does not.
             is_restored = ledger.is_used or claim.names_lineage_of(database)
             is_own = not claim.is_ended and is_restored and database.continues_owner(claim.database)
         if is_own:
@@ -243,7 +251,7 @@ def find_refusal(
 
 
 def find_recovered_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
-    """Return the newest claim of the database that our own recovery has restored this one from, if it did.
+    """Return the newest claim of the database that `recover` or `rebuild` has restored this one from, if it did.
 
     A recovery counts once: the ledger then records its ID, so a later snapshot of that server is a copy.
     """
@@ -275,15 +283,19 @@ def _refuse_store(ledger: LedgerFacts, own_claim: OwnerClaim | None, store: Stor
     if claim is None:
         if own_claim and ledger.needs_lake and store.is_new_lake_of(own_claim):
             return _refuse_wrong_lake(store, own_claim)
+        # Data without a claim is accepted only if this ledger can have written it.
         is_known = str(store) in own_claim.locations if own_claim else ledger.is_used
         return _refuse_stranger(store) if store.has_history and not is_known else None
+
     if own_claim is None or claim.installation_id != own_claim.installation_id:
         if claim.is_ended:
             return _refuse_ended(store, claim) if store.has_history else None
         is_copy = own_claim is None and (ledger.was_copied or claim.names_lineage_of(ledger.database))
         return _refuse_copy(ledger, claim.database) if is_copy else _refuse_stranger(store)
+
     if claim.token == own_claim.token:
         return None
+    # The same epoch with another token means two concurrent take-overs, of which the other reached this store.
     if claim.epoch >= own_claim.epoch:
         return _refuse_replaced(store, claim)
     # An older claim: the store was restored, or was unreachable during the take-over, or was never part of it.

@@ -22,7 +22,7 @@ class TakenStore:
 
     Attributes:
         owner: the database that owns it so far, or empty.
-        is_shared: that database has used this very address, as opposed to a store that this one was copied from.
+        is_shared: that database uses the store at this address. False if the store is a copy of that database's.
     """
 
     name: str
@@ -63,11 +63,13 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
     """
     needs = list(ownership.holders) if needs_every_store else []
     survey = ownership.survey(ownership.holders, needs)
-    if not needs_every_store and (own_claim := survey.claim):  # a failover leaves a stranger's store alone
+    # A failover must not fail because of another installation's store, so it leaves that store out.
+    if not needs_every_store and (own_claim := survey.claim):
         own_stores = tuple(
             store for store in survey.stores if not plan.has_foreign_owner(store, own_claim.installation_id)
         )
         survey = replace(survey, stores=own_stores)
+
     take_over_plan = _plan_from_survey(ownership, survey)
     if take_over_plan.reason:
         if not ownership.replace_claim(survey, take_over_plan.installation_id, actor, needs):
@@ -82,6 +84,8 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
                     None,
                     {"database": take_over_plan.database, "was": take_over_plan.reason},
                 )
+
+    # This also finishes an interrupted take-over, for which the plan has nothing left to do.
     ownership.require(OPERATION, [store.name for store in survey.stores], needs)
     return take_over_plan
 
@@ -105,7 +109,7 @@ def take_over_for_rebuild(ownership: Ownership) -> None:
 
 
 def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
-    """Return whether no database that the claims name can be in use: not on this server, nor on one that answers."""
+    """Return whether the databases in the newest claims are gone: dropped from this server, or not answering."""
     claims = plan.list_claims(survey.ledger, survey.stores)
     epoch = max((claim.epoch for claim in claims), default=0)
     this_database = survey.ledger.database
@@ -137,6 +141,7 @@ def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan
     if facts.database.is_side_copy and ledger.has_unfinished_restore(ownership.warm):
         cause = f"the restore into the database {facts.database} did not finish, so it may lack rows"
         raise errors.NotOwner(OPERATION, "refused", cause, "Repeat the recovery: docs/runbooks/managed-postgresql.md.")
+
     claims = [store.claim for store in survey.stores if store.claim]
     # A database that has never been used joins the installation of the stores.
     newest_claim = next((claim for claim in (facts.claim, *claims) if claim), None)
@@ -153,6 +158,7 @@ def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan
     if facts.claim and not facts.may_record:
         hint = "Use the role that owns the ledger, on a server that accepts writes."
         raise errors.AccessDenied(OPERATION, "the stores", "this session cannot write to tiering.installation", hint)
+
     last_claim = max(claims, key=lambda claim: claim.epoch, default=facts.claim)
     phrase = f"replace {last_claim.database if last_claim else 'the original'}"
     stores = tuple(_describe_store(store, facts.claim) for store in survey.stores)

@@ -69,6 +69,7 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
         require_known_version(version)
         if version == LEDGER_VERSION and not repair:  # another process was first
             return
+        # Alembic runs on the connection that holds the lock, so the migration cannot outlive the lock.
         engine = sqlalchemy.create_engine(
             "postgresql+psycopg2://", creator=lambda: connection, poolclass=sqlalchemy.StaticPool
         )
@@ -76,6 +77,7 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
             with engine.begin() as transaction:
                 _run_revisions(connection, transaction, repair)
         except sqlalchemy.exc.DBAPIError as exc:
+            # `map_errors` needs the driver's exception, which SQLAlchemy has wrapped.
             raise exc.orig or exc from None
 
 
@@ -87,6 +89,7 @@ def _run_revisions(connection: Connection, transaction: sqlalchemy.Connection, r
     old_tables = set(fetch(connection, _TABLES))
 
     config = Config(attributes={"connection": transaction})
+    # Alembic's configuration treats a percent sign as the start of an interpolation.
     config.set_main_option("script_location", str(Path(__file__).parent).replace("%", "%%"))
     if repair:
         command.stamp(config, "base")
@@ -97,6 +100,7 @@ def _run_revisions(connection: Connection, transaction: sqlalchemy.Connection, r
         execute(connection, grant)
     for (change,) in fetch(connection, _IDENTITIES):
         execute(connection, change)
+    # Every role reads the version on each new connection.
     execute(connection, "GRANT SELECT ON tiering.schema_version TO PUBLIC")
 
 
