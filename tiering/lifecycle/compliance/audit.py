@@ -34,6 +34,7 @@ def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
     anchor = chain.ChainAnchor(position, digest)
     # Without object lock, only the bucket's access policy protects the anchor.
     locked_until = add_span(max(now, clock), ANCHOR_LOCK_PERIOD) if stores.objects.is_lockable() else None
+    # The mark is made after the head was read, so any ledger that has the mark also has the link.
     if mark := marks.advance_marks(stores):
         with suppress(errors.AlreadyExists, errors.TransientError):
             anchors.write_anchor(stores.objects, anchor, mark, now, locked_until)
@@ -43,7 +44,7 @@ def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
 def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]:
     """Recompute the whole chain and compare it with every anchor. The earliest break comes first.
 
-    Anchors that a restore explains are no breaks. They are a divergence until a reconciliation accepts them, and a note
+    Anchors that a restore explains are not breaks, but a divergence until a reconciliation accepts them, and a note
     from then on. `went_back` says that the high-water marks show a restore of the ledger.
     """
     valid_anchors = set(anchors.list_anchors(stores.objects))

@@ -85,6 +85,7 @@ class _RecordLocation:
     def put(self, bodies: Mapping[str, bytes]) -> None:
         for name in filter(self.lacks_record, bodies):
             body = self.keys.encrypt(bodies[name], name) if self.keys else bodies[name]
+            # The name is a hash of the content, so an existing object is the same record.
             with suppress(errors.AlreadyExists):
                 self.objects.put_new(self.key_of(name), io.BytesIO(body), len(body), hashlib.sha256(body).hexdigest())
 
@@ -101,6 +102,7 @@ def add_records(stores: Stores, records: Sequence[Record], *, requires_lake: boo
         return []
     locations, problems = _open_locations(stores)
     if requires_lake:
+        # Outside `_run_on_locations`, so that a failure is raised before any other location has the records.
         locations[0].put(bodies)
     _run_on_locations(locations[1:] if requires_lake else locations, lambda location: location.put(bodies))
     compliance.put_records(stores.warm, bodies)
@@ -111,6 +113,8 @@ def synchronize(stores: Stores, kind: str = "") -> list[str]:
     """Copy every record, or those of one kind, to each location that lacks it. Return a sentence for each failure."""
     locations, problems = _open_locations(stores)
     _run_on_locations(locations, lambda location: location.scan(kind))
+
+    # The ledger first collects the union of all locations, and then serves as the source for those that lack a record.
     known_names = compliance.record_names(stores.warm, kind)
     new_bodies = _fetch_own_records(stores, locations, known_names, problems)
     compliance.put_records(stores.warm, new_bodies)
@@ -197,7 +201,10 @@ def _run_on_locations(locations: Sequence[_RecordLocation], action: Callable[[_R
 def _fetch_own_records(
     stores: Stores, locations: Sequence[_RecordLocation], known_names: Collection[str], problems: list[str]
 ) -> dict[str, bytes]:
-    """Like `_fetch_records`, without those of other installations. An old record has no ID, so its location decides."""
+    """Fetch records like `_fetch_records`, but skip those of other installations.
+
+    A record from an earlier release has no installation ID, so the owner of its location decides.
+    """
     installation_id = stores.ownership.installation_id()
     for location in locations:
         if location.store and any(name not in known_names for name in location.listed):
@@ -251,7 +258,10 @@ def _record_name(kind: str, body: bytes) -> str:
 
 
 def _encode_record(record: Record, installation_id: str) -> tuple[str, bytes]:
-    """Return a record's name and content. One that the ledger would reject must never be written: it would stay."""
+    """Return a record's name and content.
+
+    Text that PostgreSQL would reject is refused here, because a record cannot be removed once it is written.
+    """
     hint = "Use UTF-8 text without NUL characters."
     if "\0" in getattr(record, "reason", ""):
         raise errors.BadArgument("record", "the reason", "it contains a NUL character", hint)
@@ -260,6 +270,7 @@ def _encode_record(record: Record, installation_id: str) -> tuple[str, bytes]:
     except ValueError as exc:
         raise errors.BadArgument("record", "the reason", "it is not valid Unicode", hint) from exc
     if installation_id:
+        # The ID goes first, where `_is_foreign_record` finds it without parsing the JSON.
         body = b'{"installation_id":"%s",%s' % (installation_id.encode(), body[1:])
     return _record_name(record.KIND, body), body
 

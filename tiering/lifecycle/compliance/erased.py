@@ -42,12 +42,13 @@ def synchronize_records(stores: Stores) -> None:
             }
             records.append(ErasedObjects(request.subject_hash, {key: new for key, new in successors.items() if key}))
             records.append(ErasureCertificate(request.subject_hash, request.opened_at, certificate))
-        records.append(request)  # last, because it marks the erasure as recorded
+        # The request goes last, because it marks the erasure as recorded. After a crash before it, all is repeated.
+        records.append(request)
     compliance_records.add_records(stores, records)
 
 
 def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
-    """Make the requests of the erasures that an earlier release ran."""
+    """Build requests for the erasures that only the ledger knows, because an earlier release ran them."""
     recorded_keys = {(request.subject_hash, request.opened_at) for request in requests}
     unrecorded_requests = []
     for row in erasure_rows(stores.warm):

@@ -36,11 +36,13 @@ def place_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str
     with _lock_current_holds(stores, actor) as changes:
         placed_at = server_time(stores.warm)
         ends = {name: _placement_times(changes, (name, begin)) for name in _family_names(stores, dataset)}
+        # The records go first. After a crash before the ledger's update, the next `_apply_records` completes it.
         problems = compliance_records.add_records(
             stores, [HoldChange(name, _to_utc(begin), placed_at, reason, actor, ends[name]) for name in ends]
         )
         for name in ends:
             stores.ledger.place_hold(name, begin, reason, actor, placed_at)
+    # The new mark makes a restore to before the hold a divergence, which stops expiry until the hold is reapplied.
     marks.advance_marks(stores)
     return problems
 
@@ -56,6 +58,7 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
         problems = compliance_records.add_records(
             stores, [HoldChange(name, _to_utc(begin), None, reason, actor, ends[name]) for name in ends]
         )
+        # If there is no such hold, the ledger is still called, so that it raises NotFound.
         for name in ends or [dataset]:
             stores.ledger.lift_hold(name, begin, reason, actor)
     marks.advance_marks(stores)
@@ -141,6 +144,9 @@ def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]
         placement_times = [change.placed_at for change in placements]
         if active_holds.get(subject) not in placement_times:
             pending_changes.append(placements[0])
+
+    # A subject may have been lifted several times. The record that ends the ledger's placement is preferred, because
+    # its actor and reason go into the audit trail.
     lifts = {(change.dataset, change.begin): change for change in changes if not change.placed_at}
     for change in changes:
         subject = (change.dataset, change.begin)

@@ -1,4 +1,4 @@
-"""Refuse a policy that defines a dataset otherwise than when its rows moved. Read-only."""
+"""Refuse a policy whose definition of a dataset differs from the one under which its rows moved. Read-only."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class DefinitionCheck:
 
 
 def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = False) -> DefinitionCheck:
-    """Compare a dataset's policy with the ledger. MongoDB is asked only if they differ.
+    """Compare a dataset's policy with the ledger. MongoDB is queried only if they differ.
 
     An earlier release may have moved one table's rows under two names. With `is_untier`, each can bring its own back.
 
@@ -52,16 +52,20 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     pinned = definitions.get(dataset.name)
     source = _source_of(stores, dataset)
     present, names = source.identify(pinned)
+
+    # A dataset from an earlier release has no definition, but its table's identity is enough to detect a rename.
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
     for namesake in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
         units = count_dependent_units(stores, namesake, all_trash=True)
         if units and not (is_untier and count_dependent_units(stores, dataset.name)):
             raise plan.refuse_rename(dataset.name, namesake, present.source, units)
+
     if not dataset.is_tiered:
         if units := count_dependent_units(stores, dataset.name):
             raise plan.refuse_state(dataset.name, dataset.state, units)
         return DefinitionCheck(pinned, present, present, ())
+
     if pinned is None and not is_untier:
         require_free_names(stores, dataset)
     recorded = plan.follow_renames(pinned or source.recover(present, names), present, names)
@@ -87,6 +91,7 @@ def require_harmless_edits(
     # Warm documents are whole, so only lake files depend on the fields. The trash of documents is found by their time.
     is_by_time = recorded.hot == "mongodb" and keys != {"fields"}
     units = count_dependent_units(stores, dataset.name, in_lake=keys == {"fields"}, all_trash=is_by_time)
+    # Rows in sealed tables depend on the definition too, although the ledger has no unit for them.
     if not units and recorded.hot == "postgresql":
         units = _count_sealed_tables(stores, dataset.name, is_child=bool(recorded.parent))
     if units:
@@ -111,7 +116,7 @@ def _count_sealed_tables(stores: Stores, name: str, *, is_child: bool) -> int:
 
 @dataclass(frozen=True)
 class _DatasetSource:
-    """What the stores know of a dataset's definition. Of files they know nothing."""
+    """Reads a dataset's definition from the stores. This base class is for files, of which they record nothing."""
 
     stores: Stores
     dataset: Dataset
@@ -128,7 +133,7 @@ class _DatasetSource:
         """Raise PolicyError if units have recorded a time format that the policy no longer has."""
 
     def find_taken_names(self) -> list[str]:
-        """List the application's objects that are named like those which we create for the dataset."""
+        """List the application's objects that are named like those which Tiering creates for the dataset."""
         return []
 
 
@@ -139,6 +144,8 @@ class _TableSource(_DatasetSource):
         identities: dict[str, dict[str, str]] = {}
         source_identity = ""
         with self.stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
+            # A child takes its time and subject from the topmost table. Its own table comes last, so that
+            # `source_identity` is that table's after the loop.
             for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
                 columns = partitions.numbered_columns(connection, table)
                 source_identity = without_timeline(table_identity(connection, table)) if columns else ""
@@ -175,7 +182,8 @@ class _CollectionSource(_DatasetSource):
     def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
         present = Definition.of(self.dataset)
         if pinned is None or pinned.source != present.source:
-            with suppress(errors.SettingsError):  # no MongoDB is configured, which only work on the documents needs
+            # Commands that do not touch the documents must work without a configured MongoDB.
+            with suppress(errors.SettingsError):
                 identity = self.stores.hot_documents.collection_uuid(self.dataset.hot_collection)
                 present = replace(present, source_identity=identity)
         return present, {}

@@ -35,17 +35,20 @@ def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: 
         has_moved = bool(count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False))
     if not lake_columns or dataset.parent:  # a child's time is checked with its parent's
         return present
+
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         table = find_table_by_identity(connection, source)
         time_columns = _read_pinned_columns(
             connection, partitions.sealed_parent(dataset.name), source, lake_columns, is_key=False
         )
+
     definition = replace(present, time_column=time_columns[0] if time_columns else present.time_column)
     if table:
         definition = replace(definition, source=table, source_identity=without_timeline(source))
     if dataset.append_only:
         return replace(definition, key=key)
-    # The warm table has the key of the first installation. That of the policy may be the one that the rows moved with.
+    # The warm table has the key of the first installation, but the rows may have moved under the policy's key.
+    # A lake file's fingerprint depends on the key, and so shows which one was used.
     is_other_key = tuple(names.get(column.identity, column.name) for column in key) != dataset.key
     if key and is_other_key and (not has_moved or _has_other_fingerprint(stores, dataset)):
         if dataset.table_key and key[-1] == definition.time_column:

@@ -39,6 +39,7 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column
     keys = {edit.key for edit in check.edits}
     with stores.warm.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         block_new_moves(connection)
+        # The check is repeated under the lock, because a move may have begun since the caller's check.
         require_harmless_edits(stores, dataset, check.recorded, check.edits)
         if check.recorded.hot == "postgresql" and keys != {"time_zone"}:
             if check.recorded.source != check.present.source:
@@ -46,6 +47,7 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column
             drop_companions(stores, connection, dataset, is_child=bool(check.recorded.parent))
             if column_types and (keys & {"table", "parent"} or dataset.parent):
                 _retire_other_columns(connection, dataset, column_types)
+        # The definition commits after the hot database's changes, so a killed run finds the same edits again.
         put_definition(connection, dataset.name, check.present)
         details = {edit.key: [edit.recorded, edit.present] for edit in check.edits}
         append_audit(connection, "tiering", "redefine", dataset.name, None, details)
@@ -56,14 +58,15 @@ def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     definition = check.present
     dropped_fields = check.recorded.fields[len(definition.fields) :]
     if dropped_fields and count_dependent_units(stores, dataset.name, in_lake=True):
-        definition = replace(definition, fields=definition.fields + dropped_fields)  # lake files have their field ids
+        # Lake files number the fields by position, so these positions must not be given to other fields.
+        definition = replace(definition, fields=definition.fields + dropped_fields)
     if not check.edits and definition != check.pinned:
         with stores.warm.transaction("record the definition of", dataset.name) as connection:
             put_definition(connection, dataset.name, definition)
 
 
 def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_child: bool) -> None:
-    """Disable the views and drop the empty tables of a dataset that has no rows away, until the next installation."""
+    """Disable the views and drop the empty tables of a dataset that has no tiered rows, until the next installation."""
     late_tables = [f"hot.{dataset.name}_late"] if is_child else []
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         _drop_empty_companions(connection, dataset, partitions.sealed_parent(dataset.name), *late_tables)
@@ -74,7 +77,7 @@ def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_
 
 
 def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
-    """Remove our triggers from the partitioned table that is no longer the dataset's."""
+    """Remove the late-write triggers from the partitioned table that is no longer the dataset's."""
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if default := partitions.default_partition(connection, table):
             late_guard.drop_triggers(connection, default)
@@ -86,6 +89,7 @@ def _drop_empty_companions(connection: Connection, dataset: Dataset, *companions
     take_advisory_lock(connection, f"tiering.redefine.{dataset.name}")
     release_tables(connection, dataset)
     for table in partitions.existing_relations(connection, companions):
+        # The lock comes first, so that no row can arrive between the check and the drop.
         partitions.lock_table(connection, table, "ACCESS EXCLUSIVE")
         if not partitions.has_rows(connection, table):
             partitions.drop(connection, table)

@@ -66,6 +66,7 @@ def find_abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
     abandoned_anchors = []
     for anchor, linked_at in find_unmatched(stores.warm, sorted(stored_at.keys() - accepted_anchors)).items():
         if mark := _read_mark(stores.objects, anchor):
+            # If the ledger has the mark but not the link, the chain was edited, and the anchor must go on showing that.
             is_explained = mark.token not in mark_ledger.known_tokens(stores.warm, [mark])
         else:
             is_explained = went_back and (linked_at is None or linked_at >= stored_at[anchor])

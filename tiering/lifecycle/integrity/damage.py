@@ -57,5 +57,6 @@ def _read_and_compare(stores: Stores, lake_object: LiveObject) -> FsckFinding | 
     except errors.NotFound:
         return compare_listing(lake_object, None)
     except errors.InDeepArchive:
+        # The bytes cannot be read now, so an earlier finding of a wrong hash must not be cleared.
         return wrong_hash if lake_object.problem == FindingCode.WRONG_HASH else None
     return None

@@ -34,10 +34,10 @@ log = logging.getLogger(__name__)
 EVERY_STORE = frozenset({LAKE, HOT_POSTGRES, HOT_MONGO, WARM_MONGO})
 
 IDS_SKIPPED = 10_000
-"""Skipped beyond the ids in an abandoned mark, because that history may have issued more after its last mark."""
+"""The margin above the ids in an abandoned mark: that history may have issued more ids after its last mark."""
 
 RETRY_SECONDS = 60.0
-"""How long moves leave alone a store that was unreachable and that they do not need."""
+"""How long moves skip a store that was unreachable, if they do not need it."""
 
 _retry_at: dict[tuple[str, str], float] = {}
 """(The ledger's URL, store) → the time of the next attempt, by the monotonic clock."""
@@ -57,7 +57,7 @@ def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = 
     """Refuse an operation while the stores diverge, unless `stores.is_reconciling`.
 
     Raises:
-        NotOwner: the database is a copy or a stranger, for which reconciling is no remedy.
+        NotOwner: the database is a copy or belongs to another installation. Reconciling would not help.
         NotReconciled: the stores diverge.
         TieringError: one of the stores named in `needs` cannot be read.
     """
@@ -72,7 +72,10 @@ def warn_if_diverged(stores: Stores) -> None:
 
 
 def explain_divergences(stores: Stores, divergences: Sequence[Divergence]) -> tuple[str, str]:
-    """Return the cause and the remedy of divergences. A copy or a stranger has them too, and must not reconcile."""
+    """Return the cause and the remedy of divergences.
+
+    A database that does not own the stores diverges from them too, but must not be advised to reconcile.
+    """
     if refusal := stores.ownership.survey([divergence.store for divergence in divergences]).refusal:
         return refusal.cause, refusal.hint
     return marks.describe_divergences(divergences), marks.REMEDY
@@ -93,6 +96,7 @@ def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advanc
     check = _MarkCheck(stores, needs, is_hasty=True).require_owner(operation)
     if not stores.is_reconciling:
         check.require_no_divergence(operation)
+    # A new mark would overwrite the evidence of a divergence. Only `settle_divergences` may do that.
     if advances and not check.found:
         check.advance()
 
@@ -108,10 +112,13 @@ def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
     needs = stores_of(stores, dataset)
     if stores.is_reconciling:
         return
+    # The hot and warm rows are in the ledger's database, so a restore cannot have separated them from the ledger.
     if not needs:
         marks.require_lake_known(dataset.name, mark_ledger.read_state(stores.warm))
         return
+
     horizons = mark_ledger.read_horizons(stores.warm, [dataset.name])
+    # No unit in this range has moved, so the read must not depend on the warm server being reachable.
     if horizons.get(dataset.name, begin) <= begin:
         needs -= {WARM_MONGO}
     check = _MarkCheck(stores, needs, only=needs)
@@ -130,7 +137,7 @@ def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
 
 
 def detect_used_lake(stores: Stores) -> None:
-    """Stop reads until the stores are reconciled, if a ledger that has never had a dataset meets a lake with rows."""
+    """Record a divergence if an unused ledger is installed over a lake that has been used. It stops reads."""
     if mark_ledger.is_ledger_unused(stores.warm):
         check = _MarkCheck(stores, only={LAKE})
         if any(divergence.kind is DivergenceKind.AHEAD for divergence in check.found):
@@ -184,11 +191,15 @@ def settle_divergences(stores: Stores, actor: str, summary: dict[str, int] | Non
     check = _MarkCheck(stores, EVERY_STORE, is_thorough=True)
     # Record first: once the new mark is written, the stores no longer show the divergence.
     mark_ledger.record_divergences(stores.warm, check.found, check.state.settled)
+    # This also raises the next mark's number above the abandoned marks, so that the new mark supersedes them.
     check.skip_used_ids()
+
     abandoned = anchors.find_abandoned(stores, went_back=marks.ledger_may_be_restored(check.found))
     mark = check.new_mark()
     for holder in check.holders.values():
         holder.write(mark, None)
+
+    # Moves resume with this commit, so it comes after every store has the new mark.
     with stores.warm.transaction("settle", "the high-water marks") as connection:
         mark_ledger.confirm_mark(connection, check.holders, mark.number)
         mark_ledger.mark_settled(connection, mark.number)
@@ -202,6 +213,7 @@ def outdated_keys(stores: Stores) -> list[str]:
     """List the keys of the lake's marks that a confirmed later mark has replaced, for the sweep."""
     confirmed = mark_ledger.read_state(stores.warm).confirmed.get(LAKE, 0)
     lake = LakeHolder(stores.objects)
+    # The confirmed mark itself must stay, or the lake would appear to be behind.
     return [lake.key(mark) for mark in lake.read(0).marks if mark.number < confirmed]
 
 
@@ -227,6 +239,8 @@ class _MarkCheck:
     is_hasty: bool = False
 
     def __post_init__(self) -> None:
+        # The order matters: the confirmations, then the stores' marks, then the ledger's tokens. It is the reverse of
+        # the order in `advance`, so a concurrent writer cannot cause a false divergence.
         self.state = mark_ledger.read_state(self.stores.warm)
         self.holders: dict[str, MarkHolder] = {}
         self.held: dict[str, HeldMarks] = {}
@@ -238,20 +252,23 @@ class _MarkCheck:
                     self.holders[name] = holder
         self.marks = [mark for held_marks in self.held.values() for mark in held_marks.marks]
         self.known = mark_ledger.known_tokens(self.stores.warm, self.marks)
+
         recorded_keys = {(divergence.store, divergence.kind, divergence.token) for divergence in self.state.recorded}
         self.new = [
             divergence
             for divergence in self._compare_stores()
             if (divergence.store, divergence.kind, divergence.token) not in recorded_keys
         ]
-        if self.state.is_standby and self.is_thorough:  # a standby region's lag is no restore
+        # The replicas of a standby region lag by different amounts, which must not be reported as a restore.
+        if self.state.is_standby and self.is_thorough:
             self.new = []
         self.found = (*self.state.recorded, *self.new)
 
     def _read_marks(self, name: str, holder: MarkHolder) -> HeldMarks:
         held_marks = holder.read(0 if self.is_thorough else self.state.confirmed.get(name, 0))
         if name == LAKE and not held_marks.marks and (location := mark_ledger.lake_location(self.stores.warm)):
-            self.stores.key(location)  # raises if the setting names another bucket, which is no restore
+            # A lake without marks may be a wrong bucket setting rather than a restore. This call raises in that case.
+            self.stores.key(location)
         return held_marks
 
     def _retry_key(self, name: str) -> tuple[str, str]:
@@ -259,7 +276,7 @@ class _MarkCheck:
 
     @contextmanager
     def _tolerate_unreachable(self, name: str) -> Iterator[None]:
-        """Raise the errors of a needed store; note those of any other."""
+        """Raise the errors of a needed store. Log those of any other, and let moves skip it for `RETRY_SECONDS`."""
         try:
             yield
         except errors.TieringError as exc:
@@ -283,11 +300,13 @@ class _MarkCheck:
     ) -> Iterator[Divergence]:
         """Complete the lake's divergence, and add what only the lake shows: declarations and audit anchors."""
         if divergence:
+            # The lake's marks were read from their keys, which do not have the horizons.
             if held_marks.marks:
                 newest_mark = lake.read_full_mark(max(held_marks.marks))
                 divergence = replace(divergence, horizons=newest_mark.horizons)
             yield divergence
         elif not held_marks.marks:
+            # An installation from before marks existed may have been restored already. Its newest anchor shows that.
             newest_anchors = sorted(anchors.list_anchors(lake.objects))[-1:]
             for anchor in anchors.find_unmatched(self.stores.warm, newest_anchors):
                 text = f"the lake has an anchor of audit link {anchor.position}, which the ledger does not know"
@@ -306,7 +325,9 @@ class _MarkCheck:
     def require_owner(self, operation: str) -> _MarkCheck:
         """Raise NotOwner unless the database owns the stores that were read. Return this check."""
         ownership = self.stores.ownership
-        ownership.require(operation, () if self.found else self.holders, self.needs)  # leaves a replaced store empty
+        # `require` writes a claim to the stores that lack one. While the stores diverge they are only surveyed, because
+        # a replaced server must stay empty until it is restored.
+        ownership.require(operation, () if self.found else self.holders, self.needs)
         if self.found and (refusal := ownership.survey(self.holders).refusal):
             raise refusal.error(operation)
         return self
@@ -323,6 +344,8 @@ class _MarkCheck:
 
     def advance(self) -> Mark:
         """Commit a mark, write it to the stores that were read, and confirm it for those that took it."""
+        # A crash is safe at any point: no store gets a mark that the ledger lacks, and the ledger confirms no mark that
+        # a store lacks.
         mark = self.new_mark()
         written_stores = []
         for name, holder in self.holders.items():

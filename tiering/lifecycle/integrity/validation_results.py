@@ -75,7 +75,8 @@ def store_result(connection: Connection, move: MoveRecord, validation: Mapping[s
     results = validation["results"]
     suite = str(validation.get("suite_name", ""))
     result, samples = split_samples(validation)
-    if connection.get_parameter_status("server_encoding") != "UTF8":  # it may lack the suite's or a sample's characters
+    # Another server encoding may lack characters of the suite's name or of a sample.
+    if connection.get_parameter_status("server_encoding") != "UTF8":
         suite = _escape_non_ascii(suite)
         result = _escape_non_ascii(result)
         samples = samples and _escape_non_ascii(samples)
@@ -85,7 +86,7 @@ def store_result(connection: Connection, move: MoveRecord, validation: Mapping[s
 
 
 def _escape_non_ascii(text: str) -> str:
-    """Write the other characters as the escapes of JSON."""
+    """Replace non-ASCII characters with JSON escapes."""
     return "".join(char if char.isascii() else json.dumps(char)[1:-1] for char in text)
 
 
@@ -108,6 +109,7 @@ def read_result(
             raise errors.NotFound("read the result of", unit, cause, hint)
         may_see_samples = with_samples and validations.can_read_table(connection, validations.SAMPLES)
         samples = validations.read_samples(connection, record) if may_see_samples else None
+
     if not validation["meta"].pop("has_samples"):
         state = "none"
     elif samples:
@@ -178,15 +180,19 @@ def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:
     if len(_dump_json(head)) > SAMPLES_BYTES_MAX:
         head = _shorten_value(head, *_ARGUMENT_LIMITS[1])
     head["meta"] = {**(head.get("meta") or {}), "has_samples": any(sample for _, sample in parts)}
+
     if len(text := _dump_json(head | {"results": [bare_result for bare_result, _ in parts]})) <= RESULT_BYTES_MAX:
         kept_items = dict(enumerate(bare_result for bare_result, _ in parts))
     else:
+        # The margin is for the keys `results` and `results_omitted`, which are added below.
         space = RESULT_BYTES_MAX - len(_dump_json(head)) - 100
         kept_items = _shorten_to_fit(
             {index: bare_result for index, (bare_result, _) in _sort_failed_first(parts)}, _ARGUMENT_LIMITS, space
         )
         head["meta"]["results_omitted"] = len(parts) - len(kept_items)
         text = _dump_json(head | {"results": [kept_items[index] for index in sorted(kept_items)]})
+
+    # Samples are keyed by their position in the stored list, which shifts when expectations are omitted.
     places = {index: place for place, index in enumerate(sorted(kept_items))}
     samples = {
         places[index]: sample for index, (_, sample) in _sort_failed_first(parts) if sample and index in kept_items

@@ -70,6 +70,7 @@ def backfill(
         require_due_for_lake(dataset, units, now)
         marks.guard_move(stores, f"archival write to {dataset.name}", (), advances=False)
         install.install_dataset(stores, dataset)  # as before any run of moves: the hot table may have been altered
+        # Open moves and late rows are dealt with first, so that the input is compared with each unit's current rows.
         _run_moves(stores, dataset, units, now, owner, is_first=True)
         install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in units])
         find_stored_rows(stores, connection, dataset, _INPUT_TABLE, _STORED_TABLE, now)
@@ -109,12 +110,14 @@ def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, .
     key = dataset.table_key or dataset.key
     if not partitions.unique_key_covers(connection, hot, key):  # the table's own index may have the time too
         key = dataset.key
+    # DO UPDATE needs at least one assignment, even if only key columns were given.
     updated_columns = [name for name in columns if name not in key] or list(key[:1])
     kept_columns = [
         name
         for name, generated_kind in partitions.generated_kinds(connection, hot).items()
         if not generated_kind and name not in columns
     ]
+    # The input table is only appended to, so the highest ctid is a key's last row.
     last_per_key = sql.SQL("(SELECT DISTINCT ON ({0}) * FROM {1} ORDER BY {0}, ctid DESC) g")
     parts = {
         "hot": identifier(hot),
@@ -133,12 +136,16 @@ def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, .
             sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in updated_columns
         ),
     }
+
+    # Rows are compared as text, because some types, such as json, have no equality operator.
     upsert = " ON CONFLICT ({key}) DO UPDATE SET {sets} WHERE ROW({h})::text <> ROW({excluded})::text"
     insert_new = """INSERT INTO {hot} AS h ({columns}) SELECT {g} FROM {given}
              WHERE NOT EXISTS (SELECT FROM {there} t WHERE {same_there})"""
+    # A row that equals its moved version is still written if the hot table has its key, since the hot row wins.
     insert_changed = """INSERT INTO {hot} AS h ({all}) OVERRIDING SYSTEM VALUE
                  SELECT {merged} FROM {given} JOIN {there} t ON {same_there}
                  WHERE ROW({t})::text <> ROW({g})::text OR EXISTS (SELECT FROM {hot} n WHERE {same_hot})"""
+    # The rows have already been merged with their moved versions, so the late-write trigger must not do that.
     bypass_guard(connection)
     return sum(execute(connection, sql.SQL(insert + upsert).format(**parts)) for insert in (insert_new, insert_changed))
 

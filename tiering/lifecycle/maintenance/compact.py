@@ -97,6 +97,7 @@ def compact_dataset(
     require_definition(stores, dataset)
     if not dry_run:
         record_missing_ranges(stores, dataset)
+
     groups = find_groups(stores, dataset, target_bytes, small_bytes)
     if dry_run or not groups:
         return [_describe_group(dataset, group) for group in groups]
@@ -106,6 +107,7 @@ def compact_dataset(
     try:
         return [_compact_group(stores, dataset, group, by_location, columns, actor) for group in groups]
     finally:
+        # The earlier groups have been published even if a later one failed.
         marks.advance_marks(stores)
 
 
@@ -121,6 +123,7 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
         CompactionPart(record.unit, record.location, record.size_bytes, record.row_count) for record in cold_records
     ]
     partition = stores.lake.partition_transform(dataset.name)
+
     outdated_files = files_without_defaults(stores, dataset) | stores.lake.files_with_uuid_bounds(dataset.name)
     outdated_files |= {file.location for file in published if _is_oversized(stores, file)}
     stale_locations = set(outdated_files)
@@ -173,11 +176,13 @@ def _compact_group(
     actor: str,
 ) -> CompactionResult:
     ensure_table(stores, dataset, columns)
+    # A part may have been replaced since the group was planned. `_publish_compacted` then refuses the file.
     records = [by_location[part.location] for part in group.parts if part.location in by_location]
     fingerprints: list[Fingerprint] = []
     part_batches = _read_parts(stores, dataset, records, columns, fingerprints)
     with write_lake_file(stores, dataset, part_batches, columns) as file:
         receipt = file.upload(Unit(dataset.name, group.begin, group.end), compacted_key(group, file.receipt.sha256))
+
     new_file = CompactedFile(
         dataset.name,
         receipt.location,
@@ -188,12 +193,14 @@ def _compact_group(
         receipt.sha256,
         tuple(part.location for part in group.parts),
     )
+
     with open_lake_file(stores, receipt) as uploaded:
         batches = parquet.read_parquet_batches(uploaded, columns)
         hashed_columns = compared_columns(dataset, columns)
         require_equal_fingerprints(
             str(group), sum_fingerprints(fingerprints), fingerprint_file(dataset, batches, hashed_columns)
         )
+
     _publish_compacted(stores, dataset, group, new_file, actor)
     log.info(
         "compacted files=%d rows=%d bytes=%d to=%s",
@@ -218,6 +225,7 @@ def _read_parts(
     for record in records:
         with open_lake_file(stores, record) as file:
             file_columns = columns_in_file(file, columns)
+            # The ledger's fingerprint cannot be used: it lacks the columns and defaults that were added since.
             filled_batches = with_defaults(parquet.read_parquet_batches(file, file_columns), defaults)
             fingerprints.append(fingerprint_file(dataset, filled_batches, hashed_columns))
             if fingerprints[-1].row_count != record.row_count:
@@ -236,6 +244,8 @@ def _publish_compacted(
 ) -> None:
     """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
     with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
+        # Compaction holds no lease, so a part may have been merged, expired or erased since it was read. Those commits
+        # take this lock too, so the check below stays true until the end of the transaction.
         lock_publisher(connection, dataset.name)
         records = list_unit_records(connection, dataset.name, (group.begin, group.end))
         cold_records = {record.location: record for record in records if record.tier is Tier.COLD}

@@ -97,6 +97,7 @@ def convert(
         state = evidence.state
         units = []
         follow_columns(stores, dataset, layout)
+
         if not state.conversion.is_finished:
             converter = _build_converter(_read_columns(stores, dataset)[1], state)
             _convert_waiting_rows(stores, dataset, converter)
@@ -106,11 +107,13 @@ def convert(
                 convert_unit(stores, dataset, record.unit, converter, now, actor)
                 progress(record.unit.name, len(units))
             invalidate_cache(stores)
+            # This comes last. Until it commits, moves stay stopped, and a repeated call continues the conversion.
             state = replace(state, changes=(), conversion=replace(state.conversion, is_finished=True))
             with stores.warm.transaction("convert", dataset.name) as connection:
                 table_evidence.put_state(connection, dataset.name, evidence.version, state, evidence.sample)
                 append_audit(connection, actor, "convert-done", dataset.name, None, {"number": state.conversion.number})
             marks.advance_marks(stores)
+
         layout, _ = record_changes(stores, dataset)
         follow_columns(stores, dataset, layout)  # the views refuse queries during a conversion
         if request.discards_rows is not None:
@@ -207,7 +210,10 @@ def _find_ids(dataset: Dataset, names: Iterable[str], columns: Sequence[Column],
 
 
 def _reject_inherited_columns(dataset: Dataset, names: Collection[str]) -> None:
-    """Refuse to change the time or subject of parents alone. Their children would not return, or not be erased."""
+    """Refuse to convert a parent's time or subject column.
+
+    The moved child rows would keep the old values, so an untier or an erasure would miss them.
+    """
     for name in (dataset.time_column, dataset.subject):
         if name in names and dataset.children and not dataset.parent:
             cause = f"the moved rows of its children have a copy of {name}"
@@ -225,6 +231,8 @@ def _apply_answers(
     ignored = _find_ids(dataset, request.ignored, layout.live, "column")
     settled = {*ids, *ignored, *_find_ids(dataset, request.kept, layout.stored, "column")}
     discarded = set(_find_ids(dataset, request.discarded, layout.retired, "dropped column"))
+
+    # An expression that only names a dropped column copies its values, so discarding that column loses nothing.
     ids_by_sql = {}
     for column in layout.stored:
         ids_by_sql[column.name] = column.field_id
@@ -237,7 +245,9 @@ def _apply_answers(
         copied_from=state.copied_from | copied_from,
         ignored=state.ignored.union(ignored),
     )
+
     last = state.conversion
+    # An interrupted conversion cannot take on more columns, because its finished units are not rebuilt again.
     if not last.is_finished:
         allowed_ids = {*last.expressions, *last.retyped, *(change.field_id for change in state.changes)}
         if not expressions.keys() <= allowed_ids:
@@ -245,19 +255,23 @@ def _apply_answers(
         answered = [column for column in layout.stored if column.field_id in settled.intersection(last.expressions)]
         unchanged = {column.field_id: partitions.quote_name(column.name) for column in answered}
         return state, replace(last, expressions=last.expressions | unchanged | expressions), settled
+
     if request.discards_rows and all(change.kind is not ChangeKind.ROWS for change in state.changes):
         hint = f"To delete rows in every tier, run `tiering delete {dataset.name}`."
         raise errors.BadArgument("convert", dataset.name, "no truncation or replacement of its table is open", hint)
     if request.discards_rows is not None:
+        # A truncation or replacement is recorded as a change of field id 0.
         settled.add(0)
     is_unanswered = any(not change.is_certain and change.field_id not in settled for change in state.changes)
     if is_unanswered and not request.discards_rows:
         raise errors.BadArgument("convert", dataset.name, *describe_changes(dataset, layout, state.changes))
+
     for column in layout.retyped:
         if column.name in layout.identifying and column.field_id in expressions:
             cause = f"{column.name} identifies the moved rows, so its type and its values cannot both change"
             hint = f"Revert it, give --keep {column.name}, run `tiering untier {dataset.root.name}`, and migrate."
             raise errors.BadArgument("convert", dataset.name, cause, hint)
+    # Repeating a finished command must not apply an expression such as `amount * 100` a second time.
     if repeated_ids := find_repeated_expressions(state, expressions):
         if repeated_ids != expressions.keys():
             names = ", ".join(column.name for column in layout.stored if column.field_id in repeated_ids)
@@ -295,6 +309,8 @@ def _record_request(
     state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request)
     source, old_columns = _read_columns(stores, dataset)
     has_moved_rows = _has_moved_rows(stores, dataset)
+
+    # A conversion that has a number is being resumed, and its columns already have their new field ids.
     retyped: list[Column] = []
     if not conversion.number:
         retyped = [column for column in layout.retyped if not (has_moved_rows and column.name in layout.identifying)]
@@ -312,6 +328,7 @@ def _record_request(
     types = {number: facts for number, facts in state.facts.types.items() if number not in converter.text_changes}
     facts = replace(state.facts, signature="", columns=_renumber(state.facts.columns, new_ids), types=types)
     state = replace(state, facts=facts, discarded=state.discarded.union(new_ids))
+
     if rebuilds := converter.has_work and bool(has_moved_rows or conversion.number):
         _require_rebuildable(stores, dataset, converter, now)
     with stores.warm.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -321,11 +338,14 @@ def _record_request(
             state = replace(state, conversion=replace(conversion, number=number))
             if conversion.discards_rows:
                 state = replace(state, discard_number=number)
-            for move in stores.ledger.moves(dataset.name, OPEN_STATES):  # their copies have the old values
+            # The copies that open moves have made still have the old values.
+            for move in stores.ledger.moves(dataset.name, OPEN_STATES):
                 takeover.take_leases(connection, move.unit, [move.move_id], "convert")
                 takeover.reset_move(connection, move.move_id)
         else:
             state = replace(state, changes=())
+
+        # The columns and the state were read before the lock was taken, so both are compared again.
         is_current = known_columns(connection, dataset.name)[1] == old_columns
         if not is_current or not table_evidence.put_state(connection, dataset.name, evidence.version, state, sample):
             raise errors.CommitConflict("convert", dataset.name, "a run has inspected it meanwhile", "Run it again.")
@@ -344,7 +364,7 @@ def _record_request(
 
 
 def _build_converter(columns: Sequence[LakeColumn], state: MigrationState) -> RowConverter:
-    """Unlike in a layout, retired columns have their initial defaults, because an expression may read them."""
+    """Build the converter. Retired columns keep their initial defaults here, because an expression may read them."""
     planned = plan_columns([(c.name, c.pg_type, False) for c in columns], {c.name: c.field_id for c in columns})
     stored = [replace(new, initial_default=old.initial_default) for new, old in zip(planned, columns, strict=True)]
     return RowConverter(stored, state.conversion, state.changes)
@@ -352,6 +372,7 @@ def _build_converter(columns: Sequence[LakeColumn], state: MigrationState) -> Ro
 
 def _list_pending_units(stores: Stores, dataset: Dataset, converter: RowConverter) -> list[UnitRecord]:
     number = converter.conversion.number
+    # The commit that replaces a unit's copy has the conversion's number, so no unit is converted twice.
     done = {
         move.unit.begin
         for move in stores.ledger.moves(dataset.name, [State.COMMITTED, State.RECLAIMED])

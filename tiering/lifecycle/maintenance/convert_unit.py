@@ -66,6 +66,7 @@ def convert_unit(
             )
         try:
             with stores.ledger.lease(move.move_id, actor) as move:
+                # The lease was free between the transaction above and here, so another run may have cancelled the move.
                 if move.state is not State.SEALED or stores.ledger.unit(dataset.name, unit.begin) != old_copy:
                     raise errors.CommitConflict("convert", unit.name, "it was changed meanwhile", "Run it again.")
                 _replace_copy(context_of(move), old_copy, converter)
@@ -83,6 +84,7 @@ def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConv
     needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
     marks.guard_move(stores, "convert", needs, advances=False)
     context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
+
     if converter.conversion.discards_rows:
         record = context.with_record(context.advance_and_commit(State.COPIED, row_count=0)).mark_verified()
     elif old_copy.tier is Tier.COLD:
@@ -94,9 +96,11 @@ def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConv
     if count != old_copy.row_count and not converter.conversion.discards_rows:
         cause = f"it has {count} rows, and the ledger has {old_copy.row_count}"
         raise errors.FingerprintMismatch("convert", str(old_copy.unit), cause, "Run `tiering fsck --deep`.")
+
     if needs:
         marks.guard_move(stores, "convert", needs, advances=True)
     with context.commit() as connection:
+        # A hold may have been placed while the unit was rebuilt.
         require_no_hold(context, connection, "convert")
         if count:
             context = context.with_record(merge.swap_unit_copy(context, connection, old_copy, stage))

@@ -89,7 +89,7 @@ def discard(
 
 
 def _cancel_open_moves(stores: Stores, dataset: Dataset) -> None:
-    """Their sealed tables stay, and the sweep finds their unfinished copies as leftovers."""
+    """Cancel a dataset's open moves. Their sealed tables stay, and the sweep removes their unfinished copies."""
     for move in stores.ledger.moves(dataset.name, OPEN_STATES):
         with stores.warm.transaction("discard", move.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             if move_id := takeover.take_unit(connection, move.unit, "discard"):
@@ -98,10 +98,14 @@ def _cancel_open_moves(stores: Stores, dataset: Dataset) -> None:
 
 
 def _iter_copies(stores: Stores, dataset: Dataset) -> Iterator[tuple[Unit, str]]:
-    """Yield each warm or cold unit, and then each unit with a sealed table. Each must have expired before the next."""
+    """Yield each warm or cold unit, and then each unit with a sealed table, together with that table's name.
+
+    The caller must expire each unit before it takes the next, because later items depend on the ledger's state.
+    """
     for record in stores.ledger.units(dataset.name, fingerprints=False):
         if record.tier is not Tier.EXPIRED:
             yield record.unit, ""
+
     grid = read_grid(stores, dataset)
     with stores.hot.transaction("discard", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         parts = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
@@ -111,7 +115,7 @@ def _iter_copies(stores: Stores, dataset: Dataset) -> Iterator[tuple[Unit, str]]
         if part.begin and part.end:
             yield Unit(dataset.name, part.begin, part.end), part.name
     for unit, _ in late_counts:
-        # The next generation's name, or a run could retire the table as the source of an earlier move.
+        # The table gets the next generation's name, or a run could retire it as the source of an earlier move.
         expired = stores.ledger.unit(dataset.name, unit.begin)
         successor = replace(unit, generation=expired.unit.generation + 1) if expired else unit
         with stores.hot.transaction("discard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -126,6 +130,7 @@ def _open_expiry(stores: Stores, dataset: Dataset, unit: Unit, sealed_table: str
         if takeover.block_moves(connection, unit, "discard"):
             raise errors.LeaseHeld("discard", unit.name, "another command is changing it", "Run it again.")
         record = read_unit(connection, unit)
+        # A unit that never left the hot database is recorded as expired, so that its rows expire as late rows.
         if record is None:
             record = UnitRecord(unit, Tier.EXPIRED, "", False, 0, 0)
             stores.ledger.put_unit(connection, record)

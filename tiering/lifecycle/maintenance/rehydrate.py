@@ -110,11 +110,13 @@ def _rehydrate_unit(
     if record is None or record.tier is not Tier.COLD:
         raise errors.CommitConflict("rehydrate", f"{dataset.name} {begin}", "the unit moved meanwhile", "Run it again.")
     with stores.warm.transaction("rehydrate", str(record.unit)) as connection:
+        # The sweep takes the same lock, so it cannot drop the copy between this check and the extension.
         lock_copy(connection, dataset.name, begin)
         may_exist = kind_of(dataset).read_copies.has_copy(stores, record.unit)
         kept_until = extend_copy(connection, record.unit, until) if may_exist else None
         if kept_until is not None:
             return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept_until)
+
     require_disk_budget(stores, "rehydrate", record, is_read_copy=True)
     try:
         # Requests the restore only once, and raises instead of waiting for it.

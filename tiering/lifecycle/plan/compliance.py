@@ -103,7 +103,10 @@ def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:
     """Map each erased object to its successor after the last erasure, in the notation of `ErasedObjects`."""
     successors: dict[str, str | None] = {}
     for record in records:
+        # Records come in any order, so None must not overwrite a known successor.
         successors |= {key: successor for key, successor in record.successors.items() if successors.get(key) is None}
+
+    # A later erasure may have replaced the successor too. `seen_keys` ends the walk if the records form a cycle.
     final_successors = {}
     for key, successor in successors.items():
         seen_keys = {key}

@@ -1,4 +1,4 @@
-"""Compare a dataset's recorded definition with the policy's, and word the refusals."""
+"""Compare a dataset's recorded definition with the policy's, and build the errors that refuse an edit."""
 
 from __future__ import annotations
 
@@ -87,6 +87,7 @@ def find_namesakes(name: str, present: Definition, recorded: Mapping[str, Defini
         if other_name == name or definition.hot != present.hot or not present.source:
             continue
         dataset = policies.dataset(other_name)
+        # If the other dataset's policy now names another table, its recorded table name is free to be used again.
         has_followed_rename = dataset is not None and Definition.of(dataset).source != present.source
         has_same_name = definition.source == present.source and not has_followed_rename
         if has_same_name or (present.source_identity and definition.source_identity == present.source_identity):
@@ -110,7 +111,7 @@ def _format_setting(key: str, value: str) -> str:
 
 
 def refuse_rename(name: str, other_name: str, source: str, units: int) -> errors.PolicyError:
-    """Return the error for a dataset whose table or collection has `units` that moved under the `other_name` name."""
+    """Return the error for a dataset whose table or collection has `units` that moved as the dataset `other_name`."""
     cause = (
         f"{plural(units, 'unit')} of {source} moved as the dataset {other_name}, and {name} would not have their rows"
     )

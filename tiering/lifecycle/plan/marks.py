@@ -42,12 +42,15 @@ def compare_marks(
     """
     newest = max(held_marks, default=None)
     confirmed = state.confirmed.get(store, 0)
-    # A reconciliation numbers its mark above all that it has seen, and so accepts them, in the stores that took part.
+    # A reconciliation accepts every mark below its own, but only in the stores that confirmed its mark.
     accepted_below = min(state.settled, confirmed)
+    # Tokens are compared, because a restored ledger issues the same numbers again.
     unknown_marks = [mark for mark in held_marks if mark.token not in known_tokens and mark.number >= accepted_below]
     if unknown_marks:
         text = f"the {store} is ahead of the ledger (unknown mark {max(unknown_marks).number})"
         return Divergence(store, DivergenceKind.AHEAD, text, max(unknown_marks).horizons)
+
+    # Only confirmed marks are expected, so a crash before a mark reached the store is not a divergence.
     if (newest.number if newest else 0) < confirmed:
         mark_text = f"mark {newest.number}" if newest else "no mark"
         text = f"the {store} is behind the ledger ({mark_text}, expected {confirmed})"
@@ -61,7 +64,10 @@ def ledger_may_be_restored(divergences: Iterable[Divergence]) -> bool:
 
 
 def divergences_affecting(divergences: Iterable[Divergence], stores: Collection[str]) -> list[Divergence]:
-    """Keep the divergences that concern a read of these stores: their own, and those that no mark attributes to one."""
+    """Select the divergences that affect a read of these stores.
+
+    These are the stores' own divergences, and those without a mark, such as declarations, which may affect any store.
+    """
     return [
         divergence
         for divergence in divergences
@@ -72,7 +78,7 @@ def divergences_affecting(divergences: Iterable[Divergence], stores: Collection[
 def require_unaffected(
     dataset: str, begin: datetime, divergences: Sequence[Divergence], held_marks: Sequence[Mark], own_horizons: Horizons
 ) -> None:
-    """Raise NotReconciled unless no history has moved a row of the dataset from `begin` or later.
+    """Raise NotReconciled if either history has moved a row of the dataset from `begin` or later.
 
     Args:
         dataset: its name.
@@ -85,6 +91,7 @@ def require_unaffected(
         *(mark.horizons for mark in held_marks),
         *(divergence.horizons for divergence in divergences if divergence.horizons is not None),
     ]
+    # Without a mark, it is unknown which rows the abandoned history had moved, so no range is safe to read.
     if not other_horizons and ledger_may_be_restored(divergences):
         raise divergence_error("read", dataset, divergences)
 

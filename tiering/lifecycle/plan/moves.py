@@ -175,6 +175,7 @@ def _decide_unit(
             Reason("quarantined", f"{residence.quarantine or 'a checkpoint failed'}; {hint} {residence.unit.name}"),
         )
     if residence.move_state in RESUMABLE_STATES and residence.move_transition is not None:
+        # An open move is resumed before a new transition is chosen, because a unit can have only one.
         return _resume_open_move(case, residence.move_transition, transitions)
     if residence.overlaps and not residence.location.endswith("_late"):
         text = f"its partition overlaps {residence.overlaps}, which has left the hot tier, so rows may be in both"
@@ -184,15 +185,18 @@ def _decide_unit(
             f"its rows are in the late partition, and its range overlaps {residence.overlaps}, which has another length"
         )
         return (Reason("overlap", f"{text}; see docs/runbooks/stuck-unit.md"),)
+
     step = _next_transition(case)
     if step is None:
         return _stay_reasons(case)
     is_passing = case.policy.skips_warm and residence.tier is Tier.WARM and case.is_due(case.policy.warm_to_cold)
     if is_passing and step not in transitions and Transition.WARM_TO_COLD in transitions:
-        step = Transition.WARM_TO_COLD  # or a steady flow of late rows would keep it out of the lake
+        # The export goes ahead of the merge, or a steady flow of late rows would keep the unit out of the lake.
+        step = Transition.WARM_TO_COLD
     if step not in transitions and (late_step := _step_for_late_rows(case, step, transitions, late_rows)):
         step = late_step
         transitions = (late_step,)
+
     if step in LEAVING_TRANSITIONS and (reason := _backup_wait_reason(case, step)):
         return (reason,)
     if step not in transitions:
@@ -208,7 +212,8 @@ def _step_for_late_rows(
     if late_rows is LateRows.WAIT or step not in LEAVING_HOT:
         return None
     if case.dataset.parent and late_rows is not LateRows.ASSUME_MERGED:
-        return step  # these rows have already left with their parent rows, so any run takes them on
+        # A child's rows have already left the application's table with their parents, so any run moves them on.
+        return step
     due_step = _next_transition(replace(case, home=replace(case.home, late_count=0)))
     if due_step is None or due_step not in transitions:
         return None
@@ -243,6 +248,7 @@ def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:
     residence = case.home
     if not case.dataset.wait_for_backup or residence.tier is Tier.EXPIRED:
         return None
+    # Without a recorded write time, the unit's end counts: the later of its readings in UTC and on the column's clock.
     written_at = residence.written_at or max(residence.unit.end, off_clock(case.dataset, residence.unit.end))
     if residence.backed_up_at and residence.backed_up_at >= written_at:
         return None
@@ -351,6 +357,7 @@ def _class_age(case: _UnitCase) -> Span | None:
 def _build_move(case: _UnitCase, step: Transition) -> Move:
     residence = case.home
     span = _transition_ages(case)[step]
+    # A move that takes late rows changes the unit's content, and so produces its next generation.
     is_late = step is Transition.MERGE or residence.tier is Tier.EXPIRED
     return Move(
         unit=replace(residence.unit, generation=residence.unit.generation + 1) if is_late else residence.unit,
@@ -409,7 +416,10 @@ def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
             return None
         at = next_step[0] if start is None else max(next_step[0], start)
         if not pin_expiries or at < min(pin_expiries):
+            # No pin expires before that date, so the date is final.
             return at, next_step[1]
+
+        # Otherwise compute the date again, with the ages that apply once the first pin has expired.
         start = min(pin_expiries)
         remaining_pins = {}
         for begin, pins_of_begin in case.pins.by_begin.items():
@@ -426,7 +436,7 @@ def _unit_pins(case: _UnitCase) -> list[Pin]:
 
 
 def has_passed(dataset: Dataset, residence: Residence, step: Transition, target: str) -> bool:
-    """Return whether a unit has a transition behind it. `target` is the storage class of an ARCHIVE."""
+    """Return whether a unit is already past a transition. `target` is the storage class of an ARCHIVE."""
     if step is Transition.ARCHIVE:
         return (
             residence.tier is Tier.EXPIRED or CLASS_RANKS[StorageClass(target)] <= CLASS_RANKS[residence.storage_class]
@@ -515,6 +525,7 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
     for stay in plan.stays:
         if not stay.reasons:
             raise _invalid_plan_error(str(stay.unit), "it stays without a reason")
+
     clock = _PlanClock(plan.now, plan.reference)
     for move in plan.moves:
         residence = by_begin[move.unit.begin]
@@ -529,6 +540,9 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
             and move.transition in LEAVING_TRANSITIONS[1:]
         ):
             raise _invalid_plan_error(str(move.unit), f"{move.transition} though no backup holds it")
+
+        # A merge has no age, and an open move is finished even if the policy has changed. An expiry is the exception,
+        # because it leads to the deletion of rows.
         is_open = residence.move_state in RESUMABLE_STATES and move.transition is not Transition.EXPIRE
         if is_open or move.transition is Transition.MERGE:
             continue

@@ -101,7 +101,8 @@ class StepFailed(Exception):
     """A step failed for some or all units of a group. The others are in `group`, and take the next step."""
 
     def __init__(self, message: str, group: MoveGroup) -> None:
-        super().__init__(message, group)  # both, so that it can be passed between processes
+        # Pickle rebuilds an exception from its `args`, so both are needed to pass it between processes.
+        super().__init__(message, group)
         self.group = group
 
     def __str__(self) -> str:

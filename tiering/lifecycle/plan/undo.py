@@ -29,14 +29,14 @@ class TrashRole(Enum):
 
 @dataclass(frozen=True, slots=True)
 class UndoPlan:
-    """The way back of one unit.
+    """The moves of one unit to undo, and the trash from which its earlier state is restored.
 
     Attributes:
         present: the unit as the ledger has it now.
         moves: the moves that are undone, newest first.
         tier: where the unit is afterwards.
         copy: becomes the unit's copy. None if the unit becomes hot, stays expired, or keeps its warm documents.
-        late: their rows become late rows again, newest first.
+        late: the trash items whose rows become late rows again, newest first.
         replaced: documents that return to the warm collection.
         is_missing: the present copy is missing or incomplete, and so is not relied on.
         lacks_late: the late rows of one of the merges have been swept, so their changes are lost.
@@ -62,10 +62,12 @@ class UndoPlan:
         return [item for item in (self.copy, *self.late, self.replaced) if item]
 
     def revived_deletes(self, form: Form) -> list[int]:
-        """List the deletes whose rows the returning copy may have. Those of a file of documents are hidden."""
+        """List the deletes whose rows the returning copy may have again."""
+        # Deleted documents in a returning lake file are hidden from readers.
         if form is Form.DOCUMENTS and self.tier is Tier.COLD:
             return []
         moves = self.moves
+        # The result of a move already includes that move's changes.
         if self.copy and trash_role(self.copy, self.move) is TrashRole.RESULT:
             moves = moves[:-1]
         deletes = (move.details for move in moves if move.transition is Transition.DELETE)
@@ -88,6 +90,7 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
         return TrashRole.LATE
     if item.store == "warm":
         return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(name.rpartition("_")[2], TrashRole.COPY)
+    # What remains is in warm MongoDB. A location without a time range is a collection of replaced versions.
     if not span:
         return TrashRole.REPLACED
     if move.transition is Transition.MERGE:
@@ -119,6 +122,8 @@ def plan_undo(
             if not move.details.is_given_back:
                 return None
             continue
+
+        # The copy from before a merge lacks the merged rows, so it can only return together with all of them.
         if by_role[TrashRole.COPY] and (
             move.transition is not Transition.MERGE or _has_all_late_rows(form, move, by_role)
         ):
@@ -127,6 +132,7 @@ def plan_undo(
             return replace(plan, tier=Tier.HOT) if plan.late else None
         if move.transition is Transition.MERGE:
             return _plan_merge_undo(form, plan, by_role)
+        # The warm copy has been swept, and the trash of earlier moves is not used in its place.
         if move.transition is Transition.WARM_TO_COLD:
             return None
     return plan if plan.late else None
@@ -189,6 +195,9 @@ def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveR
             history.append(move)
             if move.transition is Transition.HOT_TO_WARM:
                 break
+
+    # If the last move or undo does not explain the unit's generation and tier, a reconciliation or another repair has
+    # replaced the copy, and the trash of these moves does not lead back from it.
     if not history or record.unit.generation not in {history[0].unit.generation, *generations}:
         return []
     return history if _tier_after(history[0]) is record.tier else []

@@ -43,6 +43,7 @@ def compact_collection(server: MongoDatabase, collection: str) -> None:
         if server.database.client.server_info()["versionArray"] >= [8]:
             command["freeSpaceTargetMB"] = 1  # by default it skips a file with less than 20 MB to free
         server.database.command(command)
+        # `_mark_files_changed` needs a transaction, which a standalone server does not support.
         for _ in range(EXTRA_COMPACTIONS_MAX if server.has_transactions else 0):
             size_bytes, free_bytes = measure_collection(server, collection)
             if free_bytes <= max(FREE_SHARE_MAX * size_bytes, FREE_BYTES_MAX):
@@ -61,10 +62,14 @@ def compact_collection(server: MongoDatabase, collection: str) -> None:
 
 
 def _mark_files_changed(server: MongoDatabase, collection: str) -> None:
-    """Roll back an insert, which no query and no oplog sees. One that a unique index rejects has the same effect."""
+    """Make a collection's files dirty with an insert that is rolled back, and so reaches no query and no oplog.
+
+    An insert that a unique index rejects has the same effect.
+    """
     handle = server.writable_collection(collection)
     bypass = server.bypasses_validator(collection)
     with handle.database.client.start_session() as session, suppress(DuplicateKeyError):
-        session.start_transaction(ReadConcern("local"), WriteConcern(1))  # not the URL's
+        # The concerns are explicit, because a transaction does not accept all those that a URL may set.
+        session.start_transaction(ReadConcern("local"), WriteConcern(1))
         handle.insert_one({}, bypass_document_validation=bypass, session=session)
         session.abort_transaction()

@@ -62,9 +62,11 @@ class LakeHolder:
 
     def read(self, first_number: int) -> HeldMarks:
         """Read the marks from their keys, without horizons and ids."""
+        # Declarations sort after all numbered marks, so they are always part of the listing.
         after = f"{PREFIX}{first_number:020d}" if first_number else ""
         keys = [match for stat in self.objects.list(PREFIX, after=after) if (match := _KEY.fullmatch(stat.key))]
         marks = tuple(Mark(int(key[1]), key[2]) for key in keys if key[1] != "declared")
+        # The lake is behind. Its older marks show how far.
         if first_number and not marks:
             return self.read(0)
         return HeldMarks(marks, tuple(key[2] for key in keys if key[1] == "declared"))
@@ -98,7 +100,8 @@ class LakeHolder:
 
     def _put(self, key: str, document: dict[str, Any]) -> None:
         data = json.dumps(document).encode()
-        with suppress(errors.AlreadyExists):  # our own first attempt, since the key is random
+        # The key is random, so an existing object is from an attempt of this request whose response was lost.
+        with suppress(errors.AlreadyExists):
             self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
 
 
@@ -127,7 +130,9 @@ class MongoHolder:
         with self.documents.open_collection(
             MARKS_COLLECTION, "write the high-water mark of", self.seconds
         ) as collection:
-            with suppress(DuplicateKeyError):  # a concurrent writer created it
+            # A missing document is created only if no mark was confirmed: otherwise its absence is the evidence of a
+            # restore. If a concurrent writer creates it first, the replacement is repeated without the upsert.
+            with suppress(DuplicateKeyError):
                 collection.replace_one(where, mark.to_json(), upsert=not confirmed)
                 return
             collection.replace_one(where, mark.to_json())

@@ -19,6 +19,7 @@ def hold_stage_table(database: Postgres, table: str, subject: str) -> AbstractCo
 
 def is_held(connection: Connection, table: str) -> bool:
     """Return whether a process has reserved a stage table. If not, none can until the transaction ends."""
+    # The key must be the one that `lock_operation` derives in `hold_stage_table`.
     statement = "SELECT NOT pg_try_advisory_xact_lock_shared(hashtextextended(%s, 0))"
     return bool(fetch_value(connection, statement, (f"tiering.fill {table}",)))
 
@@ -39,7 +40,8 @@ def limit_piece_bytes(connection: Connection, piece_bytes: int) -> int:
 
 
 def drop_stage_table(connection: Connection, table: str) -> None:
-    """Drop a stage table, if it exists. Its foreign keys make that lock the owner's tables, which must be brief."""
+    """Drop a stage table, if it exists."""
+    # Dropping a foreign key also locks the application's table that it references, so the wait must be short.
     if referenced_tables := owner_partitions.referenced_tables(connection, table):
         lock_briefly(connection, table, *referenced_tables)
     partitions.drop(connection, table)

@@ -35,18 +35,21 @@ from tiering.stores.postgres.urls import format_options, parse_url
 log = logging.getLogger(__name__)
 
 REPACK_DIRECTORIES = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin")
-"""Where Debian and Red Hat install it, outside PATH."""
+"""Where Debian and Red Hat install pg_repack, outside PATH."""
 REPACK_WAIT_SECONDS = 60
 REPACK_POLL_SECONDS = 3
-"""Longer than the second after which pg_repack repeats that it waits for older transactions."""
+"""Longer than one second, the interval at which pg_repack reports that it waits for older transactions."""
 _REPACK_SETTINGS = ("row_security", "statement_timeout", "idle_in_transaction_session_timeout", "idle_session_timeout")
-"""Hidden rows would be lost, and one of its two sessions idles in a transaction during the whole copy."""
+"""The session settings that pg_repack needs.
+
+Rows hidden by row-level security would be lost, and one of its two sessions idles in a transaction during the copy.
+"""
 _WAITING_NOTICE = "transactions to finish"
 _IRREGULAR_VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TIMEOUT", "application_name": "PGAPPNAME"}
 
 
 def vacuum_table(database: Postgres, table: str, *, truncates: bool) -> None:
-    """Vacuum a table at autovacuum's pace, unless it is locked. It blocks DDL, and with `truncates` everyone."""
+    """Vacuum a table at autovacuum's pace, unless it is locked. Blocks DDL and, with `truncates`, queries too."""
     with closing(database.connect("vacuum")) as connection, map_errors("vacuum", table):
         connection.autocommit = True
         execute(connection, "SET vacuum_cost_delay = 2; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
@@ -97,21 +100,24 @@ def rewrite_table(database: Postgres, table: str, *, is_online: bool) -> None:
         else:
             execute_format(connection, "VACUUM (FULL, ANALYZE) {}", table)
             messages = " ".join(connection.notices)
-        if fetch_value(connection, *file_query) == old_file:  # both can skip a table, and still report success
+        # Both methods can skip a table and still report success. Only a new file proves the rewrite.
+        if fetch_value(connection, *file_query) == old_file:
             cause = " ".join(messages.split())[-800:] or "it was skipped"
             raise errors.PermanentError("shrink", table, cause, "The table is unchanged. Correct that, and run again.")
 
 
 def _run_repack(database: Postgres, connection: Connection, table: str) -> str:
-    """Run pg_repack and return its messages. It connects by libpq's variables, which no process list shows."""
+    """Run pg_repack and return its messages. Credentials are passed in libpq's variables, not as arguments."""
     parameters = parse_url(database.url, database.name) | {"dbname": connection.info.dbname}
     settings = {name: SESSION_SETTINGS[name] for name in _REPACK_SETTINGS}
     settings |= settings_after_login(connection.server_version // 10_000)
     parameters["options"] = f"{parameters.get('options', '')} {format_options(settings)}"
+    # The unique name identifies its sessions for the stall detection.
     parameters["application_name"] = f"tiering pg_repack {secrets.token_hex(4)}"
     environment = {name: value for name, value in os.environ.items() if name.startswith(("PG", "KRB5", "HOME"))}
     for name, value in parameters.items():
         environment[_IRREGULAR_VARIABLES.get(name, f"PG{name.replace('_', '').upper()}")] = str(value)
+
     options = ("--no-password", "--no-superuser-check", "--no-kill-backend", f"--wait-timeout={REPACK_WAIT_SECONDS}")
     command = [str(_find_repack(connection)), *options, f"--table={regclass(table)}"]
     with subprocess.Popen(
@@ -121,7 +127,8 @@ def _run_repack(database: Postgres, connection: Connection, table: str) -> str:
             inspect = partial(inspect_program, connection, database.url, parameters["application_name"])
             return _follow_repack(process, inspect, table)
         finally:
-            process.send_signal(signal.SIGINT)  # a killed pg_repack would leave its trigger behind
+            # On SIGINT, pg_repack removes its trigger from the table. If it is killed, the trigger stays.
+            process.send_signal(signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
                 process.wait(2 * REPACK_WAIT_SECONDS)
             process.kill()

@@ -16,7 +16,7 @@ PAGE_BYTES = 8192
 SAMPLE_PAGES = 512
 ROW_HEADER_BYTES = 34
 INDEX_HEADER_BYTES = 12
-"""With the line pointer, and for a row the usual padding."""
+"""The overhead of a row and of an index entry, including the line pointer and a row's usual padding."""
 INDEX_FILL = 0.9
 TOAST_CHUNK_BYTES = 2000
 COMPRESSED_SAMPLE_ROWS = 5000
@@ -68,12 +68,14 @@ def sample_table(
         limit = sql.Literal(COMPRESSED_SAMPLE_ROWS)
         rows = sql.SQL("(SELECT * FROM {} WHERE {} LIMIT {}) sampled").format(identifier(table), where, limit)
         source = sql.SQL("FROM {}").format(rows)
+
     sums = sql.SQL(", ").join(sql.SQL("sum(pg_column_size({}))").format(sql.Identifier(name)) for name in names)
     [(count, totals)] = fetch(connection, sql.SQL("SELECT count(*), ARRAY[{}] {}").format(sums, source))
     if not count:
         return TableSample(table, rows, 0.0, 0.0, 0.0)
     means = {name: (total or 0) / count for name, total in zip(names, totals, strict=True)}
     row_bytes = ROW_HEADER_BYTES + sum(means.values())
+    # On average, half a row's space is left unused in a page. TOAST limits how large a stored row can be.
     page_fill = 1 - min(row_bytes, TOAST_CHUNK_BYTES) / 2 / PAGE_BYTES
     key_bytes = (INDEX_HEADER_BYTES + sum(means.get(name, 8) for name in key)) / INDEX_FILL if key else 0.0
     row_count = max(count, read_row_estimate(connection, table)) if is_compressed else count / fraction
@@ -99,6 +101,7 @@ def measure_table(connection: Connection, table: str) -> tuple[int, int]:
         return total_bytes, 0
     sample = sample_table(connection, table)
     free_bytes = max(0.0, data_bytes - PAGE_BYTES - sample.row_count * sample.table_bytes)
+    # The indexes are assumed to have the same share of free space as the rows.
     return total_bytes, round(total_bytes * free_bytes / (data_bytes or 1))
 
 

@@ -30,7 +30,7 @@ class InsertJournal:
     Entries have hashes, because an `_id` may be personal data.
 
     Attributes:
-        conflicting_keys: of the documents that stay behind, because `is_conflict(key, hot version, document)`.
+        conflicting_keys: the keys of the documents that were not inserted, because a hot version conflicts with them.
     """
 
     def __init__(
@@ -91,9 +91,13 @@ class InsertJournal:
                 bypass_document_validation=self._bypasses_validator,
             )
             expected = {id_key(key): body for key, body in missing.items()}
+            # Without a transaction, the application may already have changed the documents, so they are not compared.
             if session.in_transaction and dict(self._find_by_ids(session, list(missing))) != expected:
                 cause = "the server did not store the documents unchanged"
                 raise errors.FingerprintMismatch("untier", self._of["unit"], cause, "The unit keeps its copy.")
+
+        # Documents that were already hot are recorded too, so that a repeated run does not insert one that the
+        # application has deleted since. Conflicts are left out, to be examined again.
         digests = [_id_digest(key) for key in documents if id_key(key) not in self.conflicting_keys]
         self._entries.insert_one({**self._of, "ids": digests}, session=session)
 

@@ -73,6 +73,7 @@ class WaitingRows:
         """
         if not self.count(dataset, where):
             return
+        # Some children may have no waiting parent already, so only an increase is refused.
         parentless_count = self._count_parentless(dataset)
         trash = self._create_trash(dataset)
         execute_format(self.connection, "INSERT INTO {} SELECT * {}", trash, self._from(dataset, where))
@@ -83,7 +84,7 @@ class WaitingRows:
             raise errors.BadArgument("correct withheld rows of", dataset.name, cause, hint)
 
     def apply_delete_actions(self, dataset: Dataset, tiered_tables: Collection[str]) -> None:
-        """Do to the rows whose referenced row is gone what their foreign key declares."""
+        """Apply each foreign key's ON DELETE action to the rows whose referenced row no longer exists."""
         for key in list_action_keys(self.connection, dataset, tiered_tables):
             orphans = key.orphan_condition(dataset.name) + sql.SQL(" AND NOT ") + constraints.is_superseded(dataset)
             if key.on_delete == constraints.CASCADE:
@@ -148,6 +149,7 @@ class WaitingRows:
         self.changed_counts[dataset.name] += self._write(update + self._where(dataset, where))
 
     def _write(self, statement: sql.Composable) -> int:
+        # The seal is lifted and restored within the transaction, so no other session sees the table unsealed.
         sealed.allow_writes(self.connection, self.sealed_table)
         count = execute(self.connection, statement)
         partitions.block_writes(self.connection, self.sealed_table)
@@ -156,6 +158,7 @@ class WaitingRows:
     def _create_trash(self, dataset: Dataset) -> sql.Identifier:
         if dataset.name not in self.trash_tables:
             trash = partitions.trash_table(replace(self.unit, dataset=dataset.name), self.trash_number, "deleted")
+            # Under a publication FOR ALL TABLES, a table without a replica identity refuses UPDATE and DELETE.
             create = "CREATE TABLE {0} (LIKE {1}); ALTER TABLE {0} REPLICA IDENTITY FULL"
             execute_format(self.connection, create, trash, self._table(dataset))
             self.trash_tables[dataset.name] = trash
