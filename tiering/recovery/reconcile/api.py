@@ -1,4 +1,4 @@
-"""The order of a reconciliation. Every repair is idempotent, and the brake stays on until the last one is done."""
+"""The order of a reconciliation. Every repair is idempotent, and moves stay paused until the last one is done."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Progress = Callable[[str, int, int], None]
 
 
 class EraseAgain(Protocol):
-    """`tiering.erasure.api.reapply_erasures`, which is above this package."""
+    """The signature of `tiering.erasure.api.reapply_erasures`, which this package may not import."""
 
     def __call__(self, stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
         """Apply the recorded erasures again, and describe what that changed."""
@@ -53,14 +53,14 @@ def reconcile(
     accept_loss: bool = False,
     progress: Progress = lambda *_: None,
 ) -> Reconciled:
-    """Repair the ledger from what the stores hold, apply holds and erasures again, and lift the brake.
+    """Repair the ledger from what the stores hold, apply holds and erasures again, and resume moves.
 
     A cold unit whose rows are partly or wholly lost stays as it is, so queries over it fail, until its object is back
     or `accept_loss` continues with what is left. On stores that agree, this only reads.
 
     Raises:
         NotOwner: the database is a copy, or the stores are another installation's.
-        TieringError: a store is unreachable, or another reconciliation is running. The brake stays on.
+        TieringError: a store is unreachable, or another reconciliation is running. Moves stay paused.
     """
     stores = replace(stores, is_reconciling=True)
     _require_owner(stores, dry_run=dry_run)
@@ -69,6 +69,8 @@ def reconcile(
         if not divergences and not _is_installed(stores):
             return Reconciled((), (), ())
         texts = tuple(divergence.text for divergence in divergences)
+
+        # If the marks agree, a dry run comes first, so that moves are paused only if something needs a repair.
         if dry_run or not divergences:
             repairs, losses = _repair_datasets(stores, now, actor, divergences, True, accept_loss, progress)
             repairs += _as_repairs(holds.reapply_holds(stores, actor, dry_run=True))
@@ -77,6 +79,7 @@ def reconcile(
                 unrepaired_datasets = {repair.dataset for repair in repairs}
                 losses += reconcile_platform(stores, now, dry_run=dry_run, unrepaired_datasets=unrepaired_datasets)
                 return Reconciled(texts, tuple(repairs), tuple(losses))
+
         divergences = _pause_moves(stores, is_diverged=bool(divergences))
         # Holds first: they decide whether a missing unit has expired. Erasures last: they search what was taken back.
         hold_repairs = _as_repairs(holds.reapply_holds(stores, actor))
@@ -90,7 +93,7 @@ def reconcile(
 
 
 def _require_owner(stores: Stores, *, dry_run: bool) -> None:
-    """Refuse a copy or a stranger, also in a dry run: what it would list are another database's objects."""
+    """Refuse a database that does not own the stores. Even a dry run would list another database's objects."""
     if not dry_run:
         stores.ownership.require("reconcile", marks.EVERY_STORE)
     elif refusal := stores.ownership.survey(marks.EVERY_STORE).refusal:
@@ -103,9 +106,12 @@ def _is_installed(stores: Stores) -> bool:
 
 
 def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:
-    """Set the brake, wait for the steps that began before it, and return the divergences of every store."""
+    """Stop moves, wait for the steps that are still running, and return the divergences of every store."""
     install_schemas(stores)
-    marks.skip_used_ids(stores)  # fails unless every store is reachable
+    # Repairs name their trash by new ids, which must not collide with those of an abandoned history. This call also
+    # fails unless every store is reachable.
+    marks.skip_used_ids(stores)
+    # A recorded divergence is what stops moves and the sweep, also after this process is killed.
     if not is_diverged:
         marks.declare_divergence(stores, "a reconciliation has begun")
     divergences = marks.record_divergences(stores)
@@ -114,12 +120,13 @@ def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]
         with stores.warm.transaction("restart", "the open moves") as connection:
             restart_moves(connection, [dataset.name for dataset in _moving_datasets(stores)])
 
+    # `restart_moves` raises LeaseHeld while a step is running, so the retries wait for it.
     retry_patiently(restart)
     return divergences
 
 
 def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], result: Reconciled) -> None:
-    """Lift the brake, unless another store was restored meanwhile."""
+    """Let moves run again, unless another store was restored meanwhile."""
     repaired_kinds = {(divergence.store, divergence.kind) for divergence in repaired}
     new_texts = []
     for divergence in marks.record_divergences(stores):
@@ -127,6 +134,7 @@ def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], re
             new_texts.append(divergence.text)
     if new_texts:
         raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new_texts[0]}", "Run it again.")
+    # The cache goes first: after a crash in between, the divergence remains, and the next run repeats both.
     invalidate_cache(stores)
     marks.settle_divergences(stores, actor, {"repairs": len(result.repairs), "lost_rows": result.lost_rows})
 
@@ -146,11 +154,14 @@ def _repair_datasets(
         repairs += relocations
         if dry_run:  # until the locations are rewritten, every object would seem to be missing
             return repairs, losses
+
     datasets = _moving_datasets(stores)
     for number, dataset in enumerate(datasets, start=1):
         require_definition(stores, dataset)
         run = _run_class_of(dataset)(stores, dataset, now, actor, divergences, dry_run, accept_loss, repairs, losses)
         objects = lake.DatasetObjects(run)
+        # Each step needs the one before it. The repaired units decide which objects are unused and what the Iceberg
+        # table lists, and a repeated delete commits to that table.
         run.repair(objects)
         objects.finish()
         iceberg.repair_table(run, objects)

@@ -20,7 +20,7 @@ OLDER_COPY = "its copy is missing, and the superseded one is older: at least thi
 
 
 def repeat_revived_deletes(run: ReconcileRun) -> None:
-    """Repeat the deletes that this reconciliation has undone, or report them. The Iceberg table must be repaired."""
+    """Repeat the deletes that this reconciliation has undone, or report them. Call it after `iceberg.repair_table`."""
     if run.dry_run or run.dataset.form is not Form.TABLE:
         return
     with run.stores.warm.transaction("list undos of", run.dataset.name, read_only=True) as connection:
@@ -28,6 +28,8 @@ def repeat_revived_deletes(run: ReconcileRun) -> None:
     for undo in undos:
         if not undo.get("revived_deletes"):
             continue
+        # Undoing a hot-to-warm move or a merge returns its rows to the hot table. The moves are read oldest first, so
+        # this says whether such rows are from before a delete, and may have its keys.
         has_older_hot_rows = False
         for move in run.stores.ledger.read_moves(sorted(undo["moves"])):
             if move.transition in (Transition.HOT_TO_WARM, Transition.MERGE):

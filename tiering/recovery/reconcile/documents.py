@@ -65,7 +65,7 @@ class TrashedDocuments:
         return self.move_id, ("", "warm", "hot").index(self.origin)
 
     def read(self) -> Iterator[RawBatch]:
-        """Read the documents, after building the time index that trash lacks."""
+        """Read the documents. First builds the time index, which a trash collection does not have."""
         self.place.documents.prepare_collection(self.place.collection, self.place.time_field)
         yield from self.place.read(self.unit)
 
@@ -82,30 +82,37 @@ class DocumentReconcileRun(ReconcileRun):
 
     def repair(self, objects: DatasetObjects) -> None:
         """Repair the dataset's units."""
-        require_free_names(self.stores, self.dataset)  # from here on, a collection with one of our names is ours
+        # The repairs recognize collections by their names, so none of those may belong to the application.
+        require_free_names(self.stores, self.dataset)
         if self.found and not self.dry_run:
+            # Moves that the ledger has lost may have invalidated both journals.
             forget_journal(self.stores.hot_documents)
             forget_entries([self.stores.hot_documents, self.stores.warm_documents])
         untiered.repair_untiered_units(self, objects, partial(recover_from_trash, self, objects))
         if self.found and not self.dry_run:
             install_dataset(self.stores, self.dataset)
             _forget_read_copies(self)
+
         counts = locations.count_by_unit(locations.warm_collection(self.stores, self.dataset), self.dataset)
         in_warm = Counter({unit.begin: count for unit, count in counts.items()})
         trashed = _list_trash(self)
         unsettled = set(objects.units_to_repair())
         _repeat_undos(self, trashed)
         for begin in sorted({*in_warm, *trashed, *self.units, *unsettled}):
+            # While the stores agree, an open move explains a unit's extra copies, so the unit is left to that move.
             if self.found or begin not in self.moving:
                 unit_repair = _UnitRepair(self, objects, begin, trashed.get(begin, []), in_warm[begin])
                 unit_repair.repair(has_objects=begin in unsettled)
                 in_warm[begin] = unit_repair.in_warm
+
         cold_rows = 0
         for record in self.units.values():
             if record.tier is Tier.COLD and not objects.is_missing(record):
                 cold_rows += record.row_count
         missing.count_unrecorded_loss(self, HOT_MONGO, cold_rows + in_warm.total())
+
         existing = {copy.location for copies in trashed.values() for copy in copies}
+        # Trash that is a range of the warm collection is in no trash collection, and must not be recorded as gone.
         warm_range = f"warm:{locations.warm_collection(self.stores, self.dataset).collection}@"
         warm_trash = {location for _, location in self.trashed if location.startswith(warm_range)}
         self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
@@ -126,14 +133,17 @@ class DocumentReconcileRun(ReconcileRun):
 
 
 def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
-    """Copy to the warm collection what any trash has of a unit that has lost its copy. Return how many documents."""
+    """Copy a unit's documents from any trash to the warm collection, after its copy was lost. Return their number."""
     repair = _UnitRepair(run, objects, unit.begin, _list_trash(run).get(unit.begin, []), in_warm=0)
     repair.recover_documents(None, has_lost_copy=True)
     return repair.in_warm
 
 
 def _keep_delete_trash(run: ReconcileRun) -> set[str]:
-    """Return the known trash of deletes that exists, and hand the unknown to the sweep. None of it is taken back."""
+    """Record the trash of unknown deletes for the sweep, and return the known trash of deletes that still exists.
+
+    Deleted documents are never taken back.
+    """
     name = run.dataset.name
     existing = {
         f"hot:{collection}"
@@ -179,6 +189,7 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     """List each unit's trashed documents, the latest first."""
     stores = run.stores
     name = run.dataset.name
+    # Keyed by URL, so that a database that serves both tiers is listed once.
     servers = {stores.hot_documents.url.get_secret_value(): ("hot", stores.hot_documents)}
     servers[stores.warm_documents.url.get_secret_value()] = ("warm", stores.warm_documents)
     by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
@@ -189,6 +200,7 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
             place = DatasetCollection(server, collection, time_field(run.dataset))
             number, _, origin = collection.removeprefix(f"trash_{name}_").partition("_")
             for unit in _units_in(run, place):
+                # The name of a collection of replaced versions has no tier, so the ledger may have it under either.
                 sides = [origin] if origin else [side, "hot"]
                 names = [trash.trash_location(place, tier, unit if origin else None) for tier in sides]
                 recorded = [location for location in names if ("documents", location) in run.trashed]
@@ -228,14 +240,19 @@ class _UnitRepair:
             replaced = self.objects.current_object(self.unit.begin) if has_objects else None
             successor = self.objects.take_successor(self.unit.begin) if has_objects else None
             is_settled = bool(successor or (before and self.objects.take_from_compacted(before)))
+            # The object that a successor replaces may have documents that the successor lacks.
             self.recover_documents(replaced if successor else None)
             if not is_settled:
                 self._update_ledger()
             self._prefer_later_versions()
+
         is_new = self.record != before or any(copy.is_unknown for copy in self.trashed)
         if is_new and self.run.dataset.time_format is not TimeFormat.DATE and not self.run.dry_run:
-            with self.run.transaction() as connection:  # the ledger has lost this record with that of the move
+            # The ledger lost the unit's time format together with the move that recorded it.
+            with self.run.transaction() as connection:
                 put_format(connection, self.unit, self.warm.time_field)
+
+        # Unknown trash is recorded last. After a crash before this, the next run still takes its documents back.
         for copy in self.trashed:
             if not copy.is_unknown:
                 continue
@@ -245,6 +262,7 @@ class _UnitRepair:
 
     def _keep_expired(self) -> None:
         """Hand the warm documents of an expired unit to the sweep again."""
+        # False means that the range is in the trash and has not been swept. None means that it is not recorded.
         is_known = self.run.trashed.get(("documents", self.warm_range)) is False
         if not self.in_warm or is_known:
             return
@@ -253,7 +271,10 @@ class _UnitRepair:
                 self.run.put_in_trash(connection, self.unit, "documents", self.warm_range)
 
     def recover_documents(self, replaced: LakeObject | None, *, has_lost_copy: bool = False) -> None:
-        """Copy the documents that only unknown objects or trash have, or any trash if the unit's copy is short."""
+        """Copy the documents that no tier has from unknown trash and unknown objects to the warm collection.
+
+        If the unit's copy is missing or incomplete, the trash that the ledger knows is searched too.
+        """
         record = self.record
         is_missing = has_lost_copy or (record is not None and self.objects.is_missing(record))
         is_short = is_missing or (record is not None and record.tier is Tier.WARM and self.run.is_behind(WARM_MONGO))
@@ -266,11 +287,14 @@ class _UnitRepair:
         other_objects = [*unknown, replaced] if replaced else unknown
         if not trashed and not other_objects:
             return
+
         is_cold = record is not None and record.tier is Tier.COLD and not is_short
         in_file: set[bytes] = set()
         if record and is_cold:
             for batch in self._read_lake_file(record):
                 in_file.update(document_keys(batch))
+
+        # The first version of an `_id` wins, and both the trash and the objects are ordered latest first.
         seen_ids: set[bytes] = set()
         count = 0
         for copy in trashed:
@@ -279,8 +303,10 @@ class _UnitRepair:
             count += self._insert_missing(copy.read(), seen_ids, set() if is_later else in_file)
         for other_record in filter(None, map(self.objects.verified_record, other_objects)):
             count += self._insert_missing(self._read_lake_file(other_record), seen_ids, in_file)
+
         if count:
             self.in_warm += count
+            # The unit's open move was planned without these documents.
             self.run.cancel_move(self.unit)
             self.run.report_repair(
                 self.unit, f"took {plural(count, 'document')} back from the trash and unknown objects"
@@ -289,7 +315,7 @@ class _UnitRepair:
     def _insert_missing(self, batches: Iterable[RawBatch], seen_ids: set[bytes], in_file: set[bytes]) -> int:
         """Insert into the warm collection the documents that no tier has; return how many.
 
-        A hot document does not stand for a moved version that it is in conflict with.
+        A moved version that conflicts with the hot document of the same `_id` counts as missing.
         """
         count = 0
         finder = ConflictFinder(self.run.stores, self.run.dataset)
@@ -319,7 +345,7 @@ class _UnitRepair:
             if self.in_warm and not is_leftover:
                 self._make_warm()
         elif record.tier is Tier.WARM and self.in_warm != record.row_count and run.found:
-            # Unless the collection went back, an erasure or the application has removed the others.
+            # Unless the collection was restored or has none left, an erasure or the application removed the documents.
             lost_rows = 0
             if run.is_behind(WARM_MONGO) or not self.in_warm:
                 lost_rows = record.row_count - self._count_surviving()
@@ -343,7 +369,11 @@ class _UnitRepair:
         return True
 
     def _count_surviving(self) -> int:
-        """Count the documents that can be those of the unit's missing copy. Hot ones may be late documents instead."""
+        """Count the documents that remain of the unit's missing copy.
+
+        Hot documents count only if a restore explains them. Otherwise they may be late documents, and would hide a
+        loss.
+        """
         is_ledger_alone = self.run.is_ahead(HOT_MONGO) and not self.run.is_behind()
         return self._count_distinct() if is_ledger_alone or self.run.was_hot(HOT_MONGO, self.unit) else self.in_warm
 
@@ -357,6 +387,7 @@ class _UnitRepair:
         if not count:
             self.run.replace_unit(self.unit, None, "is hot again")
             return
+        # The range may be in the trash since the unit's export or expiry. The sweep must no longer delete it.
         if not self.run.dry_run:
             with self.run.transaction() as connection:
                 forget_trash(connection, "documents", self.warm_range)
@@ -368,11 +399,15 @@ class _UnitRepair:
         self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}")
 
     def _prefer_later_versions(self) -> None:
-        """If only the warm collection went back, outweigh its versions by those that were moved since."""
+        """Recover the newer versions of warm documents, if the warm collection was restored and the hot one was not.
+
+        They are inserted into the hot collection, which readers prefer, so no document is overwritten.
+        """
         record = self.record
         if not record or not self.in_warm or not self.run.is_behind(WARM_MONGO) or self.run.is_behind(HOT_MONGO):
             return
-        first_sources = self.run.first_sources  # the warm documents may have been updated in place since
+        # The trash of a hot-to-warm move is skipped: the warm documents may have been updated in place since.
+        first_sources = self.run.first_sources
         sources = [copy.read() for copy in self.trashed if copy.origin == "hot" and copy.location not in first_sources]
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
             sources = [self._read_lake_file(record)]

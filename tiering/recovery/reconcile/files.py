@@ -1,4 +1,4 @@
-"""Read lake files that the ledger does not vouch for: their footers, their hashes and their columns."""
+"""Read and verify lake files that the ledger has no record of: their footers, hashes and columns."""
 
 from __future__ import annotations
 
@@ -65,6 +65,7 @@ def describe_object(run: ReconcileRun, lake_object: LakeObject) -> LakeObject | 
         raise errors.NotOwner(
             "take back", lake_object.location, cause, "Check TIERING_LAKE_BUCKET, or move that object away."
         )
+    # Without a description of this unit, the move id stays 0, which ranks the object below those that have one.
     if footer is None or (footer.unit.dataset, footer.unit.begin) != (lake_object.unit.dataset, lake_object.unit.begin):
         return replace(lake_object, row_count=row_count)
     return replace(lake_object, unit=footer.unit, move_id=footer.move_id, row_count=row_count, columns=footer.columns)
@@ -79,6 +80,7 @@ def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | No
     try:
         with open_lake_file(run.stores, as_record(lake_object)) as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+            # The ledger has no hash for an unknown object, so the part of the hash in its key is the only reference.
             if not key_matches_hash(run.stores.key(lake_object.location), sha256):
                 raise errors.CorruptCopy("take back", lake_object.location, "it does not have the hash in its name")
             file.seek(0)
@@ -115,7 +117,7 @@ def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> Lak
 
 
 def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
-    """Give a new ledger the field ids of a table's files, in place of those that its installation has counted out.
+    """Replace the field ids that a new ledger assigned at installation with those in the table's lake files.
 
     Raises:
         SchemaMismatch: the table's columns cannot be matched with the files'. Nothing was changed.
@@ -127,13 +129,16 @@ def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
         described = hot_columns(connection, dataset)
         defaults = column_defaults(connection, dataset.hot_table)
         source = table_identity(connection, dataset.hot_table)
+    # The ids cannot change once a unit or trash uses them, as after an interrupted reconciliation.
     if not objects or not described or count_dependent_units(stores, dataset.name, all_trash=True):
         return
     defaulted = {name for _, name, _, is_not_null in described if is_not_null or name in defaults}
     columns = columns_from_footers(dataset.name, objects, [column[:3] for column in described], defaulted)
     with run.transaction() as connection:
-        drop_companions(stores, connection, dataset, is_child=bool(dataset.parent))  # their comments have the old ids
+        # The companion tables have the old field ids in their column comments.
+        drop_companions(stores, connection, dataset, is_child=bool(dataset.parent))
         replace_columns(connection, dataset.name, source, columns)
-        for footer in sorted({lake_object.columns for lake_object in objects}):  # readers look up earlier names there
+        # Readers find a column's earlier names in the audit trail.
+        for footer in sorted({lake_object.columns for lake_object in objects}):
             field_ids = {str(field_id): f"{name} {pg_type}" for field_id, name, pg_type in footer}
             append_audit(connection, run.actor, "columns", dataset.name, None, {"field_ids": field_ids, "problems": []})

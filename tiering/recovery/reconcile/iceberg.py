@@ -36,6 +36,8 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
     }
     with stores.warm.transaction("list compacted files of", name, read_only=True) as connection:
         compacted = list_compacted(connection, name)
+    # A compacted file is usable only if it is intact and all its parts are still current. Otherwise its parts are
+    # published in its place.
     broken = [
         file for file in compacted if file.location not in objects.listed or not cold_units.keys() >= set(file.parts)
     ]
@@ -43,6 +45,7 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
         for part in file.parts:
             del expected[part]
         expected[file.location] = LakeFile(file.location, file.size_bytes, file.row_count)
+
     published = _published_files(run)
     lost = {location for location, record in cold_units.items() if objects.is_missing(record)}
     add = [file for location, file in expected.items() if location not in (published or ()) and location not in lost]
@@ -53,6 +56,7 @@ def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
         text = f"added {plural(len(add), 'file')} to the Iceberg table and removed {len(remove):,}"
     if not (add or remove or broken or published is None) or not run.report_repair(None, text):
         return
+
     if published is None:
         with run.transaction() as connection:
             forget_lake_table(connection, name)

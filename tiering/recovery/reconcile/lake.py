@@ -54,13 +54,19 @@ class DatasetObjects:
             self._live = {live.location: live for live in list_live_objects(connection, name)}
         self.listed = {stores.location(stat.key): stat for stat in stores.objects.list(f"lake/{name}/")}
         self.assumed: set[str] = set()
+
+        # Objects are restored before they are classified, so that a unit gets a substitute only if no intact copy of
+        # its own object is found.
         self._damaged = self._find_damaged()
         self._restore_missing()
         for location in self._damaged - {record.location for record in run.units.values()}:
             del self.listed[location]  # a compacted file, whose parts then take its place
+
         recorded = {record.location for record in run.units.values()} | self._erased
         recorded |= {location for store, location in run.trashed if store == "lake"}
+        # The target of a quarantined move failed its verification, and must not be taken back as an unknown object.
         recorded |= {move.target for move in stores.ledger.moves(name, [State.QUARANTINED])}
+
         self._by_unit: dict[datetime, list[LakeObject]] = defaultdict(list)
         self._described: set[datetime] = set()
         for location, stat in self.listed.items():
@@ -69,7 +75,9 @@ class DatasetObjects:
                 is_unknown = location not in recorded
                 file = LakeObject(unit, location, stat.size, nearest_class(stat.storage_class), is_unknown)
                 self._by_unit[unit.begin].append(file)
-        if not run.dry_run:  # request all restores from deep archive at once
+
+        # A restore from deep archive takes hours, so all of them are requested at once.
+        if not run.dry_run:
             unknown = (files.as_record(file) for group in self._by_unit.values() for file in group if file.is_unknown)
             readable.require_all_readable(stores, unknown, run.now)
 
@@ -90,7 +98,7 @@ class DatasetObjects:
     def unknown_objects(self, begin: datetime) -> list[LakeObject]:
         """List a unit's unknown objects, latest first.
 
-        The discarded attempts of a move that has published another object do not count: they may have deleted rows.
+        The discarded attempts of a move that has published another object do not count: they may contain deleted rows.
         Nor does the object that an open move is writing, unless the stores diverge.
         """
         if not any(file.is_unknown for file in self._by_unit.get(begin, ())):
@@ -130,9 +138,11 @@ class DatasetObjects:
         candidates = successor_objects(unknown, record.unit if record else None, self.current_object(begin))
         if record is None or not self.is_missing(record):
             return next((file for file in candidates if self.take_object(file)), None)
-        # An erasure's rewrite of the object, or its original, which the erasure will be applied to again.
+
+        # An erasure's rewrite can replace the missing object. So can its original, because erasures are reapplied.
         origin = self._key_after_erasures(record.location)
         candidates += [file for file in self.of_unit(begin) if self._key_after_erasures(file.location) == origin]
+        # If the hot store is ahead, the application has seen the later state, so a later object is not a substitution.
         if self._run.is_ahead(self._run.hot_store):
             return next((file for file in candidates if self.take_object(file)), None)
         for file in candidates:
@@ -151,13 +161,14 @@ class DatasetObjects:
                 counts = f"{plural(new_record.row_count, 'row')} instead of {record.row_count:,}"
                 text = f"{self.describe_missing(record)}; a later object has {counts}, and at least this many differ"
                 differing = max(1, abs(new_record.row_count - record.row_count))
+                # The loss is recorded before the unit changes. After a crash, the unit would no longer show it.
                 self._run.report_loss(record.unit, differing, text, is_final=True, is_substitution=True)
             self._replace_record(new_record)
             return candidate
         return None
 
     def move_of(self, begin: datetime) -> int:
-        """Return the move that wrote a cold unit's object, which has the rows of all earlier ones; 0 if unknown."""
+        """Return the id of the move that wrote a cold unit's object; 0 if unknown. It includes all earlier moves."""
         current = self.current_object(begin)
         return current.move_id if current else 0
 
@@ -219,7 +230,9 @@ class DatasetObjects:
                 if run.report_repair(file.unit, f"kept {file.location} in the trash for two weeks"):
                     with run.transaction() as connection:
                         run.put_in_trash(connection, file.unit, "lake", file.location, file.size_bytes)
+        # An object that an erasure has replaced counts as gone even if it is back, so that no undo can use it.
         run.correct_trash("lake", lambda location: location in self.listed and location not in self._erased, in_use)
+
         if not run.found:
             return
         for record in list(run.units.values()):
@@ -240,7 +253,7 @@ class DatasetObjects:
         sample = queue[: count_within_budget([live.size_bytes for live in queue], SAMPLE_BYTES)]
         damaged = {live.location for live in present if compare_listing(live, self.listed[live.location])}
         for live in [*(live for live in present if live.problem), *sample]:
-            # Recording an intact sample would make the run after a dry run read other objects than that did.
+            # Recording the sample would reorder the queue, and a run would read other objects than its dry run did.
             if check_object(stores, live, is_recorded=bool(live.problem) and not self._run.dry_run):
                 damaged.add(live.location)
         return damaged
@@ -249,12 +262,14 @@ class DatasetObjects:
         """Write the missing and damaged objects of cold units again, from wherever an intact copy is."""
         run = self._run
         stores = self._run.stores
+        # An object that an erasure has rewritten is not restored, because it has the erased rows.
         records = [
             record for record in run.units.values() if self.is_missing(record) and not self._is_rewritten(record)
         ]
         repair = ObjectRepair(stores, run.actor, run.dry_run)
         repair.run([self._live.get(record.location, LiveObject.of_unit(record)) for record in records])
         self._is_vault_unreachable = VAULT in repair.unreachable
+
         for record in records:
             if source := repair.sources.get(record.location):
                 key = stores.key(record.location)
@@ -267,6 +282,7 @@ class DatasetObjects:
                         key, record.size_bytes, "", run.now, storage_class=record.storage_class
                     )
             elif record.location in self._damaged and not run.dry_run:
+                # The damage stays, so it is recorded for queries and the alert.
                 check_object(stores, LiveObject.of_unit(record), is_recorded=True)
 
     def _is_rewritten(self, record: UnitRecord) -> bool:

@@ -28,6 +28,7 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
             return False
         run.report_repair(unit, "would return to its superseded copy")
         return True
+
     try:
         result = return_to_superseded(run.stores, run.dataset, unit.begin, run.now, run.actor)
     except errors.CorruptCopy as exc:
@@ -35,10 +36,11 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
         return False
     if result is None:
         return False
+
     row_count = result.recovered_count
     run.reload_unit(unit)
     run.report_repair(unit, f"returned to its superseded copy ({plural(row_count, 'row')})")
-    # Those of a table are repeated or reported later, in deletes.py.
+    # A table's deletes are repeated or reported later, in deletes.py.
     revived_deletes = [] if run.dataset.form is Form.TABLE else result.plan.revived_deletes(run.dataset.form)
     for number in revived_deletes:
         run.report_repair(unit, describe_revived_delete(number))
@@ -58,7 +60,7 @@ def handle_lost_object(
 
     Args:
         run: the dataset's reconciliation.
-        objects: an older one of the unit is used if there is any.
+        objects: the dataset's objects. If the loss is accepted, the unit continues with an older one, if any.
         record: the unit.
         found_rows: how many of its rows the databases have.
         without_object: continues the unit with those rows alone.
@@ -66,12 +68,14 @@ def handle_lost_object(
     if found_rows >= record.row_count:
         without_object()
         return
+    # Rows that have expired or were erased are not lost.
     if run.has_expired(record.unit):
         run.expire_unit(record)
         return
     if objects.is_emptied(record):
         without_object()
         return
+
     older_files = [file for file in objects.of_unit(record.unit.begin) if file.location != record.location]
     # An older object with as many rows still lacks the corrections that were merged since.
     surviving_rows = found_rows
@@ -82,6 +86,7 @@ def handle_lost_object(
     if not run.accept_loss:
         cause = f"{cause}. {REMEDY}"
     run.report_loss(record.unit, lost_rows, cause, is_final=run.accept_loss)
+    # Until the loss is accepted the unit stays cold, so that queries over it fail instead of returning too few rows.
     if run.accept_loss and not any(objects.take_object(file) for file in older_files):
         without_object()
 

@@ -31,7 +31,7 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 LOCK_WAIT_MS = 10 * LOCK_TIMEOUT_MS
 LOSS_ACTION = "reconcile-loss"
 RETURNED_ROWS_ACTION = "reconcile-rows"
-"""The audit rows from which a run takes over the counts of an interrupted one, whose repairs have hidden them."""
+"""Audit actions that carry counts over from an interrupted run, whose repairs have removed the evidence for them."""
 
 
 @dataclass
@@ -103,6 +103,7 @@ class ReconcileRun(ABC):
         """Return whether a store has gone back to a time at which the unit had not left the hot tier."""
         for divergence in self.found:
             if divergence.store == store and divergence.kind is DivergenceKind.BEHIND:
+                # Without a horizon, no unit of the dataset had moved at the store's point in time.
                 horizon = (divergence.horizons or {}).get(self.dataset.name)
                 if horizon is None or horizon <= unit.begin:
                     return True
@@ -154,6 +155,7 @@ class ReconcileRun(ABC):
     ) -> None:
         """Report a loss. One that `is_final` is recorded, because the unit will no longer show it."""
         loss = Loss(self.dataset.name, unit.name if unit else "", row_count, text, is_substitution)
+        # An interrupted run may have recorded the loss, and then been killed before the repair.
         if loss in self.losses:
             return
         self.losses.append(loss)
@@ -170,12 +172,14 @@ class ReconcileRun(ABC):
 
     def replace_unit(self, unit: Unit, new: UnitRecord | None, text: str) -> None:
         """Give a unit another authoritative copy, or make it hot. The table or object that it had goes to the trash."""
+        # A dry run updates the units in memory too, so that its later decisions are those of a real run.
         old = self.units.pop(unit.begin, None)
         if new:
             self.units[unit.begin] = new
         self.moving.pop(unit.begin, None)
         if not self.report_repair(unit, text):
             return
+
         with self.transaction() as connection:
             cancel_move(connection, unit)
             kind_of(self.dataset).read_copies.forget(self.stores, connection, self.dataset, unit.begin)
@@ -186,6 +190,7 @@ class ReconcileRun(ABC):
                 self.put_in_trash(connection, unit, "lake", old.location, old.size_bytes)
             if new:
                 self.stores.ledger.put_unit(connection, new)
+                # The new copy may come from the trash, where the sweep must no longer find it.
                 trash.forget_trash(connection, "lake", new.location)
             else:
                 forget_unit(connection, unit)
@@ -219,12 +224,13 @@ class ReconcileRun(ABC):
         trash.put_in_trash(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
 
     def correct_trash(self, store: str, exists: Callable[[str], bool], skipped: Collection[str] = ()) -> None:
-        """Correct which superseded copies of a store still exist, so that `undo` and the sweep see the truth."""
+        """Correct the ledger's record of which superseded copies in a store still exist, for `undo` and the sweep."""
         if not self.found:
             return
         with self.transaction() as connection:
             fixes = {}
             for (trash_store, location), is_gone in ever_trashed(connection, self.dataset.name).items():
+                # Trash that this run has added may be newer than the listing behind `exists`.
                 if trash_store != store or (trash_store, location) not in self.trashed:
                     continue
                 is_wrong = is_gone == exists(location)

@@ -71,6 +71,7 @@ class TableReconcileRun(ReconcileRun):
         untiered.repair_untiered_units(self, objects)
         retired = _retired_tables(self)
         unsettled = objects.units_to_repair()
+        # A new ledger must have the files' field ids before the warm tables are created and the files are read.
         if not self.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in self.found):
             unknown_objects = []
             for begin in unsettled:
@@ -78,24 +79,34 @@ class TableReconcileRun(ReconcileRun):
             files.seed_columns(self, unknown_objects)
         if (retired or unsettled) and not self.dry_run:
             install_dataset(self.stores, self.dataset)
+
+        # A hot database that was restored has partitions again for units that the ledger has as warm or cold.
         _convert_to_late_rows(self, set(self.units) - set(self.moving))
         _resolve_overlaps(self)
         for begin in unsettled:
             _repair_cold_unit(self, objects, begin)
+
         row_count = sum(record.row_count for record in self.units.values() if not objects.is_missing(record))
         if self.is_ahead(HOT_POSTGRES):
+            # The abandoned history may have committed these rows' moves without retiring their sealed tables.
             row_count += _count_rows(self, partitions.sealed_parent(self.dataset.name))
+
+        # A unit's object has the rows of all moves up to its own, so only the trash of later moves must return.
         needed_tables = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
         for _, unit, _ in retired:
-            self.cancel_move(unit)  # it would retire its rows under the same name
+            # The open move would retire its rows under a name that the abandoned history has already used.
+            self.cancel_move(unit)
         if not self.dry_run:
+            # Repeated for the units that were just taken back, and for those whose retired rows are about to return.
             moved_begins = set(self.units) - set(self.moving)
             returning_begins = {unit.begin for _, unit, table in retired if table in needed_tables}
             _convert_to_late_rows(self, moved_begins | returning_begins)
+        # The latest table comes first, and keys that are already there are skipped, so a row's newest version wins.
         for _, unit, table in retired:
             _restore_retired_rows(self, unit, table, is_needed=table in needed_tables)
         _keep_delete_trash(self)
         missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
+
         if self.found:
             for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)):
                 with database.transaction("list", "trashed tables", read_only=True) as connection:
@@ -125,9 +136,11 @@ class TableReconcileRun(ReconcileRun):
             raise errors.SchemaMismatch(
                 "read", lake_object.location, f"the table has column {renumbered} under another field id"
             )
+
         added = []
         for number, name, pg_type in lake_object.columns:
             if number not in ids.values():
+                # The name is shortened so that it fits PostgreSQL's limit for identifiers together with the suffix.
                 unique_name = f"{name[:50]}_f{number}" if name in ids else name
                 added.append(LakeColumn(number, unique_name, pg_type, 0, is_live=False))
         if not added:
@@ -185,7 +198,9 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
     for bounds in strays:
         run.cancel_move(Unit(name, *bounds))
     _convert_to_late_rows(run, {begin for begin, _ in strays})
+
     for bounds in sorted({bounds for pair in find_overlaps(units) for bounds in pair}):
+        # Of two overlapping units, the one on the UTC grid is the one that was created for late rows.
         if bounds == unit_bounds(bounds[0], run.dataset.unit) and is_unheld(bounds):
             record = units[bounds]
             if record.tier is not Tier.EXPIRED and not run.dry_run:
@@ -193,6 +208,7 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
                 with closing(run.stores.hot.connect("reconcile")) as hot, map_errors("reconcile", record.unit.name):
                     _return_rows(run, hot, copy_rows(run.stores, hot, run.dataset, record, run.now), columns)
                     hot.commit()
+            # The hot database commits first. After a crash in between, the rows are in both places and none is lost.
             run.replace_unit(record.unit, None, "its rows became late rows, because it overlapped an older unit")
 
 
@@ -200,15 +216,20 @@ def _repair_cold_unit(run: ReconcileRun, objects: DatasetObjects, begin: datetim
     """Repair a unit that has a missing or an unknown object."""
     record = run.units.get(begin)
     if record is None or not objects.is_missing(record):
+        # An unknown object may have the very changes that a restore was meant to remove. It is taken back only if the
+        # hot database was not restored, or has no version of these rows.
         if run.is_ahead(HOT_POSTGRES) or (record is None and _is_unknown_to_database(run, objects, begin)):
             objects.take_successor(begin)
         return
 
+    # The object is missing. The replacement that matches the hot database's point in time is tried first: a later
+    # object if that database is ahead, and otherwise the same rows from a compacted file.
     if run.is_ahead(HOT_POSTGRES) and objects.take_successor(begin):
         return
     if objects.take_from_compacted(record) or objects.take_successor(begin) or missing.return_to_trash(run, record):
         return
 
+    # Hot rows in this range are the unit's own only if the database is from before its move. Otherwise they are late.
     was_hot = run.was_hot(HOT_POSTGRES, record.unit)
     row_count = _count_rows(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
     missing.handle_lost_object(
@@ -222,7 +243,8 @@ def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: d
     with run.transaction() as connection:
         installed_at = read_install_time(connection)
     if installed_at is None or installed_at > objects.listed[latest.location].modified_at + CLOCK_SKEW:
-        return True  # a new database, not a restored one
+        # The ledger was installed after the object was written, so this is a new database and not a restored one.
+        return True
     parents = partitions.hot_parent(run.dataset), partitions.sealed_parent(run.dataset.name)
     return not any(_count_rows(run, parent, latest.unit) for parent in parents)
 
@@ -247,6 +269,7 @@ def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
         unit = Unit(name, part.begin or EARLIEST, part.end or LATEST)
         if not run.report_repair(unit, f"the rows of {part.name} became late rows"):
             continue
+        # The name is recorded before the table gets it, so a crash cannot leave trash that the ledger does not know.
         with run.transaction() as connection:
             trash = run.trash_name(connection, unit)
             run.put_in_trash(connection, unit, "hot", trash)
@@ -300,6 +323,7 @@ def _restore_retired_rows(run: ReconcileRun, unit: Unit, table: str, *, is_neede
         columns = read_layout(run.stores, run.dataset).live
         with run.stores.hot.transaction("reconcile", table, lock_timeout_ms=LOCK_WAIT_MS) as hot:
             _return_rows(run, hot, table, columns)
+    # The table is recorded only after its rows are back. Until then, the next run finds it and copies them again.
     with run.transaction() as connection:
         run.put_in_trash(connection, unit, "hot", table)
         append_audit(

@@ -16,7 +16,7 @@ from tiering.stores.ledger.takeover import mark_undone
 def repair_untiered_units(
     run: ReconcileRun, objects: DatasetObjects, salvage: Callable[[Unit], int] = lambda unit: 0
 ) -> None:
-    """Take back the untiers that the hot store has lost. Their ranges stay kept, for `tiering untier` to repeat.
+    """Revert the untiers that the hot store has lost. Their ranges stay kept, so `tiering untier` can be repeated.
 
     `salvage` takes back what older trash has of a unit whose copy is gone, and returns the row count.
     """
@@ -24,9 +24,11 @@ def repair_untiered_units(
     if not run.is_behind(store):
         return
     newest_mark = marks.newest_mark_number(run.stores, store)
+    # An untier writes its mark after the hot store has the rows, so a store without that mark may lack them.
     lost_untiers = [move for move in run.untier_moves.values() if move.details.mark_number > newest_mark]
     for move in lost_untiers:
         del run.untier_moves[move.unit.begin]
+        # A hot store from before the unit first moved still has the rows, so that is not a loss.
         if not _revert_untier(run, objects, move) and not run.was_hot(store, move.unit):
             _report_loss(run, move, salvage(move.unit))
         if not run.dry_run:
