@@ -357,15 +357,14 @@ def find_log_gaps(
     catalogue: Catalogue, entries: list[CatalogueEntry], archives: Sequence[ArchiveState] = ()
 ) -> list[LogGap]:
     """Find the gaps in the archived WAL and oplog of every source, on the current timelines of `archives`."""
-    current = {
-        (archive.store, archive.source): archive.timelines.current.name
-        for archive in archives
-        if archive.timelines.current
-    }
+    current_timelines = {}
+    for archive in archives:
+        if archive.timelines.current:
+            current_timelines[archive.store, archive.source] = archive.timelines.current.name
     newest = {(entry.backup.store, entry.backup.source): entry.backup for entry in entries if not entry.is_key_missing}
     gaps: list[LogGap] = []
     for store, source in sorted(newest):
-        backups = replace(backups_of(catalogue, store, source), timeline=current.get((store, source), ""))
+        backups = replace(backups_of(catalogue, store, source), timeline=current_timelines.get((store, source), ""))
         gaps += [LogGap(store, source, text) for text in backups.find_gaps(newest[store, source])]
     return gaps
 

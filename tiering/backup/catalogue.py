@@ -195,7 +195,8 @@ class Catalogue:
             details["check"] = "prove" if state is BackupState.PROVEN else "verify"
             self.mark_state(backup, BackupState.FAILED, ended_at, details, " ".join(str(exc).split()))
             raise
-        seconds = details["seconds"] = round(time.monotonic() - started_at, 3)
+        seconds = round(time.monotonic() - started_at, 3)
+        details["seconds"] = seconds
         self.mark_state(backup, state, now + timedelta(seconds=seconds), details)
 
     def mark_state(
@@ -305,9 +306,9 @@ class Catalogue:
             _, store_name, source_name, backup_id, name = stat.key.split("/")
             if source in (None, source_name):
                 sizes_by_backup.setdefault((store_name, source_name, backup_id), {})[name] = stat.size
-        listing = [
-            _parse_listed_backup(StoreName(key[0]), key[1], key[2], sizes) for key, sizes in sizes_by_backup.items()
-        ]
+        listing = []
+        for (store_name, source_name, backup_id), sizes in sizes_by_backup.items():
+            listing.append(_parse_listed_backup(StoreName(store_name), source_name, backup_id, sizes))
         # A service keeps its catalogue open for months, and must not accumulate the records of expired backups.
         for name in set(self._read) - {listed.record_prefix + UPLOADED for listed in listing}:
             if name.startswith(prefix):
@@ -527,12 +528,11 @@ def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRang
 
 def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: Mapping[str, int]) -> ListedBackup:
     prefix = record_prefix(store, source, backup_id)
-    records = [
-        CheckRecord(BackupState(state), datetime.fromisoformat(at), prefix + name)
-        for name in sizes
-        for state, dash, at in [name.partition("-")]
-        if dash
-    ]
+    records = []
+    for name in sizes:
+        state, dash, checked_at = name.partition("-")
+        if dash:
+            records.append(CheckRecord(BackupState(state), datetime.fromisoformat(checked_at), prefix + name))
     records.sort(key=lambda record: (record.at, _RANKS[record.state]))
     return ListedBackup(
         store, source, backup_id, UPLOADED in sizes, REMOVED in sizes, tuple(records), sizes.get(UPLOADED, 0)

@@ -102,7 +102,7 @@ class ChunkWriter:
             last = min(end, self._ends[number])
             pieces.append(ChunkRange(number, begin - chunk_start, last - begin))
             begin = last
-            number = number + 1
+            number += 1
         return tuple(pieces)
 
     def _append_to_table(self, stored: StoredObject) -> None:
@@ -112,7 +112,8 @@ class ChunkWriter:
     def put_chunk(self, chunk: bytes) -> StoredObject:
         """Store one chunk unless the vault has it, without adding it to the table."""
         digest = hashlib.blake2b(chunk, key=self._key, digest_size=32).hexdigest()
-        name = base = f"{self._place}{digest[:2]}/{digest}"
+        base = f"{self._place}{digest[:2]}/{digest}"
+        name = base
         number = 0
         while name in self.corrupt_names:
             number += 1

@@ -73,16 +73,20 @@ def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) 
     location = ""
     if isinstance(objects, BackupDirectory):
         with suppress(OSError):  # no embedded stack, or no such directory
-            location = str(objects.root) if objects.root.stat().st_dev == stack_dir.stat().st_dev else ""
+            if objects.root.stat().st_dev == stack_dir.stat().st_dev:
+                location = str(objects.root)
     elif objects.endpoint_url == settings.s3_url and _is_local_url(settings.s3_url):
         location = "this machine's object store"
-    return location and f"backups are in {location}, on the same disk as the data, so a lost disk loses both"
+    if not location:
+        return ""
+    return f"backups are in {location}, on the same disk as the data, so a lost disk loses both"
 
 
 def warn_about_backup_location(env: Path, stack_dir: Path, warn: Callable[[str], None]) -> None:
     """Warn if the backups share the data's disk, or if their directory is not available."""
     try:
-        if not parse_strategy(read_policies(file := configured_policies(env)), str(file)).stores:
+        file = configured_policies(env)
+        if not parse_strategy(read_policies(file), str(file)).stores:
             warn(f"Nothing is backed up, because {file} has no `backup_strategy`.")
             return
         settings = load_recovery_settings(env)
@@ -121,7 +125,8 @@ def copy_backups(
     with ThreadPoolExecutor(LANES, "copy") as pool:
         for batch in _ordered_batches(missing):
             for size in pool.map(partial(_copy_object, source, target, scratch_dir), batch):
-                sizes += [] if size is None else [size]
+                if size is not None:
+                    sizes.append(size)
                 progress(1)
     return VaultCopyResult(len(sizes), sum(sizes), len(stats) - len(missing))
 

@@ -100,11 +100,12 @@ def expire_backups(
 
     for rules, source in leased_sources:
         results.append(catalogue.run_when_free(rules.store, source, partial(expire_later, rules, source)))
-    for other in (name for name in StoreName if store in (None, name) and strategy.of(name) is None):
-        for source in sorted({listed.source for listed in catalogue.list_backups(other) if listed.exists}):
-            entries = catalogue.all_entries(other, source)
-            logs = catalogue.logs(other, source)
-            results.append(RetentionResult(plan_keep_all(other, source, entries, logs, now)))
+    unmentioned_stores = (name for name in StoreName if store in (None, name) and strategy.of(name) is None)
+    for other_store in unmentioned_stores:
+        for source in sorted({listed.source for listed in catalogue.list_backups(other_store) if listed.exists}):
+            entries = catalogue.all_entries(other_store, source)
+            logs = catalogue.logs(other_store, source)
+            results.append(RetentionResult(plan_keep_all(other_store, source, entries, logs, now)))
     if apply:
         _delete_objects(run, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
         catalogue.vault.drop_unfinished(now - LEFTOVER_AFTER)
@@ -165,11 +166,11 @@ def _read_forks(run: _RetentionRun, store: StoreName, source: str) -> dict[tuple
     if store is not StoreName.POSTGRESQL:
         return {}
     incarnations = {span.incarnation for span in run.catalogue.logs(store, source)}
-    return {
-        (name, timeline): lsn_text(parse_history(timeline, text)[-1].begins)
-        for name in incarnations
-        for timeline, text in read_histories(run.catalogue, source, name).items()
-    }
+    forks = {}
+    for incarnation in incarnations:
+        for timeline, history in read_histories(run.catalogue, source, incarnation).items():
+            forks[incarnation, timeline] = lsn_text(parse_history(timeline, history)[-1].begins)
+    return forks
 
 
 def _find_leftovers(run: _RetentionRun, store: StoreName, source: str) -> Iterable[str]:
@@ -210,8 +211,9 @@ def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:
     plan = result.plan
     freed_bytes = 0
     by_id = {listed.backup_id: listed for listed in run.catalogue.list_backups(plan.store, plan.source)}
-    for half_removed in (listed for listed in by_id.values() if listed.is_removed):
-        freed_bytes += _delete_backup(run, half_removed)
+    for listed in by_id.values():
+        if listed.is_removed:
+            freed_bytes += _delete_backup(run, listed)
     for verdict in plan.removed:
         listed = by_id[verdict.entry.backup.backup_id]
         run.catalogue.mark_removed(listed, "; ".join(verdict.reasons), run.now)

@@ -187,8 +187,11 @@ def _file_node(path: str, size: int) -> TreeNode:
 
 def tree_digest(nodes: Iterable[TreeNode]) -> str:
     """Hash a tree's paths, kinds, permissions, contents and link targets. Times and owners are excluded."""
-    fields = sorted((n.path, n.kind, n.mode & 0o777 if n.kind != "link" else 0, n.sha256, n.target) for n in nodes)
-    return hashlib.sha256(json.dumps(fields).encode()).hexdigest()
+    fields = []
+    for node in nodes:
+        permissions = 0 if node.kind == "link" else node.mode & 0o777
+        fields.append((node.path, node.kind, permissions, node.sha256, node.target))
+    return hashlib.sha256(json.dumps(sorted(fields)).encode()).hexdigest()
 
 
 def read_snapshot_listing(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[SnapshotEntry]]:

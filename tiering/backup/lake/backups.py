@@ -100,9 +100,9 @@ class LakeBackups(StoreBackups):
         lost_buckets = {role: buckets[role] for role in find_lost_buckets(read_inventory(vault, backup)[1], buckets)}
         result = upload_inventory(vault, backup, lost_buckets)
         text = self._restore_in_place(settings, RestoreRequest(LATEST, place, at, is_approved), allow_missing=True)
-        return RestoreResult(
-            f"{result} as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}; {text}" if result.objects else text
-        )
+        if result.objects:
+            text = f"{result} as of {format_time(backup.began_at, TimeStyle.SECOND_UTC)}; {text}"
+        return RestoreResult(text)
 
     def _restore_in_place(self, settings: Settings, request: RestoreRequest, *, allow_missing: bool = False) -> str:
         if request.to != LATEST:

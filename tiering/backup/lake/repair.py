@@ -62,9 +62,8 @@ class ObjectRepair:
         if not objects:
             return
         searches: dict[str, Callable[[Sequence[LiveObject]], Candidates]] = {OLDER_VERSION: self._older_versions}
-        searches |= {
-            region: partial(self._mirror_copies, mirror) for region, mirror in self.stores.open_regions().items()
-        }
+        for region, mirror in self.stores.open_regions().items():
+            searches[region] = partial(self._mirror_copies, mirror)
         searches[VAULT] = self._vault_copies
         for origin, search in searches.items():
             if to_repair := [live for live in objects if live.location not in self.sources]:
@@ -95,7 +94,9 @@ class ObjectRepair:
             bucket.fetch(key, file, version_id)
             return bucket.read_attributes(key, version_id)
 
-        for live in to_repair if bucket.is_versioned() else ():
+        if not bucket.is_versioned():
+            return
+        for live in to_repair:
             for version in bucket.versions_of(self.stores.key(live.location)):
                 if not version.is_latest and version.size == live.size_bytes:
                     yield live, partial(download, version.key, version.version_id)

@@ -176,9 +176,8 @@ def _with_attributes(
 
     unknown = [index for index, version in enumerate(versions) if version.is_current and version.attributes is None]
     with ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:
-        for index, version in zip(
-            unknown, pool.map(add_attributes, [versions[index] for index in unknown]), strict=True
-        ):
+        completed_versions = pool.map(add_attributes, [versions[index] for index in unknown])
+        for index, version in zip(unknown, completed_versions, strict=True):
             versions[index] = version
     if denials:
         log.warning("the backup does not record object locks: %s", denials[0])
@@ -198,7 +197,8 @@ def _match_archived_versions(
     by_version = {(copy.version.bucket, copy.version.key, copy.version.version_id): copy for copy in copies.values()}
     matches = {}
     for version in new_versions:
-        if outcomes[version.identity][2]:
+        _, _, problem = outcomes[version.identity]
+        if problem:
             with suppress(NotFound):
                 source_version = buckets[version.bucket].source_version(version.key, version.version_id)
                 copy = by_version.get((version.bucket, version.key, source_version))
@@ -302,10 +302,10 @@ def _assemble_inventory(
     """Build one table from the new and the reused chunks, and locate every version in it."""
     table = list(writer.table)
     numbers = {stored.name: at for at, stored in enumerate(writer.table)}
-    copied = [(identity, outcome) for identity, outcome in outcomes.items() if outcome[1]]
-    copied.sort(key=lambda pair: pair[1][0])
+    copied = [(identity, offset) for identity, (offset, sha256, _) in outcomes.items() if sha256]
+    copied.sort(key=lambda pair: pair[1])
     sizes = {version.identity: version.size for version in listing}
-    locations = writer.locate([(outcome[0], sizes[identity]) for identity, outcome in copied])
+    locations = writer.locate([(offset, sizes[identity]) for identity, offset in copied])
     pieces = {identity: located for (identity, _), located in zip(copied, locations, strict=True)}
     versions = []
     for version in listing:

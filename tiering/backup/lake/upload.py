@@ -68,9 +68,9 @@ def upload_inventory(
     current = [
         version for version in versions if version.is_current and version.bucket in buckets and is_wanted(version)
     ]
-    copied = [
-        version if with_attributes else replace(version, attributes=None) for version in current if not version.problem
-    ]
+    copied = [version for version in current if not version.problem]
+    if not with_attributes:
+        copied = [replace(version, attributes=None) for version in copied]
     existing_keys = set[tuple[str, str]]()
     lockable_roles = set[str]()
     for role, bucket in buckets.items():
@@ -80,9 +80,8 @@ def upload_inventory(
         if needs_locks and bucket.is_lockable():
             lockable_roles.add(role)
     missing = [version for version in copied if (version.bucket, version.key) not in existing_keys]
-    missing.sort(
-        key=lambda version: [(piece.chunk, piece.begin) for piece in version.pieces[:1]]
-    )  # reads each chunk once
+    # In this order, each chunk is read once.
+    missing.sort(key=lambda version: [(piece.chunk, piece.begin) for piece in version.pieces[:1]])
     transfer = vault.transfer.for_other_store()
     transfer.record_answer()
     with ChunkReader(vault, table) as reader, ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:

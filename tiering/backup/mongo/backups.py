@@ -89,7 +89,7 @@ class MongoBackups(StoreBackups):
             with self.catalogue.vault.stream(collection.objects) as stream:
                 for batch in layout.split_batches(stream):
                     fingerprint = hash_batches([batch])
-                    count = count + fingerprint.row_count
+                    count += fingerprint.row_count
                     total = (total + fingerprint.columns[0].hash_sum) % 2**64
                     progress(batch.size_bytes, collection.namespace)
         if (count, total) != (collection.count, collection.hash_sum):
@@ -161,10 +161,11 @@ class MongoBackups(StoreBackups):
         So does a later time if the backup has no oplog, as for any store without PITR.
         """
         backups = [entry.backup for entry in self.catalogue.usable_entries(self.store, self.source)]
-        last = max(
-            (backup for backup in reversed(backups) if consistent_at(backup) <= at), key=consistent_at, default=None
-        )
-        return last.ends if last and (consistent_at(last) == at or is_standalone(last)) else at.isoformat()
+        earlier_backups = [backup for backup in reversed(backups) if consistent_at(backup) <= at]
+        last = max(earlier_backups, key=consistent_at, default=None)
+        if last and (consistent_at(last) == at or is_standalone(last)):
+            return last.ends
+        return at.isoformat()
 
     @override
     def describe_contents(self, place: str) -> str:
@@ -271,11 +272,8 @@ class MongoBackups(StoreBackups):
     @override
     def find_gaps(self, newest: Backup) -> list[str]:
         if self.timeline not in ("", newest.incarnation):
-            on_timeline = [
-                backup
-                for backup in self.catalogue.backups(self.store, self.source)
-                if backup.incarnation == self.timeline
-            ]
+            backups = self.catalogue.backups(self.store, self.source)
+            on_timeline = [backup for backup in backups if backup.incarnation == self.timeline]
             if not on_timeline:
                 return [f"a new full backup is needed: timeline {self.timeline} has none"]
             newest = on_timeline[-1]

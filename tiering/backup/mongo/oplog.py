@@ -154,14 +154,12 @@ def merge_small_ranges(
         return _merge_run(catalogue, ranges[:-1], count, recent)
     except KeyMissing:
         # What follows a readable backup was stored after the key was replaced.
-        on_timeline = [
-            backup for backup in catalogue.backups(StoreName.MONGODB, source) if backup.incarnation == incarnation
-        ]
-        later_ranges = [
-            span
-            for span in ranges[:-1]
-            if on_timeline and OplogPosition.parse(span.begins) > OplogPosition.parse(on_timeline[-1].ends)
-        ]
+        backups = catalogue.backups(StoreName.MONGODB, source)
+        on_timeline = [backup for backup in backups if backup.incarnation == incarnation]
+        later_ranges = []
+        if on_timeline:
+            backup_end = OplogPosition.parse(on_timeline[-1].ends)
+            later_ranges = [span for span in ranges[:-1] if OplogPosition.parse(span.begins) > backup_end]
         with suppress(KeyMissing):
             return _merge_run(catalogue, later_ranges, count, recent)
         return 0

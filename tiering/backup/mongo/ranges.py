@@ -43,10 +43,10 @@ def read_newest_range(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[
 def find_successor(catalogue: Catalogue, deleted_range: LogRange, known_names: Collection[str]) -> LogRange | None:
     """Find the new range into which the archiver has merged a range since it was listed."""
     ranges = catalogue.logs(deleted_range.store, deleted_range.source, deleted_range.incarnation)
-    return next(
-        (other for other in ranges if range_contains(other, deleted_range) and other.stored.name not in known_names),
-        None,
-    )
+    for span in ranges:
+        if range_contains(span, deleted_range) and span.stored.name not in known_names:
+            return span
+    return None
 
 
 def range_contains(outer: LogRange, inner: LogRange) -> bool:

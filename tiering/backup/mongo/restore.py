@@ -387,11 +387,9 @@ def _read_checked_range(catalogue: Catalogue, span: LogRange, plan: MongoRestore
     except NotFound:
         others = [other for other in plan.ranges if other.stored.name != span.stored.name]
         successor = find_successor(catalogue, span, {span.stored.name, *(other.stored.name for other in others)})
-        if successor is None and any(
-            range_contains(other, span) and other.stored_at >= span.stored_at for other in others
-        ):
-            return b""  # listed after its merge but before its deletion, so the merged range is in the plan too
         if successor is None:
+            if any(range_contains(other, span) and other.stored_at >= span.stored_at for other in others):
+                return b""  # listed after its merge but before its deletion, so the merged range is in the plan too
             raise
         entries = merge_entries([read_range(catalogue, successor)])
         return join_entries([entry for entry in entries if begins <= entry[0] < ends])
@@ -422,9 +420,8 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progr
         if collection.objects:
             with catalogue.vault.stream(collection.objects) as stream:
                 for batch in layout.split_batches(stream):
-                    duplicates |= {
-                        (collection.namespace, identity) for identity in replay.load(collection.namespace, batch)
-                    }
+                    for identity in replay.load(collection.namespace, batch):
+                        duplicates.add((collection.namespace, identity))
                     progress(batch.size_bytes, collection.namespace)
     begins = OplogPosition.parse(backup.begins)
     for part in read_dump_oplog(catalogue.vault, backup):

@@ -34,9 +34,8 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
         try:
             times += archived_until(catalogue, logs[name])
         except (KeyMissing, CorruptCopy):  # unreadable oplog must not block the other timelines
-            times.append(
-                datetime.fromtimestamp(max(OplogPosition.parse(span.ends) for span in logs[name]).seconds, UTC)
-            )
+            archive_end = max(OplogPosition.parse(span.ends) for span in logs[name])
+            times.append(datetime.fromtimestamp(archive_end.seconds, UTC))
         if not times:
             continue
         fork = forks.get(name, {})
@@ -60,9 +59,12 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
 
 def archived_until(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[datetime]:
     """Return the last time that the newest of these oplog ranges has completely, or nothing if it has no time."""
-    wall_times = [
-        wall for _, raw in (read_newest_range(catalogue, ranges) if ranges else ()) if (wall := raw_wall_time(raw))
-    ]
+    if not ranges:
+        return []
+    wall_times = []
+    for _, raw in read_newest_range(catalogue, ranges):
+        if wall_time := raw_wall_time(raw):
+            wall_times.append(wall_time)
     # An entry shows only that the millisecond before it is complete.
     return [max(wall_times) - timedelta(milliseconds=1)] if wall_times else []
 

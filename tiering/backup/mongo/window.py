@@ -75,7 +75,8 @@ class OplogWindow:
             StoreUnavailable: the server did not send those entries.
         """
         self._is_ending.set()  # before the end is chosen, so that no later entry is stored
-        ends = self._goal = self._server.await_majority()
+        ends = self._server.await_majority()
+        self._goal = ends
         while self._thread.is_alive():
             position = self._cursor.through
             was_storing = self._is_storing  # an outage of the object store has its own limit
@@ -117,7 +118,9 @@ class OplogWindow:
                 self.renamed.add(parse_entry(raw).database)
             elif is_command(raw, b"drop") or is_command(raw, b"dropDatabase"):
                 self.dropped.add(parse_entry(raw).database)
-        prefix = f"{self._prefix}{layout.OPLOG}.{f'{len(self.objects):05d}.' if self.objects else ''}"
+        prefix = f"{self._prefix}{layout.OPLOG}."
+        if self.objects:
+            prefix += f"{len(self.objects):05d}."
         self.objects += self._vault.put_stream(prefix, io.BytesIO(join_entries(part)))
         self.count += len(part)
         self.written_at = raw_wall_time(part[-1][1])

@@ -123,18 +123,15 @@ def select_entries(
     """
     schemas = {"public", *(extension.schema for extension in dumped.extensions)}
     existing = ("EXTENSION ", *(f"SCHEMA - {schema} " for schema in schemas))
-    absent_relations = [
-        relation
-        for extension in dumped.extensions
-        if extension.name in absent_extensions
-        for relation in extension.relations
-    ]
-    left_out = tuple(
-        f"{kind} {relation} "
-        for relation in absent_relations
-        for kind in ("TABLE DATA", "SEQUENCE SET", "POLICY", "ROW SECURITY")
-    )
-    left_out += () if use is DumpUse.PRIMARY else _OUTWARD_KINDS
+    absent_prefixes = []
+    for extension in dumped.extensions:
+        if extension.name in absent_extensions:
+            for relation in extension.relations:
+                for kind in ("TABLE DATA", "SEQUENCE SET", "POLICY", "ROW SECURITY"):
+                    absent_prefixes.append(f"{kind} {relation} ")
+    left_out = tuple(absent_prefixes)
+    if use is not DumpUse.PRIMARY:
+        left_out += _OUTWARD_KINDS
     required = list[int]()
     optional = list[int]()
     groups: dict[int, list[int]] = {}

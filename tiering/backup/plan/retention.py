@@ -127,16 +127,17 @@ def plan_retention(
         )
         log_verdicts = tuple(LogVerdict(log, True, refusal) for log in logs)
         return RetentionPlan(strategy.store, source, now, verdicts, log_verdicts, refusal)
-    backups = tuple(
-        RetentionVerdict(entry, bool(keep_reasons), tuple(keep_reasons) or (_expiry_reason(strategy, entry),))
-        for entry in reversed(own_entries)
-        for keep_reasons in [reasons[entry.backup.backup_id]]
-    )
+    backups = []
+    for entry in reversed(own_entries):
+        if keep_reasons := reasons[entry.backup.backup_id]:
+            backups.append(RetentionVerdict(entry, True, tuple(keep_reasons)))
+        else:
+            backups.append(RetentionVerdict(entry, False, (_expiry_reason(strategy, entry),)))
     kept_backups = [verdict.entry.backup for verdict in backups if verdict.is_kept]
     ranges = _plan_ranges(strategy, kept_backups, bases)
     if unreadable and not expire_unreadable:
         ranges = _keep_for_unreadable(ranges, unreadable[-1], own_entries)
-    return RetentionPlan(strategy.store, source, now, backups, ranges)
+    return RetentionPlan(strategy.store, source, now, tuple(backups), ranges)
 
 
 def plan_keep_all(
@@ -160,12 +161,13 @@ def _keep_for_unreadable(
             return True
         return log.incarnation == first.incarnation and encode_position(log.begins) < encode_position(first.begins)
 
-    return tuple(
-        LogVerdict(verdict.log, True, "a backup whose key is missing may need it")
-        if not verdict.is_kept and is_older(verdict.log)
-        else verdict
-        for verdict in ranges
-    )
+    verdicts = []
+    for verdict in ranges:
+        if not verdict.is_kept and is_older(verdict.log):
+            verdicts.append(LogVerdict(verdict.log, True, "a backup whose key is missing may need it"))
+        else:
+            verdicts.append(verdict)
+    return tuple(verdicts)
 
 
 def restorable_entries(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
@@ -201,11 +203,9 @@ def _reasons_to_keep(
             reasons[entry.backup.backup_id].append(f"{entry.backup.kind} backups are kept for {_format_period(period)}")
     proven = _newest_proven_backups(entries)
     of_primary = _newest_proven_backups([entry for entry in entries if entry.backup.incarnation not in bases.foreign])
-    proven += [
-        (backup, f"{reason} of the primary's cluster")
-        for backup, reason in of_primary
-        if (backup, reason) not in proven
-    ]
+    for backup, reason in of_primary:
+        if (backup, reason) not in proven:
+            proven.append((backup, f"{reason} of the primary's cluster"))
     for backup, reason in proven + bases.chosen:
         reasons[backup.backup_id].append(reason)
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
@@ -238,7 +238,8 @@ def _newest_proven_backups(entries: Sequence[CatalogueEntry]) -> list[tuple[Back
     proven_entries = [entry for entry in restorable_entries(entries) if entry.state is BackupState.PROVEN]
     kept = []
     for kind in (BackupKind.FULL, BackupKind.AOF):
-        newest = sorted((e.backup for e in proven_entries if e.backup.kind is kind), key=_end_time_key)[-PROVEN_MIN:]
+        backups = [entry.backup for entry in proven_entries if entry.backup.kind is kind]
+        newest = sorted(backups, key=_end_time_key)[-PROVEN_MIN:]
         kept += [(backup, f"one of the newest {PROVEN_MIN} proven {kind} backups") for backup in newest]
     return kept
 
@@ -276,15 +277,14 @@ class _WindowBases:
         for spans in self.logs.values():
             spans.sort(key=lambda span: span.begins)
         self._activity = [(log.stored_at, log.incarnation, log.timeline) for log in logs]
-        self._activity += [
-            (entry.backup.ended_at, entry.backup.incarnation, _timeline_of(entry.backup))
-            for entry in entries
-            if entry.backup.incarnation
-        ]
+        for entry in entries:
+            if entry.backup.incarnation:
+                self._activity.append((entry.backup.ended_at, entry.backup.incarnation, _timeline_of(entry.backup)))
         self._usable: dict[str, list[CatalogueEntry]] = defaultdict(list)
-        for entry in restorable_entries(entries) if self.has_window else ():
-            if not entry.backup.is_logical and not entry.backup.is_pgbackrest:
-                self._usable[entry.backup.incarnation].append(entry)
+        if self.has_window:
+            for entry in restorable_entries(entries):
+                if not entry.backup.is_logical and not entry.backup.is_pgbackrest:
+                    self._usable[entry.backup.incarnation].append(entry)
         self.chosen = [pair for incarnation in list(self._usable) for pair in self._choose_bases(incarnation)]
 
     def first_needed_position(self, incarnation: str) -> str | None:
@@ -299,8 +299,8 @@ class _WindowBases:
         logs = self.logs.get(incarnation, [])
         old = [entry for entry in usable_entries if entry.backup.ended_at < self.opens]
         proven = [entry for entry in old if entry.state is BackupState.PROVEN]
-        whole = [entry for entry in old if not entry.backup.may_lack_blocks]
-        sound = [entry for entry in proven if not entry.backup.may_lack_blocks]
+        with_all_blocks = [entry for entry in old if not entry.backup.may_lack_blocks]
+        proven_with_all_blocks = [entry for entry in proven if not entry.backup.may_lack_blocks]
         starts = {branch: position for (name, branch), position in self._forks.items() if name == incarnation}
         for span in logs:
             starts[span.log.timeline] = min(span.begins, starts.get(span.log.timeline, span.begins))
@@ -308,9 +308,11 @@ class _WindowBases:
         for branch in self._active_timelines(incarnation):
             gapless_from = self._contiguous_from(logs, branch)
             for entries, label in (
-                (old, "newest backup"), (proven, "newest proven backup"),
-                (whole, "newest backup with all blocks"), (sound, "newest proven backup with all blocks"),
-            ):  # fmt: skip
+                (old, "newest backup"),
+                (proven, "newest proven backup"),
+                (with_all_blocks, "newest backup with all blocks"),
+                (proven_with_all_blocks, "newest proven backup with all blocks"),
+            ):
                 candidates = [entry.backup for entry in entries if _first_needed_position(entry.backup) >= gapless_from]
                 for backup in _newest_on_branch(candidates, starts, branch):
                     reason = f"the {label} from which the PITR window is replayed"
@@ -328,8 +330,12 @@ class _WindowBases:
         if activity and max(activity)[1] == incarnation:
             newest = max(branch for _, name, branch in activity if name == incarnation)
             timelines |= {branch for name, branch in self._forks if name == incarnation and branch > newest}
-        last = max((event for event in activity if event[0] < self.opens), default=None)
-        return sorted(timelines | ({last[2]} if last and last[1] == incarnation else set()))
+        last_before_window = max((event for event in activity if event[0] < self.opens), default=None)
+        if last_before_window:
+            _, last_incarnation, last_timeline = last_before_window
+            if last_incarnation == incarnation:
+                timelines.add(last_timeline)
+        return sorted(timelines)
 
     def _contiguous_from(self, logs: Iterable[_ArchivedRange], branch: int) -> str:
         """Return the position from which a timeline's archive has no gap up to the window.
@@ -358,13 +364,11 @@ def _newest_on_branch(candidates: Sequence[Backup], starts: Mapping[int, str], b
     newest = []
     for earlier in {_timeline_of(backup) for backup in candidates if _timeline_of(backup) < branch}:
         forks = [starts[later] for later in starts if earlier < later <= branch]
+        earlier_backups = [backup for backup in candidates if _timeline_of(backup) == earlier]
         for fork in forks or [_AFTER_ALL]:
-            before_fork = [
-                backup
-                for backup in candidates
-                if _timeline_of(backup) == earlier and encode_position(backup.ends) <= fork
-            ]
-            newest += [max(before_fork, key=_end_time_key)] if before_fork else []
+            before_fork = [backup for backup in earlier_backups if encode_position(backup.ends) <= fork]
+            if before_fork:
+                newest.append(max(before_fork, key=_end_time_key))
     return newest
 
 
@@ -421,14 +425,11 @@ def _reason_to_keep_all(entries: Sequence[CatalogueEntry], reasons: Mapping[str,
     """Return the reason why nothing may expire, or ""."""
     if not entries:
         return "there is no backup"
-    proven = [
-        e
-        for e in restorable_entries(entries)
-        if e.state is BackupState.PROVEN and e.backup.kind is not BackupKind.INCREMENTAL
-    ]
-    if not any(reasons[entry.backup.backup_id] for entry in proven):
-        return "no full backup is proven"
-    return ""
+    for entry in restorable_entries(entries):
+        is_proven_full = entry.state is BackupState.PROVEN and entry.backup.kind is not BackupKind.INCREMENTAL
+        if is_proven_full and reasons[entry.backup.backup_id]:
+            return ""
+    return "no full backup is proven"
 
 
 def _expiry_reason(strategy: StoreStrategy, entry: CatalogueEntry) -> str:

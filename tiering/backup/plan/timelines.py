@@ -160,8 +160,12 @@ class Timelines:
         edges = sorted({edge for timeline in self._of_primary for edge in (timeline.begins_at, timeline.ends_at)})
         holes = []
         for begins, ends in pairwise(edges):
-            if (count := len(self._candidates_at(begins + (ends - begins) / 2))) != 1:
-                holes.append((begins - _MARGIN, ends + _MARGIN) if count else (begins, ends))
+            midpoint = begins + (ends - begins) / 2
+            candidates = self._candidates_at(midpoint)
+            if not candidates:
+                holes.append((begins, ends))
+            elif len(candidates) > 1:
+                holes.append((begins - _MARGIN, ends + _MARGIN))
         return tuple(holes)
 
     def abandoned_intervals(self, timeline: Timeline | None) -> tuple[Interval, ...]:
@@ -183,18 +187,20 @@ class Timelines:
 
     def _is_stray(self, timeline: Timeline) -> bool:
         """Return whether it is one backup of a copy, taken while the primary went on being archived."""
-        return timeline.is_one_backup and any(
-            other.begins_at < timeline.begins_at and timeline.ends_at < other.ends_at
-            for other in self.all
-            if not (timeline.continues and timeline.parent == other.name)
-        )
+        if not timeline.is_one_backup:
+            return False
+        for other in self.all:
+            continues_other = timeline.continues and timeline.parent == other.name
+            if not continues_other and other.begins_at < timeline.begins_at and timeline.ends_at < other.ends_at:
+                return True
+        return False
 
     def _find_current(self) -> Timeline | None:
-        ends = [timeline for timeline in self._of_primary if timeline.name not in self._continued]
-        if not ends:
+        leaves = [timeline for timeline in self._of_primary if timeline.name not in self._continued]
+        if not leaves:
             return None
-        last = max(reversed(ends), key=lambda timeline: timeline.ends_at)
-        rivals = [other for other in ends if other is not last and other.ends_at > last.begins_at]
+        last = max(reversed(leaves), key=lambda timeline: timeline.ends_at)
+        rivals = [other for other in leaves if other is not last and other.ends_at > last.begins_at]
         is_settled = all(not last.is_one_backup and last.ends_at - other.ends_at > SETTLED_AFTER for other in rivals)
         return last if is_settled else None
 

@@ -226,22 +226,23 @@ def usable_bases(
     The `named_id` backup and its chain are included even if FAILED, because the cause may have been outside the backup
     or fixed since. An incremental backup that was never checked for missing blocks is included only if it is named.
     """
-    named_links = {
-        link.backup_id for e in entries if e.backup.backup_id == named_id for link in backup_chain(e.backup, entries)
-    }
-    candidates = {
-        entry.backup.backup_id: entry.backup
-        for entry in entries
-        if (entry.state is not BackupState.FAILED or entry.backup.backup_id in named_links)
-        and entry.backup.incarnation == incarnation
-        and is_on_path(entry.backup, path)
-    }
-    restorable = [
-        backup
-        for backup in candidates.values()
-        if backup.parent_id is None
-        or (backup.parent_id in candidates and (not backup.may_lack_blocks or backup.backup_id == named_id))
-    ]
+    named_links: set[str] = set()
+    for entry in entries:
+        if entry.backup.backup_id == named_id:
+            named_links.update(link.backup_id for link in backup_chain(entry.backup, entries))
+
+    candidates = {}
+    for entry in entries:
+        backup = entry.backup
+        is_eligible = entry.state is not BackupState.FAILED or backup.backup_id in named_links
+        if is_eligible and backup.incarnation == incarnation and is_on_path(backup, path):
+            candidates[backup.backup_id] = backup
+
+    restorable = []
+    for backup in candidates.values():
+        is_checked_or_named = not backup.may_lack_blocks or backup.backup_id == named_id
+        if backup.parent_id is None or (backup.parent_id in candidates and is_checked_or_named):
+            restorable.append(backup)
     return sorted(restorable, key=lambda backup: (lsn_number(backup.ends), backup.sort_key), reverse=True)
 
 
@@ -309,11 +310,11 @@ def find_holes(
     bases: Sequence[Backup], spans: Spans, path: Sequence[WalRange]
 ) -> tuple[tuple[datetime, datetime], ...]:
     """Return the times between two backups that WAL does not connect. `bases` has the newest first."""
-    return tuple(
-        (consistent_at(older), consistent_at(newer))
-        for newer, older in pairwise(bases)
-        if covered_until(spans, path, lsn_number(older.begins)) < lsn_number(newer.ends)
-    )
+    holes = []
+    for newer, older in pairwise(bases):
+        if covered_until(spans, path, lsn_number(older.begins)) < lsn_number(newer.ends):
+            holes.append((consistent_at(older), consistent_at(newer)))
+    return tuple(holes)
 
 
 def evaluate_archive(

@@ -291,7 +291,9 @@ class PostgresBackups(StoreBackups):
             return [str(exc)]
         report = evaluate_archive(entries, ranges, path, system_id, self._window_start())
         gaps = [f"{lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}" for gap in report.gaps]
-        return gaps + ([f"a new full backup is needed: {report.needs_full}"] if report.needs_full else [])
+        if report.needs_full:
+            gaps.append(f"a new full backup is needed: {report.needs_full}")
+        return gaps
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:

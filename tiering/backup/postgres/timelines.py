@@ -72,14 +72,18 @@ def _read_commits(scan: WalScan, backups: Sequence[Backup]) -> tuple[list[dateti
     spans = [(low, high) for low, high in spans if low < high]
     reach = max((lsn_number(backup.ends) for backup in backups), default=0)
     last = next(filter(None, (scan.last_commit_before(low, high) for low, high in reversed(spans))), None)
-    first = fork_commit = None
+    first = None
+    fork_commit = None
     with suppress(*_UNREADABLE):
         if wal_range.begins or not backups:
             first = next(filter(None, (scan.first_commit(low, high) for low, high in spans)), None)
         if wal_range.begins:
             fork_commit = scan.last_commit_before(0, wal_range.begins)
     commits = [commit.ended_at for commit in (first, last) if commit]
-    return commits, max(reach, last.lsn + 1 if last else 0), fork_commit.ended_at if fork_commit else None
+    if last:
+        reach = max(reach, last.lsn + 1)
+    forked_at = fork_commit.ended_at if fork_commit else None
+    return commits, reach, forked_at
 
 
 def reserve_timeline(archive: LogArchive) -> int:

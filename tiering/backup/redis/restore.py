@@ -195,12 +195,16 @@ def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -
     """Compare a server's keys with its snapshot's record, and return how many have expired."""
     state = read_loaded_keys(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"
-    # Redis replays an AOF in full and then removes the expired keys, without counting them.
-    expired = part.keys - state.keys if part.files else state.expired
-    is_complete = 0 <= expired <= part.expiring if part.files else state.loaded + expired == part.keys
-    if not part.files and not backup.facts["is_cluster"] and (expired or len(list_used_databases(url)) > 1):
-        # The record counts only the snapshot's first logical database.
-        is_complete = state.loaded + expired >= part.keys
+    if part.files:
+        # Redis replays an AOF in full and then removes the expired keys, without counting them.
+        expired = part.keys - state.keys
+        is_complete = 0 <= expired <= part.expiring
+    else:
+        expired = state.expired
+        is_complete = state.loaded + expired == part.keys
+        if not backup.facts["is_cluster"] and (expired or len(list_used_databases(url)) > 1):
+            # The record counts only the snapshot's first logical database.
+            is_complete = state.loaded + expired >= part.keys
     if not is_complete:
         key_count = plural(state.keys if part.files else state.loaded, "key was", "keys were")
         cause = f"{key_count} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"

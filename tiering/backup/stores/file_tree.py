@@ -293,7 +293,7 @@ def _apply_metadata(descriptor: int, node: TreeNode) -> None:
 def _points_outside(node: TreeNode) -> bool:
     """Return whether a link may point outside the tree. A `..` after a name may, since that name can be a link."""
     parts = PurePosixPath(node.target).parts
-    levels_up = len(parts) - len([part for part in parts if part != ".."])
+    levels_up = parts.count("..")
     return node.target.startswith("/") or levels_up > node.path.count("/") or ".." in parts[levels_up:]
 
 

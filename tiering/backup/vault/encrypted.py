@@ -234,7 +234,9 @@ class Vault:
         for piece in chain((encryptor.header,), frames):
             body.write(piece)
             digest.update(piece)
-            size += FRAME.unpack_from(piece)[2] if piece is not encryptor.header else 0
+            if piece is not encryptor.header:
+                _, _, plain_bytes = FRAME.unpack_from(piece)
+                size += plain_bytes
         stored_bytes = body.tell()
         sha256 = digest.hexdigest()
         pause(self.transfer.uploads.reserve(stored_bytes), cancelled)
@@ -300,8 +302,8 @@ class Vault:
             except ValueError as exc:
                 raise _corrupt_error(name, f"frame {number} cannot be decompressed: {exc}") from None
             yield plain
-            offset = offset + length
-            number = number + 1
+            offset += length
+            number += 1
         if offset != len(body):
             raise _corrupt_error(name, "there are bytes after its last frame")
 

@@ -152,7 +152,8 @@ class LogicalBackups(StoreBackups):
         urls = [url_of_database(url, name) for name in dict.fromkeys(names) if name]
         with suppress(errors.SettingsError):  # there may be only the recovery kit
             configured_urls = database_urls(load_settings(), self.source)
-            urls = configured_urls if configured_urls[0] == url else urls
+            if configured_urls[0] == url:
+                urls = configured_urls
         if len(urls) != len(manifest):
             cause = f"the backup has {plural(len(manifest), 'database')}, and the destination names {len(urls)}"
             path = ",".join(f"new_{dumped.name}" for dumped in manifest)

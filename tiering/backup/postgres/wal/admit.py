@@ -26,10 +26,10 @@ def admit_server(catalogue: Catalogue, url: SecretStr, source: str, stream: WalS
     position = stream.identify()
     server = WalServer(url)
     archive_key = (STORE, source, position.system_id)
-    if server.is_side_copy() and any(
-        span.timeline < position.timeline for span in catalogue.covered_ranges(*archive_key)
-    ):
-        raise side_copy_error(STORE, source)
+    if server.is_side_copy():
+        archived_ranges = catalogue.covered_ranges(*archive_key)
+        if any(span.timeline < position.timeline for span in archived_ranges):
+            raise side_copy_error(STORE, source)
     history = stream.history(position.timeline) if position.timeline > 1 else ""
     if history:
         store_history(catalogue, source, position.system_id, position.timeline, history)

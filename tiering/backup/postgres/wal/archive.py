@@ -86,10 +86,9 @@ class LogArchive:
                 if self._by_segment.get(segment_key, []) == ranges:
                     raise
         for span, data in zip(ranges, contents, strict=True):
-            if len(data) != lsn_number(span.ends) - lsn_number(span.begins):
-                cause = (
-                    f"it has {len(data)} bytes, but its name states {lsn_number(span.ends) - lsn_number(span.begins)}"
-                )
+            expected_bytes = lsn_number(span.ends) - lsn_number(span.begins)
+            if len(data) != expected_bytes:
+                cause = f"it has {len(data)} bytes, but its name states {expected_bytes}"
                 raise NotFound("read", span.stored.name, cause, "Choose an earlier recovery target.")
             yield lsn_number(span.begins), data
 
@@ -148,7 +147,8 @@ class LogArchive:
 
         With `next_timeline`, the recovered server starts the timeline with that id.
         """
-        for timeline, text in (dict.fromkeys(range(2, next_timeline), RESERVED_HISTORY) | self.histories).items():
+        placeholders = dict.fromkeys(range(2, next_timeline), RESERVED_HISTORY)
+        for timeline, text in (placeholders | self.histories).items():
             write_private_file(directory / f"{timeline:08X}.history", text.encode())
 
     def _list_ranges(self) -> None:

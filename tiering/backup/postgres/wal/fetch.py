@@ -54,7 +54,9 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
     if history := HISTORY_NAME.fullmatch(name):
         texts = read_histories(catalogue, source, backup.incarnation)
         timeline = int(history[1], 16)
-        text = texts.get(timeline, RESERVED_HISTORY if 1 < timeline < max(texts, default=0) else None)
+        text = texts.get(timeline)
+        if text is None and 1 < timeline < max(texts, default=0):
+            text = RESERVED_HISTORY
         if text is not None:
             write_private_file(path, text.encode())
         return text is not None

@@ -45,7 +45,8 @@ def merge_small_ranges(
                 count += len(run)
         if len(obsolete) >= _DELETE_BATCH:
             # Locks expire in the order of the objects' ages, so the later leftovers are locked too.
-            deletes_leftovers &= _delete_until_locked(catalogue, obsolete)
+            if not _delete_until_locked(catalogue, obsolete):
+                deletes_leftovers = False
             obsolete = []
     _delete_until_locked(catalogue, obsolete)
     return count
@@ -59,7 +60,8 @@ def _store_merged(catalogue: Catalogue, run: tuple[LogRange, ...], segment_bytes
     buffer = bytearray()
     with ThreadPoolExecutor(READERS, "log") as pool:
         for span, data in zip(run, pool.map(read_range, run), strict=True):
-            buffer += data[lsn_number(first.begins) + len(buffer) - lsn_number(span.begins) :]
+            overlap_bytes = lsn_number(first.begins) + len(buffer) - lsn_number(span.begins)
+            buffer += data[overlap_bytes:]
     range_key = (first.source, first.incarnation, first.timeline, first.begins, run[-1].ends)
     merged_name = catalogue.put_log(STORE, *range_key, bytes(buffer))
     if catalogue.vault.read(merged_name, limit=segment_bytes) != buffer:

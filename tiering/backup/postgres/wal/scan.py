@@ -185,8 +185,9 @@ class WalScan:
     def _boundary_after(self, stop: int, begins: int, ends: int) -> RecoveryBoundary:
         """Build the boundary that follows the record at `stop`."""
         segment_bytes = self.archive.segment_bytes
-        following = next((r for r in self._records(stop, min(ends, stop + 2 * segment_bytes)) if r.lsn > stop), None)
-        later_commits = (r for r in self._transactions(stop, ends) if r.is_commit and r.lsn > stop)
+        search_end = min(ends, stop + 2 * segment_bytes)
+        following = next((record for record in self._records(stop, search_end) if record.lsn > stop), None)
+        later_commits = (record for record in self._transactions(stop, ends) if record.is_commit and record.lsn > stop)
         excluded = next(later_commits, None) if following else None
         included = self.last_commit_before(begins, stop, inclusive=True)
         return RecoveryBoundary(
@@ -213,7 +214,8 @@ class WalScan:
             for record in self._records(step, until, "Transaction"):
                 if record.lsn > position or (record.lsn == position and not inclusive):
                     break
-                last = _commit_of(record) if record.is_commit else last
+                if record.is_commit:
+                    last = _commit_of(record)
             if last is not None:
                 return last
         return None

@@ -188,9 +188,11 @@ class WalReceiver:
     ) -> None:
         """Upload incoming WAL in parallel batches, and confirm it to the server in order."""
         progress = self.progress
-        progress.received = progress.stored = begins
+        progress.received = begins
+        progress.stored = begins
         is_synchronous = self._server.has_synchronous_standby(self.application_name)
-        confirmed_at = marked_at = time.monotonic()
+        confirmed_at = time.monotonic()
+        marked_at = confirmed_at
         store = partial(self._store_range, timeline, stop)
         with _WalUploader(store, begins, self._server.segment_bytes(), is_synchronous) as uploader:
             while True:

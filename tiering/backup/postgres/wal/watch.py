@@ -186,5 +186,5 @@ def _archived_end(ranges: Sequence[LogRange], timeline: int) -> int:
 
 
 def _gap_text(gap: WalRange) -> str:
-    archive_key = f"from {lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}"
-    return f"the WAL archive has a gap {archive_key}: no target in it is recoverable"
+    extent = f"from {lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}"
+    return f"the WAL archive has a gap {extent}: no target in it is recoverable"

@@ -135,7 +135,8 @@ class OplogReplay:
 
     def create_collection(self, shape: CollectionShape) -> None:
         """Create an empty collection, or record a view."""
-        content = self.contents[shape.namespace] = CollectionContent.from_shape(shape)
+        content = CollectionContent.from_shape(shape)
+        self.contents[shape.namespace] = content
         if shape.kind == "collection":
             options = dict(shape.options)
             if content.is_capped and self._rules.lifts_caps:
@@ -281,7 +282,8 @@ class OplogReplay:
         if name == "applyOps" and (b"partialTxn" in entry.change or b"prepare" in entry.change):
             self._transactions[entry.transaction] = [*before, entry]
             return
-        for part in [*before, *([entry] if name == "applyOps" else [])]:
+        parts = [*before, entry] if name == "applyOps" else before
+        for part in parts:
             for operation in nested_operations(part, part.change[b"applyOps"]):
                 self._apply_entry(operation, len(operation.document))
 
@@ -375,12 +377,25 @@ class OplogReplay:
             if content.is_capped and entry.kind == "i":  # its order decides what is evicted next
                 after[identity] = after.pop(identity)
                 appended.add(identity)
-        removed = [i for i, doc in after.items() if before[i] is not None and (doc is None or i in appended)]
-        old_docs = [doc for i, doc in before.items() if doc is not None and (doc != after[i] or i in appended)]
+        removed = []
+        for identity, document in after.items():
+            if before[identity] is not None and (document is None or identity in appended):
+                removed.append(identity)
+        old_docs = []
+        for identity, document in before.items():
+            if document is not None and (document != after[identity] or identity in appended):
+                old_docs.append(document)
         before |= dict.fromkeys(appended)
         # New documents are inserted in oplog order, which becomes their natural order.
-        new_docs = [doc for identity, doc in after.items() if doc is not None and before[identity] is None]
-        changed = {i: doc for i, doc in after.items() if doc is not None and before[i] not in (None, doc)}
+        new_docs = []
+        changed = {}
+        for identity, document in after.items():
+            if document is None:
+                continue
+            if before[identity] is None:
+                new_docs.append(document)
+            elif before[identity] != document:
+                changed[identity] = document
         # Deletes go first: the server treats 1 and 1.0 as the same `_id`, and "a" and "A" under some collations.
         dump.write_changes(self._server, content.stored_as, changed, removed)
         if new_docs:
@@ -407,13 +422,14 @@ class OplogReplay:
                 )
                 continue
             for entry in group:
-                before = dump.find_documents(self._server, content.stored_as, [entry.document_id]).get(
-                    entry.document_id
-                )
+                documents = dump.find_documents(self._server, content.stored_as, [entry.document_id])
+                before = documents.get(entry.document_id)
                 after = self._apply_to_document(content, entry, before)
                 if after != before:
-                    puts, removed = ({entry.document_id: after}, []) if after else ({}, [entry.document_id])
-                    dump.write_changes(self._server, content.stored_as, puts, removed)
+                    if after:
+                        dump.write_changes(self._server, content.stored_as, {entry.document_id: after}, [])
+                    else:
+                        dump.write_changes(self._server, content.stored_as, {}, [entry.document_id])
 
     def _current_documents(self, namespace: str, entries: list[OplogEntry]) -> dict[Element, bytes | None]:
         """Return the current documents for a batch. Inserted ids are looked up only while a dump may contain them."""

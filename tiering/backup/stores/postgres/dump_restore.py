@@ -65,7 +65,8 @@ def require_destination(url: SecretStr, dumped: DumpedDatabase) -> None:
         major = connection.server_version // 10_000
     if relations:
         cause = f"it has {plural(len(relations), 'relation')}, such as {relations[0].name}"
-        cause += ", from a restore that did not finish" if is_unfinished else ""
+        if is_unfinished:
+            cause += ", from a restore that did not finish"
         hint = "A logical backup overwrites nothing. Create a new database for it: docs/runbooks/managed-postgresql.md."
         raise errors.AlreadyExists("restore into", name, cause, hint)
     if encoding != dumped.encoding or major < dumped.major_version:
@@ -120,7 +121,8 @@ def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: Dump
         names = (extension.name, extension.schema)
         reason = try_statement(connection, template + " VERSION {}", *names, extension.version)
         if extension.name != TIMESCALE:
-            reason = reason and try_statement(connection, template, *names)
+            if reason:
+                reason = try_statement(connection, template, *names)
         elif not reason:
             version = fetch_value(connection, "SELECT extversion FROM pg_extension WHERE extname = %s", (TIMESCALE,))
             reason = "" if version == extension.version else f"the database has version {version}"
@@ -135,7 +137,9 @@ def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: Dump
 
 def _create_roles(connection: Connection, dumped: DumpedDatabase) -> Iterator[str]:
     existing = {role for (role,) in fetch(connection, "SELECT rolname FROM pg_roles")}
-    for role in (role for role in dumped.roles if role not in existing):
+    for role in dumped.roles:
+        if role in existing:
+            continue
         if reason := try_statement(connection, "CREATE ROLE {}", role):
             yield f"the role {role} is missing: {reason}"
         else:
@@ -143,8 +147,9 @@ def _create_roles(connection: Connection, dumped: DumpedDatabase) -> Iterator[st
 
 
 def _run_timescale(connection: Connection, dumped: DumpedDatabase, template: str) -> None:
-    for extension in (extension for extension in dumped.extensions if extension.name == TIMESCALE):
-        execute(connection, sql.SQL(template).format(sql.Identifier(extension.schema)))
+    for extension in dumped.extensions:
+        if extension.name == TIMESCALE:
+            execute(connection, sql.SQL(template).format(sql.Identifier(extension.schema)))
 
 
 def _verify_tables(url: SecretStr, dumped: DumpedDatabase, subject: str) -> None:

@@ -112,7 +112,11 @@ class InspectionFindings:
             if _is_interruption(exc):
                 raise
             is_of_machine = (exc.diag.source_file or "").startswith(_HOST_ERROR_SOURCES)
-            (self.unchecked if is_of_machine else self.problems).append(f"{subject}: {' '.join(str(exc).split())}")
+            message = f"{subject}: {' '.join(str(exc).split())}"
+            if is_of_machine:
+                self.unchecked.append(message)
+            else:
+                self.problems.append(message)
 
     def add(self, other: InspectionFindings) -> None:
         """Add the findings of one parallel check."""

@@ -100,7 +100,10 @@ def parse_manifest(data: bytes, subject: str) -> BackupManifest:
     """
     manifest = _load_verified_json(data, subject)
     try:
-        files = {file.path: file for file in map(lambda entry: _parse_file_entry(entry, subject), manifest["Files"])}
+        files = {}
+        for entry in manifest["Files"]:
+            file = _parse_file_entry(entry, subject)
+            files[file.path] = file
         ranges = tuple(
             WalRange(int(span["Timeline"]), lsn_number(span["Start-LSN"]), lsn_number(span["End-LSN"]))
             for span in manifest["WAL-Ranges"]
@@ -129,9 +132,10 @@ def compare_files(manifest: BackupManifest, files: Mapping[str, ManifestFile], s
         elif entry.checksum != file.checksum:
             problems.append(f"{path} has a wrong checksum")
     if problems:
-        raise _corrupt_error(
-            subject, "; ".join(problems[:5]) + (f"; and {len(problems) - 5} more" if problems[5:] else "")
-        )
+        cause = "; ".join(problems[:5])
+        if len(problems) > 5:
+            cause += f"; and {len(problems) - 5} more"
+        raise _corrupt_error(subject, cause)
 
 
 def verify_directory(directory: Path, subject: str) -> BackupManifest:

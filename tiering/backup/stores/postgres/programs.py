@@ -154,7 +154,8 @@ class PgTools:
             PermanentError: the backups do not form a chain.
         """
         options = ["--manifest-checksums=CRC32C", "--no-sync", "-o", str(target)]
-        options += ["--link"] if self.can_link else []
+        if self.can_link:
+            options.append("--link")
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
     def of_version(self, server_version: int, subject: str) -> PgTools:

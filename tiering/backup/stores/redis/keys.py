@@ -103,12 +103,14 @@ def copy_keys(
                 pipeline.dump(key)
                 pipeline.pexpiretime(key)
             replies = pipeline.execute()
-            # A key without a value has expired since it was listed.
-            values = [
-                (k, value, expiry) for k, value, expiry in zip(keys, replies[::2], replies[1::2], strict=True) if value
-            ]
+            values = []
+            for key, value, expiry in zip(keys, replies[::2], replies[1::2], strict=True):
+                # A key without a value has expired since it was listed.
+                if value:
+                    values.append((key, value, expiry))
             before_write([key for key, _, _ in values])
-            takes_dumps = takes_dumps and _restore_dumps(client, values)
+            if takes_dumps:
+                takes_dumps = _restore_dumps(client, values)
             if not takes_dumps:
                 for key, _, expiry in values:
                     write_by_type(node, client, key, expiry, version)
