@@ -115,7 +115,7 @@ def backups_of(
 
 
 def backups_with(catalogue: Catalogue, backup: Backup, scratch_dir: Path | None = None) -> StoreBackups:
-    """Return the backups that one belongs to, which can verify it."""
+    """Return the `StoreBackups` for a backup's store, source and method."""
     return backups_of(catalogue, backup.store, backup.source, scratch_dir, backup_id=backup.backup_id)
 
 
@@ -133,7 +133,10 @@ def backups_for_destination(backups: StoreBackups, place: str) -> StoreBackups:
 
 
 def backups_to_take(settings: Settings, catalogue: Catalogue, store: StoreName, source: str) -> StoreBackups:
-    """Return the backups that a new one joins. PostgreSQL's method is the policy's, or else what the server allows."""
+    """Return the `StoreBackups` that takes a source's next backup.
+
+    PostgreSQL's method is that of the policy or, with `auto`, the one that the server allows.
+    """
     if store is not StoreName.POSTGRESQL:
         return backups_of(catalogue, store, source)
     from tiering.backup.stores.postgres.facts import postgres_facts
@@ -141,13 +144,16 @@ def backups_to_take(settings: Settings, catalogue: Catalogue, store: StoreName, 
     try:
         rules = read_strategy(settings).of(store)
         method = rules.method if rules else BackupMethod.AUTO
-    except errors.PolicyError:  # which must not stop backups
+    except errors.PolicyError:
+        # An invalid policy file must not stop backups, so the existing backups determine the method.
         rules = None
         method = _find_newest_method(catalogue, source)
-        if method is BackupMethod.PGBACKREST:  # only the policy says whether we may write to the owner's repository
+        # Only the policy says whether Tiering may write to the owner's repository.
+        if method is BackupMethod.PGBACKREST:
             raise
         if method is BackupMethod.PHYSICAL:
             method = BackupMethod.AUTO
+
     if rules and rules.pgbackrest:
         from tiering.backup.postgres.pgbackrest_backups import PgBackRestBackups
 
@@ -167,6 +173,7 @@ def _list_methods(catalogue: Catalogue, source: str) -> set[BackupMethod]:
 
 
 def _find_newest_method(catalogue: Catalogue, source: str) -> BackupMethod:
+    # Backup IDs show the method, so records are read only if the source has backups of several methods.
     methods = _list_methods(catalogue, source)
     if len(methods) < 2:
         return next(iter(methods), BackupMethod.PHYSICAL)
@@ -175,7 +182,10 @@ def _find_newest_method(catalogue: Catalogue, source: str) -> BackupMethod:
 
 
 def restore_store(store: StoreName, source: str, request: RestoreRequest, timeline: str, cluster: str) -> str:
-    """Restore one source with the recovery kit, and describe the result: a side copy, unless the server is ours."""
+    """Restore one source with the recovery kit, and return a summary.
+
+    The result is a side copy, unless the destination is one of this installation's MongoDB servers.
+    """
     settings = load_recovery_settings()
     catalogue = open_catalogue(settings, for_transfer=True)
     request = replace(request, is_side_copy=not is_configured_server(store, request.into))
@@ -197,7 +207,7 @@ def is_configured_server(store: StoreName, place: str) -> bool:
 
 
 def abort_mongo_restore(place: str, now: datetime) -> str:
-    """Undo the unfinished restore on a MongoDB server, and say what the server has."""
+    """Undo the unfinished restore on a MongoDB server, and describe the server's resulting state."""
     from tiering.backup.mongo.backups import abort_restore
 
     return abort_restore(SecretStr(place), now)
@@ -222,11 +232,15 @@ def backed_up_stores(settings: Settings) -> list[StoreName]:
 
 
 def describe_unscheduled(store: StoreName, kind: BackupKind) -> str:
-    """Say that the policy file has no such backup. Return "" if it has, or is invalid: that must not stop backups."""
+    """Return a message if the policy file schedules no backup of this kind, and otherwise "".
+
+    The result is also "" for an invalid policy file, which must not stop backups.
+    """
     with suppress(errors.PolicyError):
         settings = load_settings()
         rules = read_strategy(settings).of(store)
         if rules is None or all(schedule.kind != kind for schedule in rules.schedules):
+            # A mistyped section also lacks the schedule, so the whole file is validated before a backup is skipped.
             load_policies(settings.policies)
             return f"the policy file has no {kind} backup of {store}, so none was taken"
     return ""
@@ -285,7 +299,7 @@ def take_if_changed(
     """Take a snapshot of the application data or the configuration; return None if it would equal the newest one.
 
     For a pgBackRest stanza that is followed, return its newest backup if that was not recorded yet. With `proof`, also
-    if no test restore has given it a verdict, as after an outage or a kill.
+    return a recorded backup that has no check result, as after an outage or a kill.
 
     Raises:
         PermanentError: the source does not exist, or changes to this store cannot be detected without a backup.
@@ -345,6 +359,7 @@ def describe_archives(
             clusters = backups.clusters()
             timelines = backups.timelines()
             if not backups.is_logical:
+                # This raises if `latest` is ambiguous, and the cause becomes the archive's problem.
                 timelines.choose(None)
             latest_at = backups.window().ends
         except errors.TieringError as exc:
@@ -379,6 +394,7 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
         if entries := catalogue.readable_entries(store, source):
             newest = max((entry.backup for entry in reversed(entries)), key=lambda backup: backup.recorded_at)
             return backups_with(catalogue, newest).check_archive(newest, url, now, max_lag)
+        # An emptied or wrong bucket resembles a server that was never backed up. The mirror shows the difference.
         if began_at := _newest_in_mirror(settings).get((str(store), source)):
             return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began_at:%F %TZ}"]
         return []

@@ -42,6 +42,7 @@ class ArchiverSupervisor(Service):
                 self._report(f"not archiving: backup_strategy.{self._store} has `log: continuous`, but no URL is set")
             self._is_idle = True
             stop.wait()
+
         while not stop.is_set():
             self._is_idle = not self._should_archive(True)
             if not self._is_idle:
@@ -70,16 +71,19 @@ class ArchiverSupervisor(Service):
         return self._running.result() if self._running else {}
 
     def _should_archive(self, is_archiving: bool) -> bool:
+        """Return whether the policy asks for archiving. With an invalid file, return the current `is_archiving`."""
         with suppress(errors.PolicyError):
             text = read_policies(self._settings.policies)
             file = str(self._settings.policies)
             if (self._store in parse_strategy(text, file).streamed) != is_archiving:
-                parse_policies(text, file)  # a mistyped section, or a file that is half saved, changes nothing
+                # Validating the whole file keeps a mistyped section or a half-saved file from changing the state.
+                parse_policies(text, file)
                 return not is_archiving
         return is_archiving
 
     def _archive(self, stop: threading.Event) -> None:
         self._running = self._make()
+        # The archiver has its own event, so that a policy change stops it without stopping the supervisor.
         stop_archiver = threading.Event()
         with ThreadPoolExecutor(1, "archive") as pool:
             future = pool.submit(self._running.run, stop_archiver)

@@ -78,6 +78,7 @@ Progress = Callable[[int, str], None]
 REMOVED = "REMOVED"
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
+# Of two checks with the same timestamp, the one with the higher rank counts as the later.
 _RANKS = {BackupState.VERIFIED: 0, BackupState.PROVEN: 1, BackupState.FAILED: 2}
 _READERS = 16
 _LARGE_RECORD_BYTES = 256 << 10
@@ -115,6 +116,7 @@ class ListedBackup:
     @property
     def state(self) -> BackupState:
         """The highest state reached. A failure overrides it until a later test restore succeeds."""
+        # Reading a backup back is weaker than a test restore, so VERIFIED replaces neither PROVEN nor FAILED.
         verdicts = [record.state for record in self.records if record.state is not BackupState.VERIFIED]
         if verdicts:
             return verdicts[-1]
@@ -122,7 +124,7 @@ class ListedBackup:
 
     @property
     def proven_at(self) -> datetime | None:
-        """When it last passed a test restore."""
+        """When the backup last passed a test restore."""
         return max((record.at for record in self.records if record.state is BackupState.PROVEN), default=None)
 
     @property
@@ -233,7 +235,8 @@ class Catalogue:
     def outline_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
         """Return the backups of one source with only their IDs, start times and states, oldest first.
 
-        Names do not show a lost key. The oldest and the newest record are read for that, and all if either lacks it.
+        Object names do not reveal a lost key, so the oldest and the newest record are read. If the key of either is
+        missing, all records are read.
         """
         existing = [listed for listed in listing if listed.exists]
         inner = existing[1:-1]
@@ -244,7 +247,7 @@ class Catalogue:
         return sorted(entries, key=lambda entry: entry.backup.sort_key)
 
     def read_entries(self, listing: Sequence[ListedBackup]) -> list[CatalogueEntry]:
-        """Like `all_entries`, for these backups."""
+        """Read the records of the listed backups, and return them as `all_entries` does."""
         unread = [listed for listed in listing if listed.record_prefix + UPLOADED not in self._read]
         for (store, source), count in Counter((listed.store, listed.source) for listed in unread).items():
             if count >= INDEXED_MIN:
@@ -338,7 +341,8 @@ class Catalogue:
         """
         prefix = _log_prefix(store, source, incarnation)
         name = f"{_position_key(prefix, timeline, begins)}-{encode_position(ends)}"
-        with suppress(KeyMissing):  # it was stored under a key that is lost, and no new backup needs it
+        # KeyMissing means that the range is already stored under a lost key. No new backup needs that range.
+        with suppress(KeyMissing):
             self._put_once(name, data)
         return name
 
@@ -364,6 +368,7 @@ class Catalogue:
         after = ""
         while stat := next(self.vault.list_objects(prefix, after=after), None):
             names.append(stat.key.removeprefix(prefix).partition("/")[0])
+            # "~" sorts after every timeline number, so the next listing starts at the next incarnation.
             after = f"{prefix}{names[-1]}/~"
         return names
 
@@ -399,11 +404,13 @@ class Catalogue:
         """
         key = (store, source)
         subject = f"{store}/{source}"
-        records = self.vault.without_waits()  # renewals retry by themselves, and a release must not hang
+        # Lease requests do not wait out an outage: renewals are retried anyway, and a release must not hang.
+        records = self.vault.without_waits()
         outage_max = timedelta(seconds=self.vault.transfer.outage_seconds)
         with hold_lease(
             records, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry, outage_max=outage_max
         ) as lease:
+            # The bucket has answered the lease requests, so from now on an outage is waited out.
             self.vault.transfer.record_answer()
             if key in self._held:
                 raise LeaseHeld("lease", subject, "this process already holds it", "Wait for its release.")
@@ -430,6 +437,7 @@ class Catalogue:
     def read_entry(self, listed: ListedBackup) -> CatalogueEntry:
         """Read one backup's record; raise CorruptCopy or KeyMissing if it is unreadable."""
         name = listed.record_prefix + UPLOADED
+        # The UPLOADED record never changes, so it can be cached. The state always comes from the listing.
         backup = self._read.get(name)
         if backup is None:
             backup = self._read.setdefault(name, without_chunk_table(parse_backup(self.vault.read(name), name)))
@@ -443,6 +451,8 @@ class Catalogue:
         try:
             return self.read_entry(listed)
         except (CorruptCopy, KeyMissing) as exc:
+            # One unreadable record must not hide the other backups. As FAILED, the placeholder is not chosen for a
+            # restore, and retention still sees that the backup exists.
             problem = f"record cannot be read: {exc}"
             return CatalogueEntry(
                 _placeholder_backup(listed), BackupState.FAILED, None, problem, isinstance(exc, KeyMissing)
@@ -461,6 +471,7 @@ class Catalogue:
             if stored.name.startswith(backup.prefix) and sizes.get(stored.name) != stored.stored_bytes:
                 hint = "Nothing was published. Repeat the backup."
                 raise NotFound("publish", stored.name, "this object of the backup is missing from the bucket", hint)
+
         if backup.parent_id:
             siblings = self.list_backups(backup.store, backup.source)
             if not any(listed.backup_id == backup.parent_id and not listed.is_removed for listed in siblings):
@@ -531,6 +542,7 @@ def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: M
     records = []
     for name in sizes:
         state, dash, checked_at = name.partition("-")
+        # Only the records of checks have a time in their name. UPLOADED and REMOVED do not.
         if dash:
             records.append(CheckRecord(BackupState(state), datetime.fromisoformat(checked_at), prefix + name))
     records.sort(key=lambda record: (record.at, _RANKS[record.state]))

@@ -63,7 +63,9 @@ class ChunkWriter:
         self._place = prefix
         self.corrupt_names = corrupt_names
         self._key = vault.derive_secret(b"chunk names")
+        # The cut points are keyed too, so that the sizes of the chunks do not identify known contents.
         self._gear = gear_table(vault.derive_secret(b"chunk cuts"))
+        # One listing is enough, because the lease keeps retention from deleting chunks meanwhile.
         self._sizes = {stat.key: stat.size for stat in vault.list_objects(prefix)}
         self.table: list[StoredObject] = []
         self._ends: list[int] = []
@@ -79,6 +81,7 @@ class ChunkWriter:
             uploads: deque[Future[StoredObject]] = deque()
             for chunk in split_chunks(blocks, self._gear):
                 uploads.append(pool.submit(self.put_chunk, chunk))
+                # Waiting for the oldest upload bounds the memory, and keeps the table in the order of the stream.
                 if len(uploads) > THREADS:
                     self._append_to_table(uploads.popleft().result())
             for future in uploads:
@@ -118,6 +121,7 @@ class ChunkWriter:
         while name in self.corrupt_names:
             number += 1
             name = f"{base}.{number}"
+
         if name not in self._sizes:
             try:
                 stored = self._vault.put(name, chunk)

@@ -1,4 +1,4 @@
-"""What retention remembers about the clock from one run to the next, in the names of empty objects.
+"""The times that retention keeps from one run to the next, stored in the names of empty objects.
 
 clock/<store>/<source>/expired-<time>                   the last run that expired something
 clock/<store>/<source>/window-<time>                    the start of the PITR window when WAL or oplog last expired
@@ -37,14 +37,15 @@ class ClockRecords:
         return [name for name, (at,) in self._read("expired").items() if at != now]
 
     def window_start(self) -> datetime:
-        """Return the time before which retention has given up PITR."""
+        """Return the start of the PITR window as of the last expiry. Earlier gaps in the archive are intended."""
         return max((at for (at,) in self._read("window").values()), default=EARLIEST)
 
     def record_window_start(self, start: datetime, now: datetime) -> list[str]:
         """Record the PITR window before ranges outside it expire, and return the names of the outdated records."""
         self._write("window", start)
         records = self._read("window")
-        # A longer window in the policy brings no range back. A start in the future came from a wrong clock.
+        # The latest start is kept, because a longer window in the policy does not bring expired ranges back. A start in
+        # the future came from a wrong clock, and is discarded.
         latest = max(at for (at,) in records.values() if at <= now)
         return [name for name, (at,) in records.items() if at != latest]
 

@@ -51,12 +51,14 @@ class ArchiveCoverage:
         if time.monotonic() >= self._relist_at:
             self._relist_at = time.monotonic() + self._relist_seconds
             self._long_runs = {}
+
         known_runs = dict(self._long_runs)
         runs = []
         after = ""
         if first := max((begins for begins in known_runs if begins <= since), default=""):
             runs.append(replace(known_runs.pop(first)))
             after = self._tail_of(runs[0])
+
         listing = vault.list_objects(self._prefix, after=after)
         while stat := next(listing, None):
             begins, _, end_position = stat.key.rpartition("-")
@@ -66,6 +68,8 @@ class ArchiveCoverage:
             _extend_run(runs[-1], ends, stat.modified_at, 1)
             if known_run := known_runs.pop(begins, None):
                 _extend_run(runs[-1], known_run.ends, known_run.stored_at, known_run.count)
+                # The listing resumes before the run's end: a merge may have replaced the newer ranges by an object that
+                # begins inside the run.
                 listing = vault.list_objects(self._prefix, after=max(stat.key, self._tail_of(known_run)))
         self._long_runs = {run.begins: run for run in runs if run.count >= LONG_RUN_RANGES}
         return runs

@@ -31,8 +31,9 @@ def require_replaceable(directory: Path) -> None:
 
 @contextmanager
 def stage_beside(directory: Path) -> Iterator[Path]:
-    """Yield an empty sibling of a directory, for `swap_in`. If that is not reached, the sibling is removed."""
+    """Yield an empty sibling of a directory, which is removed on exit unless `swap_in` has renamed it."""
     require_replaceable(directory)
+    # A sibling is on the same file system, so the swap needs only renames.
     with temporary_directory(".tiering-recovered-", directory.absolute().parent) as staged:
         try:
             yield Path(staged)
@@ -41,9 +42,11 @@ def stage_beside(directory: Path) -> Iterator[Path]:
 
 
 def swap_in(staged: Path, directory: Path) -> Path:
-    """Give a staged directory the name of another, and return where that one is now."""
-    os.sync()  # after a power cut, the name must not lead to files that were never written
+    """Replace `directory` by `staged`, and return the new path of the old directory."""
+    # Without the sync, a power cut could preserve the rename but lose the contents of the files.
+    os.sync()
     previous = _name_aside(directory)
+    # This is logged first, because a crash between the two renames leaves no directory under the name.
     log.warning("moving %s to %s; to return to it, move it back", directory, previous)
     try:
         directory.rename(previous)

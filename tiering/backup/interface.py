@@ -116,7 +116,7 @@ class StoreBackups(ABC):
         scratch_dir: the parent directory of scratch servers and files; by default the system's temporary directory.
         timeline: the timeline that restores follow; by default the one that the primary was on at the target.
         cluster: the system identifier of the PostgreSQL cluster that restores use; by default it follows the target.
-        reads_all: a check of the lake also reads all that has passed it as part of an earlier backup.
+        reads_all: a check of a lake backup also reads the chunks that passed the check in an earlier backup.
     """
 
     store: ClassVar[StoreName]
@@ -273,7 +273,7 @@ def verify_objects(
 ) -> None:
     """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
 
-    With `chunks`, its other chunks are left out.
+    If `chunks` is given, the backup's other chunks are not read.
 
     Raises:
         CorruptCopy: objects are corrupt or missing.
@@ -287,6 +287,8 @@ def verify_objects(
         try:
             return len(vault.fetch(stored))
         except (CorruptCopy, NotFound) as exc:
+            # The check continues, because the next backup stores again only the chunks that are recorded as corrupt
+            # (`chunks.corrupt_chunks`).
             problems[stored.name] = str(exc)
             return 0
 
@@ -309,7 +311,7 @@ def side_copy_error(store: StoreName, source: str) -> PermanentError:
 
 
 def with_outcome(error: TieringError, outcome: str) -> TieringError:
-    """Return the error of a restore, with a last sentence that says what the destination has now."""
+    """Return a copy of a restore's error whose hint ends with the state of the destination."""
     extended = copy(error)
     extended.hint = f"{error.hint} {outcome[0].upper()}{outcome[1:]}.".lstrip()
     extended.args = (*error.args[:3], extended.hint)

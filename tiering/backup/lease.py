@@ -80,6 +80,7 @@ class BackupLease:
         """
         with self._lock:
             if not self._is_open:
+                # A closed epoch leaves the lease free. To publish again, the holder competes for the next epoch.
                 self.epoch = self.epochs.acquire_epoch(
                     self.epoch + 1, self.owner, self.since, self.token, identify_self()
                 )
@@ -98,6 +99,7 @@ class BackupLease:
 
     def renew(self, stop: threading.Event, interval: timedelta) -> None:
         """Renew the lease until `stop` is set, deleting each previous renewal record. Runs in its own thread."""
+        # Renewals continue while a backup hangs, so the watchdog must not count them as progress.
         ignore_this_thread()
         number = 0
         last_name = ""
@@ -106,11 +108,13 @@ class BackupLease:
                 name = f"{number:010d}"
                 try:
                     if self._is_open:
+                        # The new renewal is written first, so that a contender never finds the epoch without one.
                         self.epochs.write_renewal(self.epoch, name)
                         self.epochs.delete_renewals(self.epoch, filter(None, [last_name]))
                         last_name = name
                     number += 1
                 except AlreadyExists:
+                    # An earlier attempt stored this renewal. Only a new name gets a new timestamp.
                     number += 1
                 except TransientError:
                     continue
@@ -146,6 +150,7 @@ def hold_lease(
         _await_renewal_or_expiry(epochs, expires_after)
     lease = BackupLease(epochs, owner, now, _free_epoch(epochs, expires_after, outage_max))
     epochs.acquire_epoch(lease.epoch, owner, now, lease.token, identify_self())
+
     stop = threading.Event()
     interval = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
     thread = threading.Thread(target=lease.renew, args=(stop, interval), daemon=True)
@@ -161,9 +166,10 @@ def hold_lease(
 def retry_when_released(
     records: RecordStore, subject: str, expires_after: timedelta, wait_max: timedelta, work: Callable[[], Result]
 ) -> Result:
-    """Run `work` again whenever it is refused the lease on `subject`, once that is free.
+    """Run `work`. If it is refused the lease on `subject`, wait until the lease is free, and run it again.
 
-    The wait is not inside `hold_lease`, because a backup has read the clock by then, and is chosen by that date.
+    The wait is not inside `hold_lease`, because a backup has read its start time by then. Restores choose a backup by
+    that time, so it must be read again after the wait.
 
     Raises:
         NoProgress: the lease was not free within `wait_max`.
@@ -177,6 +183,7 @@ def retry_when_released(
             if exc.subject != subject:
                 raise
             holder = exc.cause
+
         log.warning("waiting for the lease of %s: %s", subject, holder)
         pause_seconds = 0.1
         while holder:
@@ -184,7 +191,8 @@ def retry_when_released(
                 hint = "Stop that process if it hangs, and run again."
                 raise NoProgress("lease", subject, f"it was not released in time: {holder}", hint)
             time.sleep(pause_seconds)
-            record_store_call()  # the holder has its own watchdog
+            # Waiting counts as progress for this run's watchdog. A holder that hangs has its own watchdog.
+            record_store_call()
             pause_seconds = min(1.5 * pause_seconds, _WAIT_POLL_SECONDS_MAX)
             holder = _find_holder(epochs, epochs.newest_epoch()[0], expires_after)
 
@@ -207,16 +215,19 @@ def _free_epoch(epochs: EpochLog, expires_after: timedelta, outage_max: timedelt
     epoch, objects = epochs.newest_epoch()
     if objects and CLOSED not in objects:
         holder = _find_holder(epochs, epoch, expires_after)
+        # The lease expired recently enough for its holder to be waiting out an outage of the bucket.
         if not holder and outage_max and _find_holder(epochs, epoch, expires_after + outage_max):
             holder = _await_late_renewal(epochs, epoch, expires_after)
         if holder:
             raise epochs.lease_held_error(holder)
+        # The former holder can no longer publish. It does not matter which contender closes the epoch, because only one
+        # of them can acquire the next.
         epochs.close(epoch, "")
     return epoch + 1
 
 
 def _await_late_renewal(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
-    """Watch an expired lease for three renewal intervals, and say who holds it if it is renewed."""
+    """Poll an expired lease for three renewal intervals. Describe its holder if it is renewed, or else return ""."""
     log.warning("the lease of %s has expired; waiting to see whether its holder is back", epochs.subject)
     for _ in range(3 * _POLLS_PER_EXPIRY // _RENEWALS_PER_EXPIRY):
         time.sleep(expires_after.total_seconds() / _POLLS_PER_EXPIRY)
@@ -226,7 +237,7 @@ def _await_late_renewal(epochs: EpochLog, epoch: int, expires_after: timedelta) 
 
 
 def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
-    """Say who holds an epoch; empty if it is closed or has expired, or if its holder has exited."""
+    """Describe an epoch's holder; return "" if the epoch is closed or has expired, or if the holder has exited."""
     state = epochs.read_state(epoch)
     silent_for = state.time_since_renewal()
     if silent_for is None or CLOSED in state.objects or silent_for >= expires_after:

@@ -27,7 +27,7 @@ CHANGES = "changes."
 def put_listing(
     vault: Vault, prefix: str, table: Sequence[StoredObject], lines: Iterable[object]
 ) -> tuple[StoredObject, ...]:
-    """Store a listing. A chunk needs no hash there, because its authenticated name is one."""
+    """Store a listing. The chunk table has no hashes, because a chunk's authenticated name is its hash."""
     body = io.BytesIO()
     body.write(json.dumps([(chunk.name, chunk.size_bytes, chunk.stored_bytes) for chunk in table]).encode())
     for line in lines:
@@ -48,6 +48,7 @@ def read_listing(
     if not count.isdecimal() or int(count) > len(backup.objects):
         raise CorruptCopy("read", backup.backup_id, f"its list has {count} objects of {len(backup.objects)}")
     if backup.facts.get("base_id") in seen_ids:
+        # A backup's objects are the parts of its whole listing, followed by the parts of its changes.
         change_parts = backup.objects[int(count) :]
         if not change_parts:
             return [], iter(())

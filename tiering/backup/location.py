@@ -59,7 +59,10 @@ def initialize_location(objects: BackupObjects) -> None:
 
 
 def create_bucket(settings: Settings) -> None:
-    """Create a missing backup bucket; a failure is only logged. Not a directory, which may be a missing mount."""
+    """Create the backup bucket if it is missing, and only log a failure.
+
+    A backup directory is never created here, because a missing one may be an unmounted disk.
+    """
     if not settings.backup_dir:
         try:
             initialize_location(open_backup_location(settings))
@@ -121,6 +124,7 @@ def copy_backups(
     initialize_location(target)
     existing_keys = {stat.key for stat in target.list()}
     missing = [stat for stat in stats if stat.key not in existing_keys]
+
     sizes = []
     with ThreadPoolExecutor(LANES, "copy") as pool:
         for batch in _ordered_batches(missing):

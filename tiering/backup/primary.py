@@ -40,7 +40,10 @@ def confirm_primary(catalogue: Catalogue, store: StoreName, source: str, incarna
 
 
 def record_primary(catalogue: Catalogue, store: StoreName, source: str) -> None:
-    """Record the primary's cluster before its old backups expire: a stray cluster's backup may then be the oldest."""
+    """Record the primary's cluster before any backup expires.
+
+    Without a confirmation, the oldest backup determines the primary. After an expiry, that may be a stray cluster's.
+    """
     clusters = clusters_by_incarnation([entry.backup for entry in catalogue.readable_entries(store, source)])
     primary = find_primary(catalogue, store, source)
     if incarnations := [incarnation for incarnation, cluster in clusters.items() if cluster == primary]:

@@ -23,6 +23,7 @@ INDEXED_MIN = 24
 def write_index(vault: Vault, store: StoreName, source: str, backups: Sequence[Backup]) -> list[str]:
     """Store a source's index, and return the names of those that it supersedes."""
     prefix = f"index/{store}/{source}/"
+    # The listing precedes the write, so that the new index is not among the names that the caller deletes.
     old_names = [stat.key for stat in vault.list_objects(prefix)]
     # The records of a database are left out, because they grow with its size.
     records = [backup_to_json(backup) for backup in backups if backup.chunks]

@@ -25,7 +25,8 @@ def record_prefix(store: StoreName, source: str, backup_id: str) -> str:
 def backup_to_json(backup: Backup) -> bytes:
     """Serialise a backup."""
     record = asdict(backup) | {"began_at": backup.began_at.isoformat(), "ended_at": backup.ended_at.isoformat()}
-    # Releases before 0.5.0 reject a record with this key. Otherwise their retention would take its chunks for unused.
+    # Releases before 0.5.0 reject a record with the key `chunks`. That is intended for a backup with chunks, which
+    # their retention would delete as unreferenced. Other records omit the key, and stay readable.
     if backup.chunks is None:
         del record["chunks"]
     return json.dumps(record, sort_keys=True).encode()

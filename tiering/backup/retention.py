@@ -94,18 +94,21 @@ def expire_backups(
                     leased_sources.append((rules, source))
 
     def expire_later(rules: StoreStrategy, source: str) -> RetentionResult:
-        # By the earlier time, the backup that was waited for would be dated in the future.
+        # The time advances by the wait. Otherwise the backup that held the lease would be dated in the future.
         later = now + timedelta(seconds=time.monotonic() - started_at)
         return _expire_source(replace(run, now=later), rules, source, owner, apply)
 
     for rules, source in leased_sources:
         results.append(catalogue.run_when_free(rules.store, source, partial(expire_later, rules, source)))
+
+    # A store may have left the strategy by mistake, so its backups are only reported (decision 54).
     unmentioned_stores = (name for name in StoreName if store in (None, name) and strategy.of(name) is None)
     for other_store in unmentioned_stores:
         for source in sorted({listed.source for listed in catalogue.list_backups(other_store) if listed.exists}):
             entries = catalogue.all_entries(other_store, source)
             logs = catalogue.logs(other_store, source)
             results.append(RetentionResult(plan_keep_all(other_store, source, entries, logs, now)))
+
     if apply:
         _delete_objects(run, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
         catalogue.vault.drop_unfinished(now - LEFTOVER_AFTER)
@@ -117,14 +120,22 @@ def _expire_source(
 ) -> RetentionResult:
     if not apply:
         return _plan_source(run, strategy, source)
+
+    # The plan is made under the lease. Otherwise a new backup could start to use a parent or a chunk that the plan has
+    # found unneeded.
     with run.catalogue.lease(strategy.store, source, owner, run.now) as lease:
         result = _plan_source(run, strategy, source)
+        # With a clock that is ahead, recent backups seem expired. The lease's timestamp gives the bucket's time.
         skew = run.now - lease.taken_at()
         if skew > CLOCK_AHEAD_MAX:
             return replace(result, skipped=f"this machine's clock is {skew} ahead of the bucket's")
+
+        # The records are written first, because later runs need them even if this one is killed while deleting.
         _record_run(run, strategy, result.plan)
         result = _apply_plan(run, result)
-        # After the deletions, because the vault may be full. Not from the plan, whose dates may be clamped.
+
+        # The index is written after the deletions, because the vault may be full. Its entries are read again, because
+        # the dates in the plan may be clamped.
         entries = run.catalogue.all_entries(strategy.store, source)
         old_indexes = write_index(run.catalogue.vault, strategy.store, source, [entry.backup for entry in entries])
         _delete_objects(run, old_indexes)
@@ -147,16 +158,18 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
 
 
 def _record_run(run: _RetentionRun, strategy: StoreStrategy, plan: RetentionPlan) -> None:
-    """Record what later runs cannot tell from the backups that remain."""
+    """Record the facts that later runs cannot derive from the remaining backups."""
     catalogue = run.catalogue
     source_key = (plan.store, plan.source)
     clock = ClockRecords(catalogue.vault, *source_key)
     furthest = max(stored_times(catalogue.all_entries(*source_key), catalogue.logs(*source_key)), default=run.now)
     clock.record_future(furthest, run.now)
     if plan.removed or plan.removed_logs:
+        # Expiry leaves long periods without a backup, which a later run must not mistake for a jump of the clock.
         catalogue.vault.discard(clock.record_expiry(run.now))
         record_primary(catalogue, *source_key)
     if plan.removed_logs:
+        # Without this record, the archive checks would report the expired WAL as gaps.
         window_start = run.now - (strategy.log_window or timedelta())
         catalogue.vault.discard(clock.record_window_start(window_start, run.now))
 
@@ -179,7 +192,7 @@ def _find_leftovers(run: _RetentionRun, store: StoreName, source: str) -> Iterab
     cutoff = run.now - LEFTOVER_AFTER
     for stat in run.catalogue.vault.list_objects(f"backups/{store}/{source}/"):
         backup_id = stat.key.split("/")[3]
-        # It must be old both by its id, which has the client's time, and by the bucket's clock.
+        # Both clocks must agree that the object is old: the client's in the backup ID, and the bucket's.
         if backup_id not in known_ids and parse_start_time(backup_id) < cutoff and stat.modified_at < cutoff:
             yield stat.key
 
@@ -187,13 +200,19 @@ def _find_leftovers(run: _RetentionRun, store: StoreName, source: str) -> Iterab
 def _unreferenced_chunks(
     run: _RetentionRun, store: StoreName, source: str, kept_entries: Sequence[CatalogueEntry]
 ) -> Iterable[str]:
-    """List the chunks that no kept backup references; none while a backup is unreadable, as it may reference any."""
+    """List the old chunks that no kept backup references.
+
+    The result is empty while a kept backup is unreadable, because that backup may reference any chunk.
+    """
+    # The placeholder for an unreadable record has no objects.
     if any(not entry.backup.objects for entry in kept_entries):
         return []
+
     vault = run.catalogue.vault
     cutoff = run.now - LEFTOVER_AFTER
     unreferenced = {stat.key for stat in vault.list_objects(chunk_prefix(store, source)) if stat.modified_at < cutoff}
     seen_ids: set[str] = set()
+    # The oldest backup comes first, so that only the changes are read of a backup whose base has been read.
     for entry in sorted(kept_entries, key=lambda entry: entry.backup.sort_key):
         if not unreferenced:
             break
@@ -211,14 +230,20 @@ def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:
     plan = result.plan
     freed_bytes = 0
     by_id = {listed.backup_id: listed for listed in run.catalogue.list_backups(plan.store, plan.source)}
+
+    # An interrupted run may have left backups that are marked REMOVED. They are hidden, so no plan includes them.
     for listed in by_id.values():
         if listed.is_removed:
             freed_bytes += _delete_backup(run, listed)
+
+    # Children precede their parents, and backups precede their WAL and chunks. A kill at any point therefore leaves
+    # every visible backup with what it needs to be restored.
     for verdict in plan.removed:
         listed = by_id[verdict.entry.backup.backup_id]
         run.catalogue.mark_removed(listed, "; ".join(verdict.reasons), run.now)
         freed_bytes += _delete_backup(run, listed)
         log.info("expired %s: %s", listed.backup_id, "; ".join(verdict.reasons))
+
     freed_bytes += sum(verdict.log.stored.stored_bytes for verdict in plan.removed_logs)
     _delete_objects(run, [verdict.log.stored.name for verdict in plan.removed_logs])
     _delete_objects(run, result.leftovers)

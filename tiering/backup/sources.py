@@ -38,7 +38,7 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
 
 
 def sources_to_back_up(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
-    """Return `sources_of`, and for MongoDB also the server of TradingAgents-CN, if that is another one."""
+    """Return `sources_of`, plus the MongoDB server of TradingAgents-CN if that is a separate server."""
     sources = sources_of(settings, store)
     if store is StoreName.MONGODB and settings.platform_url:
         from tiering.stores.mongo.server.connection import url_addresses

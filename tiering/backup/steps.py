@@ -40,7 +40,7 @@ class BackupSteps:
     """The steps for one vault. See `api.py` for what they raise.
 
     Attributes:
-        scheduled_at: no backup is dated earlier, or one that starts a moment early would count as missed.
+        scheduled_at: the earliest date for a backup. Otherwise a run that starts early would count as missed.
         reads_all: see `StoreBackups`.
     """
 
@@ -55,11 +55,12 @@ class BackupSteps:
         from tiering.stores.owner.plan import VAULT
 
         if url := sources_to_back_up(self.settings, store).get(source):
-            standalone_guard(self.settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
+            # Ownership is checked first: a copy that may not write to the vault must keep its side-copy flag.
+            standalone_guard(self.settings, VAULT)(False)
             api.backups_to_take(self.settings, self.catalogue, store, source).make_primary(url)
 
     def take(self, store: StoreName, kind: BackupKind, source: str, progress: Progress = no_progress) -> Backup:
-        """Take a backup of one source. A full one waits for a running backup or retention; others are refused."""
+        """Take a backup of one source. If the lease is held, a full backup waits, and other kinds raise LeaseHeld."""
 
         def take_now() -> Backup:
             return api.take_backup(self.settings, self.catalogue, store, kind, source, self._now(), progress)
@@ -109,7 +110,7 @@ class BackupSteps:
         return backup
 
     def list_caveats(self, backup: Backup) -> list[str]:
-        """Say what a new backup lacks or cannot guarantee, in one sentence each."""
+        """Describe what a new backup lacks or cannot guarantee, in one sentence each."""
         caveats = []
         if consistency := backup.facts.get("consistency"):
             caveats.append(f"{consistency}.")

@@ -36,13 +36,14 @@ _SHORTAGE_HINT = (
 
 def is_inconclusive(error: errors.TieringError) -> bool:
     """Return whether the check could not run: an outage, a timeout, or something that this machine lacks."""
-    if isinstance(error, StackError):  # of the servers that fail in this way, only Redis starts on a backup's files
+    # Of the servers that raise StackError, only Redis starts on a backup's files. So only its load errors show damage.
+    if isinstance(error, StackError):
         return not (error.subject == "scratch Redis" and _REDIS_LOAD_ERROR.match(error.cause))
     return isinstance(error, _INCONCLUSIVE_ERRORS)
 
 
 def find_shortage(error: errors.TieringError) -> errors.StoreFull | None:
-    """Return the error as StoreFull if a program or a scratch server ran out of something, or was killed."""
+    """Return the error as StoreFull if a program or a scratch server ran out of a resource, or was killed."""
     if _SHORTAGE.search(error.cause):
         return errors.StoreFull(error.operation, error.subject, error.cause, _SHORTAGE_HINT)
     return None

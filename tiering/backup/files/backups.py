@@ -59,7 +59,7 @@ CONFIGURATION_FILES = (
 
 INSTALLATION_PREFIX = "installation/"
 INSTALLATION_FILES = ("prefect.yaml", "deployments/automations.yaml")
-"""With `.env`, the files of the working directory that override shipped ones. A snapshot has them under OWN."""
+"""The working directory's files that override shipped ones. Like `.env`, they go under `INSTALLATION_PREFIX`."""
 
 _RESERVED_PATHS = (("project",), ("servers",), ("installation",), ("elsewhere",), ("policies.yaml",))
 
@@ -84,6 +84,7 @@ class FileBackups(StoreBackups):
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore to a temporary directory, read it, and compare it with the snapshot's digest."""
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, self._open_scratch_dir() as into:
+            # The digest covers every symbolic link, so none may be skipped. The comparison follows no link.
             result = restore_snapshot(self.catalogue.vault, backup, into, outside_links=True)
             check_restored_files(backup, into)
             details.update(files=result.files, bytes=result.size_bytes)
@@ -103,7 +104,7 @@ class FileBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """An existing directory is moved aside once its replacement is complete."""
+        """Restore a snapshot. An existing directory is moved aside once its replacement is complete."""
         request = RestoreRequest(LATEST, place, at, backup_id=self.newest_entry(at).backup.backup_id)
         if not (occupant := self.describe_contents(place)):
             return self.restore(request)
@@ -182,7 +183,11 @@ class ConfigurationBackups(FileBackups):
 
 
 def snapshot_path_of(name: str) -> str:
-    """Return the path in a snapshot of a file that the policy names: beside `policies.yaml`, unless it leads away."""
+    """Return the path in a snapshot of a file that the policy names.
+
+    The file keeps its path relative to `policies.yaml`. An absolute path, a path with `..` and a reserved path go under
+    `elsewhere/`.
+    """
     path = PurePosixPath(name)
     is_beside = not (path.is_absolute() or ".." in path.parts or path.parts[:1] in _RESERVED_PATHS)
     return str(path) if is_beside else f"elsewhere/{quote(name, safe='')}"

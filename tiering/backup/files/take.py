@@ -134,6 +134,7 @@ class SourceStream:
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the stream. The attributes are complete once it is exhausted."""
+        # Any top-level name adds the root directory, which even an empty snapshot needs.
         self._make_parents("x")
         for path, root in sorted(self._sources.trees.items()):
             self._make_parents(path)
@@ -170,6 +171,7 @@ class SourceStream:
             return
         if file.node.is_torn:
             self.torn.append(node.path)
+        # The stream also has the bytes of abandoned attempts, so the node points to the last attempt.
         self.nodes.append((offset + file.begin, file.node))
 
     def _make_parents(self, path: str) -> None:

@@ -75,7 +75,10 @@ class LakeBackups(StoreBackups):
 
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Objects that already exist in another object store are kept; a restore in place validates them."""
+        """Upload an inventory to another object store, or repair the lake bucket in place.
+
+        An upload keeps the objects that already exist. A repair validates them.
+        """
         if request.into == IN_PLACE:
             return RestoreResult(self._restore_in_place(load_settings(), request))
         endpoint = _parse_endpoint(request.into)
@@ -90,7 +93,7 @@ class LakeBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """In place, a lost bucket is filled from the inventory, and whatever else can be found is restored."""
+        """Restore the lake. In place, refill each lost bucket, and then repair every object that has an intact copy."""
         if place != IN_PLACE:
             return super().recover(at, place, is_approved=is_approved)
         settings = load_settings()

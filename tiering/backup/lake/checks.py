@@ -1,4 +1,4 @@
-"""Verify and test-restore a lake backup, at a cost that follows the change.
+"""Verify and test-restore a lake backup, at a cost that is proportional to its changes.
 
 Chunks are immutable, so what has passed a check as part of an earlier backup is not read again. To find decay, each
 verification also reads the next hundredth of the old chunks, in the order of their names. The comparison is with the
@@ -32,10 +32,12 @@ def verify_changes(catalogue: Catalogue, backup: Backup, details: dict[str, obje
     vault = catalogue.vault
     verified_names: set[str] = set()
     resume_after = ""
-    with suppress(*_UNREADABLE):  # then every chunk is new
+    # Without a readable earlier check, every chunk counts as new.
+    with suppress(*_UNREADABLE):
         earlier, record = _find_last_passed(catalogue, backup, BackupState.VERIFIED)
         resume_after = catalogue.read_check(record)["details"].get("resume_after", "")
         verified_names = {chunk.name for chunk in read_chunks(vault, earlier)}
+    # A chunk that was found corrupt since is read again, so that this backup cannot pass with it.
     verified_names -= corrupt_chunks(catalogue, backup.store, backup.source)
     chunks = read_chunks(vault, backup)
     new_chunks = [chunk for chunk in chunks if chunk.name not in verified_names]
@@ -44,13 +46,14 @@ def verify_changes(catalogue: Catalogue, backup: Backup, details: dict[str, obje
     try:
         verify_objects(vault, backup, details, new_chunks + share)
     except CorruptCopy:
-        if share:  # there may be more damage, and the next backup replaces only what is recorded
+        # There may be more damage, and the next backup replaces only the chunks that are recorded as corrupt.
+        if share:
             verify_objects(vault, backup, details, chunks)
         raise
 
 
 def _next_share(chunks: Sequence[StoredObject], resume_after: str) -> list[StoredObject]:
-    """Choose `OLD_SHARE` of the bytes, rounded up to whole chunks. After the last name comes the first."""
+    """Choose `OLD_SHARE` of the bytes, rounded up to whole chunks. The choice wraps around at the last name."""
     bytes_left = OLD_SHARE * sum(chunk.stored_bytes for chunk in chunks)
     share = []
     for chunk in sorted(chunks, key=lambda chunk: (chunk.name <= resume_after, chunk.name)):
@@ -64,7 +67,7 @@ def _next_share(chunks: Sequence[StoredObject], resume_after: str) -> list[Store
 def prove_inventory(catalogue: Catalogue, backup: Backup, details: dict[str, object], *, reads_all: bool) -> None:
     """Assemble the objects from the vault, and check that the tables have all their files.
 
-    Without `reads_all`, the objects and tables that are as in the last test restore are left out.
+    Without `reads_all`, the objects and tables that are unchanged since the last test restore are skipped.
 
     Raises:
         NotFound, VerificationError: a copy is damaged, or an object that a table needs is missing or wrong.
@@ -77,7 +80,8 @@ def prove_inventory(catalogue: Catalogue, backup: Backup, details: dict[str, obj
         with suppress(*_UNREADABLE):
             earlier, _ = _find_last_passed(catalogue, backup, BackupState.PROVEN)
             proven = read_inventory(vault, earlier)
-            # A table can lose a file without a commit.
+            # A table can lose a file without a commit. An unchanged pointer is therefore skipped only if no table file
+            # has disappeared or changed.
             if _table_files(proven) <= _table_files(inventory):
                 pointers -= _pointers_of(earlier)
     changes = inventory.changes_since(proven)
@@ -93,7 +97,7 @@ def _has_known_damage(catalogue: Catalogue, backup: Backup, inventory: Inventory
 
 
 def _find_last_passed(catalogue: Catalogue, backup: Backup, state: BackupState) -> tuple[Backup, CheckRecord]:
-    """Return the newest earlier backup that has passed a check, and the record of that; NotFound if there is none."""
+    """Return the newest earlier backup that has passed a check, and that check's record; otherwise raise NotFound."""
     for listed in reversed(catalogue.list_backups(backup.store, backup.source)):
         is_earlier = listed.backup_id != backup.backup_id and parse_start_time(listed.backup_id) <= backup.began_at
         records = [record for record in listed.records if record.state is state]

@@ -26,6 +26,7 @@ def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progr
     for version in inventory.versions:
         for piece in version.pieces:
             pieces_by_chunk[piece.chunk].add(piece)
+
     table = list(inventory.table)
     moved: dict[ChunkRange, ChunkRange] = {}
     for number, chunk in enumerate(inventory.table):
@@ -34,7 +35,8 @@ def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progr
             continue
         try:
             data = vault.fetch(chunk)
-        except (CorruptCopy, KeyMissing, NotFound) as exc:  # once a check has recorded it, its objects are copied again
+        except (CorruptCopy, KeyMissing, NotFound) as exc:
+            # The chunk stays. Once a check has recorded the damage, the next backup copies its objects again.
             log.warning("a chunk of the lake backups is unreadable. Run `tiering verify --store lake`: %s", exc)
             continue
         kept = bytearray()
@@ -43,6 +45,7 @@ def repack_chunks(vault: Vault, writer: ChunkWriter, inventory: Inventory, progr
             kept += data[piece.begin : piece.begin + piece.length]
         table[number] = writer.put_chunk(bytes(kept))
         progress(len(kept), chunk.name)
+
     if not moved:
         return inventory
     versions = []

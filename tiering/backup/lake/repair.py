@@ -141,6 +141,7 @@ class ObjectRepair:
         """Write the copy, unless the object has been superseded meanwhile: an erasure may just have deleted it."""
         stores = self.stores
         with stores.warm.transaction("repair", live.location) as connection:
+            # Erasures and lake commits take this lock too, so neither can supersede the object after the check.
             lock_publisher(connection, live.dataset)
             if not is_live_object(connection, live.location):
                 return False

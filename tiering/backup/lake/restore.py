@@ -58,7 +58,7 @@ class RestoredLake:
         present: objects that were already intact.
         from_versions: objects restored from older versions in the bucket.
         from_vault: objects restored from backups.
-        missing: needed objects of which no copy was found; 0 unless `may_lack` was set.
+        missing: needed objects of which no copy was found; 0 unless `allow_missing` was set.
     """
 
     tables: int
@@ -98,12 +98,14 @@ def restore_in_place(
     missing: list[str] = []
     for location in table_pointers.values():
         try:
+            # Metadata is read through the search, because the metadata files themselves may be lost.
             for reference in table_references(location, search.read):
                 _merge_reference(references, reference)
         except (NotFound, CorruptCopy) as exc:
             missing.append(exc.subject)
     for named_by_ledger in ledger_references(database):
         _merge_reference(references, named_by_ledger)
+
     copies = [search.find(reference) for reference in references.values()]
     missing += [copy.reference.location for copy in copies if copy.where == "" and copy.reference.is_needed]
     if missing and not allow_missing:
@@ -117,6 +119,7 @@ def restore_in_place(
     if damaged and not is_approved:
         cause = f"found {plural(len(damaged), 'object')} with wrong contents, including {damaged[0].reference.location}"
         raise HeldError("restore", "lake", cause, "Approve overwriting them with intact versions.")
+
     if not dry_run:
         for copy in copies:
             if copy.where in ("version", "vault"):
@@ -188,12 +191,14 @@ class _CopySearch:
             must_overwrite = True
         except InDeepArchive:
             return _CopyLocation(reference, "present", download)  # checking it would need a retrieval, which takes days
+
         for version in self.transfer.run(lambda: list(self.target.versions_of(key))):
             download = partial(self._fetch, key, version.version_id)
             with suppress(CorruptCopy, NotFound, InDeepArchive):
                 if not version.is_delete_marker and self._matches(download, reference.size, sha256):
                     attributes = partial(self._attributes_of, key, version.version_id)
                     return _CopyLocation(reference, "version", download, must_overwrite, attributes)
+
         for copy in self._vault_copies.get(key, ()):
             download = partial(copy.download, self.catalogue.vault)
             is_candidate = reference.size in (-1, copy.version.size) and sha256 in ("", copy.version.sha256)
@@ -224,7 +229,7 @@ class _CopySearch:
             try:
                 self.transfer.run(lambda: put_restored(key, file, size, sha256, attributes))
             except AlreadyExists:
-                # With our hash, it is from an attempt whose response was lost.
+                # An object with the same hash is from an earlier attempt whose response was lost.
                 if self.transfer.run(partial(self.target.digest, key)) != sha256:
                     raise
         return size
@@ -273,6 +278,7 @@ class _CopySearch:
 
     def _fetch(self, key: str, version_id: str, file: IO[bytes]) -> None:
         def attempt() -> None:
+            # An attempt that an outage interrupted may have left a partial download.
             file.seek(0)
             file.truncate()
             self.target.fetch(key, file, version_id)

@@ -71,6 +71,7 @@ def take_inventory(
             log.warning(_CHUNKS_LOST, plural(len(lost_names), "chunk"), base_id)
             writer.corrupt_names |= lost_names
         copies = _intact_copies(earlier.table, earlier.versions, writer.corrupt_names)
+
         table_pointers = dict(pointers())
         transfer = vault.transfer.for_other_store()
         listing = [version for role in sorted(buckets) for version in _list_versions(role, buckets[role], transfer)]
@@ -81,6 +82,7 @@ def take_inventory(
         new_versions = [version for version in new_versions if version.identity not in stream.gone]
         copies |= transfer.run(partial(_match_archived_versions, buckets, new_versions, stream.done, copies))
         listing = _with_attributes(buckets, listing, earlier.versions, transfer)
+
         inventory = _assemble_inventory(listing, copies, stream.done, writer)
         inventory = repack_chunks(vault, writer, inventory, progress)
         versions = inventory.versions
@@ -88,6 +90,7 @@ def take_inventory(
         change_parts: tuple[StoredObject, ...] = ()
         if base_id and (changes := inventory.changes_since(earlier)).versions:
             change_parts = put_inventory(vault, prefix + CHANGES, changes)
+
         problems = [version for version in versions if version.problem]
         facts: dict[str, object] = {
             "moment": now.isoformat(),
@@ -112,7 +115,7 @@ def take_inventory(
 
 
 def _read_base(catalogue: Catalogue, source: str) -> tuple[str | None, set[str], Inventory]:
-    """Return the ID of the backup whose copies a new one reuses, the keys of its chunks, and its inventory."""
+    """Return the ID of the backup whose copies a new one reuses, its encryption key IDs, and its inventory."""
     vault = catalogue.vault
     for entry in catalogue.newest_first(StoreName.LAKE, source):
         if entry.state is BackupState.FAILED:
@@ -244,6 +247,7 @@ class _VersionStream:
     def blocks(self) -> Iterator[bytes]:
         """Yield the stream."""
         with ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:
+            # Versions with one identity have the same contents, so one is read, and the others are fallbacks.
             queue = deque(duplicates.pop() for duplicates in self._alike.values())
             downloads = deque[tuple[InventoryVersion, Future[IO[bytes]]]]()
             while queue or downloads:
@@ -254,6 +258,8 @@ class _VersionStream:
                 try:
                     file = future.result()
                 except NotFound as exc:
+                    # The sweep or an erasure may have deleted the version since the listing, which is no defect. A
+                    # version that is still listed but cannot be read is recorded as a problem.
                     if duplicates := self._alike[version.identity]:
                         queue.append(duplicates.pop())
                     elif self._transfer.run(partial(self._is_listed, version)):
@@ -307,6 +313,7 @@ def _assemble_inventory(
     sizes = {version.identity: version.size for version in listing}
     locations = writer.locate([(offset, sizes[identity]) for identity, offset in copied])
     pieces = {identity: located for (identity, _), located in zip(copied, locations, strict=True)}
+
     versions = []
     for version in listing:
         if version.is_deletion:

@@ -71,6 +71,7 @@ def upload_inventory(
     copied = [version for version in current if not version.problem]
     if not with_attributes:
         copied = [replace(version, attributes=None) for version in copied]
+
     existing_keys = set[tuple[str, str]]()
     lockable_roles = set[str]()
     for role, bucket in buckets.items():
@@ -79,6 +80,7 @@ def upload_inventory(
         existing_keys.update((role, stat.key) for stat in bucket.list())
         if needs_locks and bucket.is_lockable():
             lockable_roles.add(role)
+
     missing = [version for version in copied if (version.bucket, version.key) not in existing_keys]
     # In this order, each chunk is read once.
     missing.sort(key=lambda version: [(piece.chunk, piece.begin) for piece in version.pieces[:1]])
@@ -107,6 +109,7 @@ def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str
     lost_roles = []
     for role, bucket in buckets.items():
         keys = {version.key for version in versions if version.is_current and version.bucket == role}
+        # Ownership records are not data, so they do not show that a bucket has survived.
         keys = {key for key in keys if not key.startswith(OWNER_PREFIX)}
         keys = {key for key in keys if role == LAKE and key.startswith(f"{LAKE}/")} or keys
         if not bucket.describe_bucket()[0] or not any(stat.key in keys for stat in bucket.list()):
@@ -115,7 +118,7 @@ def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str
 
 
 def _spool_version(reader: ChunkReader, version: InventoryVersion) -> IO[bytes]:
-    file = tempfile.SpooledTemporaryFile(max_size=SPOOL_BYTES)  # noqa: SIM115 (closed by _put)
+    file = tempfile.SpooledTemporaryFile(max_size=SPOOL_BYTES)  # noqa: SIM115 (closed by _put_version)
     for data in reader.read(version.pieces):
         file.write(data)
     return file

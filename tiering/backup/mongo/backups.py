@@ -156,9 +156,10 @@ class MongoBackups(StoreBackups):
         return self.restore(RestoreRequest(self._recovery_target(at), place, at, is_approved))
 
     def _recovery_target(self, at: datetime) -> str:
-        """Convert a time to a recovery target. The exact end of a backup becomes a position: it needs no archive.
+        """Convert a time to a recovery target.
 
-        So does a later time if the backup has no oplog, as for any store without PITR.
+        The exact end of a backup becomes the backup's oplog position, which is reachable without an archive. A later
+        time also becomes that position if the backup has no oplog, as for any store without PITR.
         """
         backups = [entry.backup for entry in self.catalogue.usable_entries(self.store, self.source)]
         earlier_backups = [backup for backup in reversed(backups) if consistent_at(backup) <= at]
@@ -185,12 +186,13 @@ class MongoBackups(StoreBackups):
             )
             facts = {"documents": result.documents, "entries": result.entries, "position": result.at}
             backup = self.catalogue.entry(result.backup_id).backup
+            # A dump without an oplog is certain to have only the writes from before its start.
             complete_at = backup.began_at if is_standalone(backup) else at
             yield RestoredStore(self.store, self.source, complete_at, url, None, result.backup_id, facts)
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Count the documents again: TTL deletions are held, unless the server has restarted."""
+        """Count the documents again, because a restart of the scratch server would have resumed TTL deletions."""
         with MongoServer(restored.url, "restored MongoDB") as server:
             collections = [shape.namespace for shape in read_inventory(server).shapes if shape.kind == "collection"]
             count = sum(server.collection(namespace).count_documents({}) for namespace in collections)
@@ -219,18 +221,22 @@ class MongoBackups(StoreBackups):
         if is_standalone(entries[-1].backup):
             moments = tuple(sorted(consistent_at(entry.backup) for entry in entries if is_standalone(entry.backup)))
             return Window(self.store, self.source, moments[0], moments[-1], moments)
+
         strays = {timeline.name for timeline in timelines.all if timelines.state_of(timeline) == "stray"}
         backups = sorted((entry.backup for entry in entries), key=consistent_at)
         backups = [backup for backup in backups if backup.incarnation not in strays] or backups
         logs = defaultdict[str, list[LogRange]](list)
         for span in self.catalogue.logs(self.store, self.source):
             logs[span.incarnation].append(span)
+
+        # Where the oplog does not connect two backups, no time from the gap to the newer backup is recoverable.
         holes = list(timelines.unrecoverable_intervals())
         for name in {backup.incarnation for backup in backups}:
             for older, newer in pairwise(backup for backup in backups if backup.incarnation == name):
                 if (reach := contiguous_end(older, logs[name])) <= OplogPosition.parse(newer.ends):
                     last_ranges = [span for span in logs[name] if OplogPosition.parse(span.ends) == reach]
                     holes.append((self._latest_time(older, last_ranges), consistent_at(newer)))
+
         current = timelines.current
         on_timeline = [backup for backup in backups if current is None or backup.incarnation == current.name]
         newest = (on_timeline or backups)[-1]
@@ -292,7 +298,7 @@ class MongoBackups(StoreBackups):
 
 
 def abort_restore(url: SecretStr, now: datetime) -> str:
-    """Undo a server's unfinished restore, and say what the server has. This needs neither the vault nor its key."""
+    """Undo a server's unfinished restore, and describe its state. This needs neither the vault nor its key."""
     with MongoServer(url, "destination MongoDB") as server:
         return replacement.describe_ended_restore(end_interrupted_restore(server, now))
 
@@ -326,6 +332,7 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
         with MongoServer(url, "scratch") as server:
             scratch = _product_name(server.read_server_info())
             original = _product_name(backup.facts)
+        # Subclasses such as NotFound name a cause that does not depend on the server's version.
         if scratch == original or type(exc) not in (PermanentError, FingerprintMismatch):
             raise
         cause = f"it was taken from {original}, and {scratch} cannot store its data: {exc.subject}: {exc.cause}"

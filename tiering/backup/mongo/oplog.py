@@ -38,8 +38,8 @@ from tiering.stores.mongo.server.entries import OplogPosition, join_entries, mer
 REPLY_SECONDS = 600
 BATCH_SECONDS = 0.4
 QUIET_SECONDS = 5.0
-SMALL_COUNT = 120
 MERGED_BYTES_MAX = 8 << 20
+SMALL_COUNT = 120
 """Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
 
 RETRY_SECONDS = 0.5
@@ -120,6 +120,7 @@ def stream_oplog(
         try:
             with (
                 MongoServer(url, source, TIMEOUT_SECONDS, REPLY_SECONDS) as server,
+                # The archiver has a lease of its own, so that backups and retention can run beside it.
                 catalogue.lease(StoreName.MONGODB, f"{source}.oplog", f"archiver {threading.get_native_id()}", clock()),
             ):
                 _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap).run(stop)
@@ -153,7 +154,7 @@ def merge_small_ranges(
     try:
         return _merge_run(catalogue, ranges[:-1], count, recent)
     except KeyMissing:
-        # What follows a readable backup was stored after the key was replaced.
+        # Some ranges have a lost key. Those after a readable backup were stored after the key was replaced.
         backups = catalogue.backups(StoreName.MONGODB, source)
         on_timeline = [backup for backup in backups if backup.incarnation == incarnation]
         later_ranges = []
@@ -213,7 +214,9 @@ class _OplogArchiver:
         archive_end = self._find_resume_point(incarnation)
         ends = self.server.committed_position()
         if archive_end is not None and ends < archive_end.at:
-            self.server.await_majority()  # a new primary may have the entry and not yet know that a majority does
+            # A new primary may have the last archived entry without knowing yet that it is majority-committed. The
+            # cursor would then miss the entry, which would be reported as a gap.
+            self.server.await_majority()
         with OplogCursor(self.server, archive_end.at if archive_end else ends) as cursor:
             pending: list[RawEntry] = []
             if archive_end is not None:
@@ -221,9 +224,11 @@ class _OplogArchiver:
             elif self.catalogue.incarnations(StoreName.MONGODB, self.source):
                 reason = "the archive cannot be continued: the server was restored or replaced, or the key is lost"
                 self.on_gap(OplogGap(self.source, incarnation, "", str(ends), reason))
+
             stored_at = time.monotonic()
             rounds = LAST_ROUNDS
             while True:
+                # The flag is read first, so that at least one read follows the request to stop.
                 is_stopping = stop.is_set()
                 try:
                     pending += cursor.read_entries(BATCH_SECONDS)
@@ -259,7 +264,8 @@ class _OplogArchiver:
         if not entries:
             raise CorruptCopy("read", newest.stored.name, "the last range of the archive is empty")
         at = entries[-1][0]
-        # A forced failover can lose entries that a backup has and the archive lacks. The oplog must not continue it.
+        # A forced failover can lose entries that a backup has and the archive lacks. The new oplog must not be replayed
+        # onto that backup. Resuming at the backup's end makes `_check_overlap` report a gap.
         if (backup_end := self._find_backup_end(incarnation, at)) and not self._oplog_contains(backup_end):
             return backup_end
         return _ArchiveEnd(at, OplogPosition.parse(newest.ends), [raw for position, raw in entries if position == at])
@@ -289,6 +295,7 @@ class _OplogArchiver:
         at_last = [raw for position, raw in entries if position == archive_end.at]
         if at_last == archive_end.last and (at_last or self.server.oldest_position() <= archive_end.at):
             return [entry for entry in entries if entry[0] > archive_end.at], archive_end.ends
+
         resumes = entries[0][0] if entries else self.server.committed_position()
         has_last = bool(entries) and entries[0][0] == archive_end.at
         reason = "the oplog has a different entry there" if has_last else "the oplog no longer reaches back to it"
@@ -301,10 +308,14 @@ class _OplogArchiver:
         entries = [entry for entry in entries if entry[0] >= ends]
         if not entries:
             return ends
+
+        # A restore records a new incarnation before it swaps collections. This incarnation's archive ends at that
+        # entry, so that no replay passes through the swap.
         own_entries = list(takewhile(lambda entry: not self._is_other_history(entry[1], incarnation), entries))
         replayable: list[RawEntry] = []
         for position, raw in own_entries:
             if reason := find_replay_obstacle(raw):
+                # The next range begins after this entry, which leaves a gap that no restore crosses.
                 archived_end = self._put_range(incarnation, ends, replayable)
                 ends = position.following
                 replayable = []
@@ -318,6 +329,7 @@ class _OplogArchiver:
         return ends
 
     def _is_other_history(self, raw: bytes, incarnation: str) -> bool:
+        # The byte search avoids parsing every entry.
         if RECOVERY_DATABASE.encode() not in raw or parse_entry(raw).database != RECOVERY_DATABASE:
             return False
         current = self.server.incarnation()
@@ -327,7 +339,8 @@ class _OplogArchiver:
         if not entries:
             return begins
         ends = entries[-1][0].following
-        # A restore's load would double the archive. The last entry always stays, because archiving resumes from it.
+        # A restore's writes to its staging collections are omitted, because they would double the archive. The last
+        # entry always stays, because archiving resumes from it.
         data = join_entries([*(entry for entry in entries[:-1] if not is_staging_write(entry[1])), entries[-1]])
         try:
             name = self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)

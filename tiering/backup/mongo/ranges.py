@@ -12,7 +12,7 @@ from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
 
 MERGE_SECONDS = 3600
-"""Only the ranges that begin this long before the archive's end are merged, so older ones need not be listed again."""
+"""Only ranges that begin within this time of the archive's end are merged, so older ones need not be listed again."""
 
 
 def merge_horizon(archive_end: str) -> str:

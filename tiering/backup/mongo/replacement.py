@@ -29,7 +29,7 @@ from tiering.stores.mongo.server.inventory import read_inventory
 log = logging.getLogger(__name__)
 
 SPACE_FACTOR = 3
-"""Times the backup's stored size: the collections, their indexes, and the oplog of their load."""
+"""A restore's disk space as a multiple of the backup's stored size: collections, indexes, and the load's oplog."""
 
 _IF_INTERRUPTED = f"the server's data is kept until the restore is verified; after a crash, {ABORT_COMMAND} returns it"
 
@@ -44,7 +44,7 @@ def describe_server_contents(server: MongoServer) -> str:
 
 
 def describe_ended_restore(phase: RestorePhase | None) -> str:
-    """Say what a server has after a restore was ended in a phase."""
+    """Describe a server's data after a restore was ended in the given phase."""
     if phase is None:
         return "the server has no unfinished restore, and was not changed"
     if phase is RestorePhase.COMMITTED:
@@ -62,7 +62,8 @@ def require_space(server: MongoServer, backup: Backup) -> None:
 
 
 def require_free_names(namespaces: Collection[str], time_series: Collection[str]) -> None:
-    """Raise HeldError if a time series collection is in the way of a restore. No backup has it, so it must stay."""
+    """Raise HeldError if a restore needs the name of a time series collection, which no backup could bring back."""
+    # MongoDB refuses two databases whose names differ only in case.
     spellings = {database.lower(): database for database, _ in map(split_namespace, namespaces)}
     for namespace in time_series:
         database = split_namespace(namespace)[0]
@@ -75,7 +76,7 @@ def require_free_names(namespaces: Collection[str], time_series: Collection[str]
 def stage_restore(
     server: MongoServer, backup: Backup, incarnation: OplogHistoryId, now: datetime, *, is_approved: bool
 ) -> Iterator[StagedRestore]:
-    """Yield a new restore, and undo it unless the block commits it. An error then says what the server has.
+    """Yield a new restore, and undo it unless the block commits it. Errors describe the server's state.
 
     Raises:
         HeldError: the server has data, and replacing it was not approved.
@@ -84,19 +85,25 @@ def stage_restore(
     if (contents := describe_server_contents(server)) and not is_approved:
         hint = "Restore into an empty server, or approve replacing its data."
         raise HeldError("restore", server.name, f"it has {contents}", hint)
+
+    # An earlier restore is ended before the space is measured, because its leftovers take disk space.
     end_interrupted_restore(server, now)
     if contents:
         require_space(server, backup)
         log.warning(_IF_INTERRUPTED)
+
     staged = StagedRestore(server, now)
     try:
         staged.begin()
-        if not contents:  # a backup of the empty server must not become the latest
+        # A backup of an empty server must not become the latest, so its backups stop at once. A server with data is
+        # backed up until the swap.
+        if not contents:
             staged.stop_backups(incarnation, server.incarnation())
         yield staged
     except TieringError as exc:
         raise with_outcome(exc, _end_after_failure(staged)) from exc
     except BaseException:
+        # Ctrl-C and unexpected errors undo the restore too, but have no hint that could carry the outcome.
         log.warning(_end_after_failure(staged))
         raise
     try:
@@ -109,7 +116,9 @@ def _end_after_failure(staged: StagedRestore) -> str:
     with suppress(TieringError):
         return describe_ended_restore(staged.end())
     with suppress(TieringError):
-        staged.drop_collections("new")  # if it was taken over, its inserts have created them again
+        # If another process has taken the restore over and dropped the staging collections, the inserts of this process
+        # may have created them again.
+        staged.drop_collections("new")
     return f"to return the server's earlier data, run {ABORT_COMMAND}"
 
 
@@ -126,7 +135,10 @@ def hold_ttl(server: MongoServer) -> Iterator[None]:
 
 
 def incarnation_after_abort(catalogue: Catalogue, server: MongoServer, source: str) -> OplogHistoryId | None:
-    """Return the incarnation for a server whose swap is undone. It is new: no replay may pass through a swap."""
+    """Return the incarnation that a server gets if its swap is undone.
+
+    The incarnation is new even though the data is the old one, because no replay may pass through a swap.
+    """
     current = server.incarnation()
     if current is None:
         return None

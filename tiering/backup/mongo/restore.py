@@ -160,17 +160,22 @@ def restore_server(
         ):
             replay = OplogReplay(server, staged.create_collection, rules)
             _replay_and_compare(catalogue, plan, replay, progress)
+            # The count precedes the index builds, because a TTL index starts to delete as soon as it exists.
             expiring = count_expiring(server, replay.contents)
             progress(0, "indexes")
             _build_indexes(replay, backup)
+
             progress(0, "swap")
             present = read_inventory(server)
             replacement.require_free_names(replay.contents, present.time_series)
+            # `stage_restore` has already stopped the backups of a server that was empty.
             if server.incarnation() != replace(incarnation, is_restoring=True):
                 staged.stop_backups(incarnation, replacement.incarnation_after_abort(catalogue, server, source))
+            # A backup without `admin` cannot replace the server's collections there, so those stay.
             old_shapes = [shape for shape in present.shapes if rules.has_admin or shape.database != ADMIN_DATABASE]
             staged.swap(old_shapes, replay.contents)
             staged.commit(incarnation, f"restore of {source} to {plan.until} from {backup.backup_id}")
+
     documents = sum(content.count for content in replay.contents.values())
     at = str(max(replay.at or plan.until, OplogPosition.parse(backup.ends)))
     untouched = set(present.namespaces) - {shape.namespace for shape in old_shapes}
@@ -214,6 +219,7 @@ def _build_indexes(replay: OplogReplay, backup: Backup) -> None:
 def _next_incarnation(
     catalogue: Catalogue, server: MongoServer, plan: MongoRestorePlan, is_side_copy: bool
 ) -> OplogHistoryId:
+    # A server that has been backed up as this source is the primary. As a side copy it would get no more backups.
     if is_side_copy and (incarnation := server.incarnation()):
         backups = catalogue.backups(StoreName.MONGODB, plan.backup.source)
         is_side_copy = all(backup.incarnation != incarnation.name for backup in backups)
@@ -252,6 +258,7 @@ def plan_restore(
                 target, source, "the server was backed up without an oplog, so there is no PITR", hint
             )
         target = OplogTarget()
+
     ranges, reach = _contiguous_ranges(backup, _logs_of(catalogue, backup), target)
     with ThreadPoolExecutor(4, "verify") as pool:
         for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects if reads_dump else ()):
@@ -271,6 +278,7 @@ def _choose_backup(
         if timeline not in ("", backup.incarnation):
             raise _unreachable_error(target, source, f"backup {backup_id} is on timeline {backup.incarnation}")
         return backup
+
     entries = catalogue.entries(StoreName.MONGODB, source)
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     earlier = [backup for backup in usable if _ends_before_target(backup, target)]
@@ -278,6 +286,7 @@ def _choose_backup(
         oldest = min((backup.ends for backup in usable), key=OplogPosition.parse, default="")
         cause = f"the oldest backup ends at {oldest}, after the target" if usable else "there is no backup"
         raise _unreachable_error(target, source, cause)
+
     timelines = read_timelines(catalogue, source)
     if target.position is not None and not timeline:
         # Positions are times, so two timelines have the same one only if they were archived at the same time.
@@ -330,6 +339,8 @@ def _contiguous_ranges(
         begins = OplogPosition.parse(span.begins)
         ends = OplogPosition.parse(span.ends)
         if begins > reach:
+            # `latest` must not silently end at a gap. Whether a time precedes the gap is known only from the entries,
+            # so `_find_stop_position` decides that.
             if target == OplogTarget() or (target.position is not None and target.position >= begins):
                 cause = f"the archived oplog has a gap from {reach} to {begins}"
                 hint = f"Choose a target before {reach}, or one after the next backup."
@@ -366,6 +377,8 @@ def _find_stop_position(
                 raise Unsupported("restore", f"mongodb {backup.source} to {target}", f"at {position}, {cause}", hint)
             last = position
             last_raw = raw
+
+    # Only an entry after the target time shows that the archive has every write up to that time.
     if target.time is not None:
         raise _unreachable_error(target, backup.source, f"the archived oplog ends with {last}, before that time")
     return target.position or last, (last_raw and raw_wall_time(last_raw)) or ended_at
@@ -385,11 +398,14 @@ def _read_checked_range(catalogue: Catalogue, span: LogRange, plan: MongoRestore
     try:
         data = read_range(catalogue, span)
     except NotFound:
+        # The archiver may have merged the range since it was listed. Only this range's entries are taken from the
+        # merged object, so that no entry is applied twice.
         others = [other for other in plan.ranges if other.stored.name != span.stored.name]
         successor = find_successor(catalogue, span, {span.stored.name, *(other.stored.name for other in others)})
         if successor is None:
             if any(range_contains(other, span) and other.stored_at >= span.stored_at for other in others):
-                return b""  # listed after its merge but before its deletion, so the merged range is in the plan too
+                # The range was listed between its merge and its deletion, so the plan has the merged range too.
+                return b""
             raise
         entries = merge_entries([read_range(catalogue, successor)])
         return join_entries([entry for entry in entries if begins <= entry[0] < ends])
@@ -415,6 +431,9 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progr
     """Load the dump, and replay the oplog entries that were written during the dump."""
     for shape in layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
         replay.create_collection(shape)
+
+    # A dump can have a document twice if it was deleted and inserted again during the scan. The dump's oplog then has
+    # those writes, and replay gives the document its final state.
     duplicates = set()
     for collection in collections_of(backup):
         if collection.objects:
@@ -423,6 +442,7 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progr
                     for identity in replay.load(collection.namespace, batch):
                         duplicates.add((collection.namespace, identity))
                     progress(batch.size_bytes, collection.namespace)
+
     begins = OplogPosition.parse(backup.begins)
     for part in read_dump_oplog(catalogue.vault, backup):
         if duplicates:

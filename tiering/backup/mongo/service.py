@@ -59,7 +59,9 @@ class OplogArchiveService(Service):
         def on_archived(progress: oplog.OplogProgress) -> None:
             self._archived = progress
             self._is_ready = True
-            if self._is_check_due:  # only now: a backup taken earlier would not reach the archive
+            # The backup starts only after a range is stored, because an earlier one could end before the archive
+            # begins. It runs in a thread, so that archiving continues.
+            if self._is_check_due:
                 self._is_check_due = False
                 threading.Thread(target=self._ensure_backup, args=[stop], name="full backup", daemon=True).start()
 

@@ -40,7 +40,7 @@ GATEWAY = "tiering_gateway"
 """The database in which the gateway records the documents that it has trimmed."""
 
 LOCK_ATTEMPTS = 300
-"""Each waits for two seconds."""
+"""Each attempt waits for two seconds."""
 
 
 def is_standalone(backup: Backup) -> bool:
@@ -68,6 +68,7 @@ def take_backup(
         if _read_incarnation(server) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         ended_at = server.clock()
+
         facts: dict[str, object] = {
             **server.read_server_info(),
             **inventory_facts(inventory),
@@ -95,6 +96,8 @@ def _dump_collections(
     shapes = sorted(inventory.shapes, key=_dump_order)
     collections = [shape for shape in shapes if shape.kind == "collection"]
     dumps = [dump_collection(catalogue, server, prefix, shape, progress, by_id=True) for shape in collections]
+
+    # Without an oplog, only the UUID shows that a collection was dropped and created again under the same name.
     final_uuids = {shape.namespace: shape.uuid for shape in read_inventory(server).shapes}
     for shape, dump in zip(collections, dumps, strict=True):
         if dump.is_gone or final_uuids.get(shape.namespace) != shape.uuid:
@@ -129,6 +132,7 @@ def _lock_out_trims(server: MongoServer, ledger_url: SecretStr) -> Iterator[None
     """Hold the lock of `adopt` and trims, if the server has a gateway. The dump would lack what a trim removes."""
     if GATEWAY not in server.databases():
         yield
+        # No lock was held, so a gateway that has appeared meanwhile may have trimmed documents.
         if GATEWAY in server.databases():
             raise CommitConflict("back up", server.name, "a gateway was started during the backup", "Retry.")
         return

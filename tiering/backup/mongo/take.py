@@ -65,8 +65,10 @@ def take_backup(
     backup_id = new_backup_id(BackupKind.FULL, now)
     with MongoServer(url, source) as server, catalogue.lease(StoreName.MONGODB, source, backup_id, now):
         incarnation = ensure_incarnation(catalogue, server, source, now)
+        # An open transaction may commit during the dump, and its replay needs all its entries.
         begins = server.oldest_transaction() or server.committed_position()
         prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
+        # The oplog is copied while the dump runs, because it could roll over before a long dump ends.
         with OplogWindow(server, begins, catalogue.vault, prefix) as window:
             inventory = read_inventory(server)
             collections = [shape for shape in inventory.shapes if shape.kind == "collection"]
@@ -75,6 +77,7 @@ def take_backup(
         if ensure_incarnation(catalogue, server, source, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         _check_window(source, window, dumps)
+
         head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(inventory.shapes))
         tail = window.objects
         last = window.written_at
@@ -106,6 +109,7 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
     incarnation = server.incarnation() or server.ensure_incarnation(uuid4().hex[:16], now)
     if incarnation.is_restoring:
         raise restoring_error(server)
+    # A side copy may be backed up as a source of its own, but not beside the backups of another incarnation.
     backups = catalogue.backups(StoreName.MONGODB, source) if incarnation.is_side_copy else []
     if any(backup.incarnation != incarnation.name for backup in backups):
         raise side_copy_error(StoreName.MONGODB, source)
@@ -192,9 +196,11 @@ def _check_window(source: str, window: OplogWindow, dumps: list[DumpedCollection
         raise CommitConflict(
             "back up", source, f"during the dump, {window.obstacle}", "No backup was published. Retry."
         )
+    # Collections are dumped by name, so a renamed one may be missing, or dumped under both names.
     if window.renamed:
         cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
         raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
+    # A collection may be missing from the dump only if replay drops it anyway.
     for dump in dumps:
         if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
             raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Retry.")

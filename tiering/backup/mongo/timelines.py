@@ -27,6 +27,7 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
     for span in catalogue.logs(StoreName.MONGODB, source):
         logs[span.incarnation].append(span)
     forks = {name: cast(Mapping[str, str], group[0].facts.get("fork") or {}) for name, group in backups.items()}
+
     timelines = []
     for name in backups.keys() | logs.keys():
         end_times = [consistent_at(backup) for backup in backups[name]]
@@ -49,6 +50,7 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
                 is_one_backup=end_times == [max(times)],
             )
         )  # fmt: skip
+
     clusters = clusters_by_incarnation([entry.backup for entry in entries])
     foreign = []
     if len(set(clusters.values())) > 1:
@@ -58,7 +60,7 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
 
 
 def archived_until(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[datetime]:
-    """Return the last time that the newest of these oplog ranges has completely, or nothing if it has no time."""
+    """Return the time up to which the newest of these oplog ranges is complete, as a list of at most one item."""
     if not ranges:
         return []
     wall_times = []

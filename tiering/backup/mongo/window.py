@@ -69,12 +69,13 @@ class OplogWindow:
         self._cursor.close()
 
     def finish(self) -> OplogPosition:
-        """Store all entries up to and including a position that covers every read so far, and return that position.
+        """Store the entries up to a position that covers every write that the dump has seen, and return it.
 
         Raises:
             StoreUnavailable: the server did not send those entries.
         """
-        self._is_ending.set()  # before the end is chosen, so that no later entry is stored
+        # The flag is set before the end is chosen, so that the thread stores no entry beyond the end.
+        self._is_ending.set()
         ends = self._server.await_majority()
         self._goal = ends
         while self._thread.is_alive():
@@ -112,6 +113,7 @@ class OplogWindow:
         if not part:
             return
         for position, raw in part:
+            # The dump already reflects the entry at the start position, so that entry is no obstacle.
             if position > self._since:
                 self.obstacle = self.obstacle or find_replay_obstacle(raw)
             if position > self._since and is_command(raw, b"renameCollection"):

@@ -15,7 +15,7 @@ SILENCE_MAX = timedelta(days=3)
 """A policy backs up every store at least daily, so a longer time without a backup may be a jump of the clock."""
 
 REGULAR_SILENCE_MAX = timedelta(days=35)
-"""Backups by hand or by an edited schedule may be weekly or monthly. Such a silence is no jump if it repeats."""
+"""Manual backups may be weekly or monthly. A silence up to this long is not a jump of the clock if it repeats."""
 
 
 def detect_clock_jump(
@@ -27,18 +27,20 @@ def detect_clock_jump(
 ) -> str:
     """Return why the clock may be ahead, or "".
 
-    `max_retention` is the longest retention period. A silence that ended before `since` is ignored: expiry leaves some
-    too.
+    `max_retention` is the longest retention period. A *silence* is a period of over `SILENCE_MAX` in which nothing
+    was stored. Silences that ended before `since` are ignored, because expiry creates them too.
     """
     if not entries:
         return ""
     times = sorted(stored_times(entries, logs))
     if now - times[-1] > CLOCK_AHEAD_MAX:
         return f"the newest backup is from {format_time(times[-1])}: either none was taken since, or the clock is wrong"
+
     newest = max((entry.backup for entry in entries), key=lambda backup: backup.ended_at)
     if newest.ended_at - wal.consistent_at(newest) > CLOCK_AHEAD_MAX:
         database_time = format_time(wal.consistent_at(newest))
         return f"the clock is wrong: the database's was at {database_time} when {newest.backup_id} ended"
+
     # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
     for before, after in reversed(_irregular_gaps(times)):
         resumes_at = after + min(after - before, max_retention)
@@ -49,7 +51,7 @@ def detect_clock_jump(
 
 
 def _irregular_gaps(times: Sequence[datetime]) -> list[tuple[datetime, datetime]]:
-    """List the silences, except those that are at most half as long again as the previous one."""
+    """List the silences, except the regular ones, which last at most 1.5 times as long as the previous silence."""
     silences = []
     previous = timedelta()
     for before, after in pairwise(times):
@@ -68,7 +70,7 @@ def stored_times(entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) ->
 def clamp_future_dates(
     entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime, noticed: Mapping[datetime, datetime]
 ) -> tuple[list[CatalogueEntry], list[LogRange]]:
-    """Date what is in the future to when that was first noticed, because it cannot have been stored later.
+    """Replace each future date by the time when it was first noticed. The object cannot have been stored later.
 
     `noticed` maps the furthest date that an earlier run has seen to the time of that run.
     """

@@ -1,7 +1,7 @@
 """Decide which cluster a restore uses when a source has backups of several.
 
 A new cluster may be the primary after pg_upgrade, a staging server, or an empty stack that was started after a loss.
-The archive cannot tell these apart, so `latest` stays on the primary's cluster until a person confirms another one.
+The archive cannot distinguish these, so `latest` stays on the primary's cluster until a person confirms another one.
 
 Following the cluster that was archived last, as for timelines, could choose an empty one. `tiering take-over` cannot be
 the confirmation, because an empty stack needs it too before it can be backed up.
@@ -80,6 +80,7 @@ class ArchivedClusters:
             return "primary"
         if cluster.ends_at < primary.begins_at:
             return "former"
+        # The primary has not clearly outlasted this cluster, so the cluster may have replaced it.
         if primary.ends_at - cluster.ends_at <= min(SETTLED_AFTER, cluster.ends_at - cluster.begins_at):
             return "unconfirmed"
         return "former" if cluster.begins_at < primary.begins_at else "stray"
@@ -87,7 +88,7 @@ class ArchivedClusters:
     def choose(self, at: datetime | None, *, must_be_confirmed: bool = False) -> ArchivedCluster:
         """Return the cluster to restore to a time, or to `latest` if that is None.
 
-        `must_be_confirmed` is for a restore that replaces production: the time alone does not select a newcomer.
+        `must_be_confirmed` is for a restore that replaces production: it refuses a cluster that was never confirmed.
 
         Raises:
             NotFound: the operator has to name the cluster.
@@ -98,6 +99,7 @@ class ArchivedClusters:
                     "latest", f"another cluster than {self._primary.system_id} was archived last"
                 )
             return self._primary
+
         covering = [cluster for cluster in self.all if cluster.begins_at <= at <= cluster.ends_at]
         if self._primary in covering:
             covering = [cluster for cluster in covering if self.state_of(cluster) != "stray"]

@@ -17,9 +17,9 @@ TIMESCALE = "timescaledb"
 _ENTRY = re.compile(r"(\d+); (\d+) (\d+) (.*)")
 _DEPENDS_ON = ";\tdepends on:"
 _OUTWARD_KINDS = ("USER MAPPING ", "EVENT TRIGGER ", "PUBLICATION ")
-"""With these, a database logs in to other servers, or acts for them."""
+"""Objects with which a database connects to other servers or acts for them. Only a new primary gets them."""
 _OPTIONAL_KINDS = (*_OUTWARD_KINDS, "ACL ", "DEFAULT ACL ", "SECURITY LABEL ", "MATERIALIZED VIEW DATA ")
-"""These hold no original rows, and may need rights that a provider keeps to itself."""
+"""Entries that hold no original rows, and may need privileges that a managed service does not grant."""
 
 
 class DumpUse(Enum):
@@ -48,11 +48,11 @@ class DumpedExtension:
 
 @dataclass(frozen=True, slots=True)
 class DumpedDatabase:
-    """What was true of a database in the snapshot of its dump. Names of tables and objects are quoted for SQL.
+    """The description of a database as of its dump's snapshot. Names of tables and objects are quoted for SQL.
 
     Attributes:
         tables: the row count and hash of each table.
-        omitted: the relations that are not in the dump, because our role cannot read them or what they depend on.
+        omitted: the relations that are not in the dump, because the role cannot read them or what they depend on.
         omitted_keys: the OIDs of the catalog and of each foreign key that references one of those.
         roles: the roles that own something, have a privilege, or are named by a policy.
         owners: the kind, name and owner of each object.
@@ -119,7 +119,7 @@ def select_entries(
 ) -> tuple[list[int], list[int]]:
     """Return the numbers of the entries that must succeed, and of those whose failure is only reported.
 
-    The extensions and their schemas have been created before, as the schema `public` has.
+    The entries for extensions, their schemas and the schema `public` are skipped, because those objects exist already.
     """
     schemas = {"public", *(extension.schema for extension in dumped.extensions)}
     existing = ("EXTENSION ", *(f"SCHEMA - {schema} " for schema in schemas))
@@ -132,6 +132,7 @@ def select_entries(
     left_out = tuple(absent_prefixes)
     if use is not DumpUse.PRIMARY:
         left_out += _OUTWARD_KINDS
+
     required = list[int]()
     optional = list[int]()
     groups: dict[int, list[int]] = {}
@@ -141,6 +142,7 @@ def select_entries(
         elif entry.text.startswith(_OPTIONAL_KINDS):
             group = optional
         elif entry.text.startswith("COMMENT ") and entry.depends_on:
+            # A comment is required, optional or skipped together with the object that it describes.
             group = groups.get(entry.depends_on[0], optional)
         else:
             group = required

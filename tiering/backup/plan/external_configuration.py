@@ -10,7 +10,7 @@ SETTINGS_FILE = "postgresql.conf"
 _PORTABLE_TEXT = re.compile(
     r"(log_)?timezone|datestyle|lc_\w+|search_path|default_text_search_config|log_line_prefix|cluster_name"
 )
-"""Any other text may be a path, a command, a library or an address."""
+"""The string settings that a restore keeps. Any other may name a path, a command, a library or an address."""
 _MACHINE_SWITCH = re.compile(r"ssl|huge_pages|logging_collector|archive_mode|recovery_\w+")
 _SET_BY_RESTORE = ("data_directory", "config_file", "hba_file", "ident_file")
 
@@ -37,7 +37,7 @@ class ExternalConfiguration:
 
 
 def format_settings(settings: dict[str, ServerSetting]) -> tuple[list[str], list[str]]:
-    """Return lines for postgresql.conf, and the names of those that are comments because they depend on the machine."""
+    """Return lines for postgresql.conf, and the names of the machine-specific settings, which are commented out."""
     lines = []
     disabled_names = []
     for name, setting in settings.items():

@@ -86,6 +86,7 @@ def plan_resume(beats_by_store: Mapping[str, Sequence[Beat]]) -> tuple[Beat | No
                 return None, {}, f"beat {beat.seq} in {store} differs from that in another store"
     if not all_beats:
         return None, {store: [] for store in beats_by_store}, ""
+
     newest = max(all_beats.values(), key=lambda beat: (beat.at, beat.seq))
     missing: dict[str, list[Beat]] = {}
     for store, beats in beats_by_store.items():

@@ -37,6 +37,7 @@ def select_parent(
             and full.kind is BackupKind.FULL
             and full.incarnation == system_id
             and full.facts.get("timeline") == timeline
+            # pg_checksums rewrites pages without WAL, so an incremental backup would not include those changes.
             and full.facts.get("data_checksums") == facts["data_checksums"]
         )
 

@@ -8,7 +8,11 @@ PHYSICAL_VERSION_MIN = 15
 
 
 def find_physical_obstacle(facts: PostgresFacts) -> str:
-    """Return why physical backups are impossible, or "". What may pass, such as a lack of WAL senders, is no reason."""
+    """Return why physical backups are impossible, or "".
+
+    A temporary condition, such as a lack of WAL senders, is no obstacle: it must not switch a source to logical
+    backups.
+    """
     is_denied = "pg_hba.conf" in facts.replication
     # Neon has no data directory to copy, whatever the role may do. A self-hosted Supabase has one.
     if facts.provider == "Neon" or (facts.provider and (is_denied or not facts.may_replicate)):

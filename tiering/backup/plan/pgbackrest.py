@@ -41,6 +41,7 @@ def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[st
         kind = BackupKind.FULL if item["type"] == "full" else BackupKind.INCREMENTAL
         began_at = datetime.fromtimestamp(item["timestamp"]["start"], UTC)
         ended_at = datetime.fromtimestamp(item["timestamp"]["stop"] + 1, UTC)  # pgBackRest rounds down
+        # The ID has no random part, so that every run derives the same ID for the same backup.
         digest = hashlib.sha256(f"{info['name']}/{cluster['repo-key']}/{item['label']}".encode()).hexdigest()
         facts = {
             **server_facts,
@@ -65,7 +66,7 @@ def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[st
 
 
 def find_inherited_ranges(segments: Sequence[LogRange], histories: Mapping[int, str]) -> list[LogRange]:
-    """Return the WAL of ancestors with which the first segment of each timeline begins.
+    """Return the ranges of ancestor timelines that the first segment of each later timeline contains.
 
     After a failover that is the only copy, because the old primary never completed the segment.
     """

@@ -109,8 +109,8 @@ def plan_retention(
     """Decide which backups and ranges of one source expire.
 
     `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known. `primary` is
-    the primary's cluster; without it, each cluster is taken to have replaced the previous one. A jump of the clock
-    is looked for only after `last_expiry`.
+    the primary's cluster; without it, each cluster is taken to have replaced the previous one. Only the time after
+    `last_expiry` is checked for a jump of the clock.
     """
     own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
@@ -120,6 +120,7 @@ def plan_retention(
     unreadable = [entry.backup for entry in own_entries if entry.is_key_missing]
     for backup in unreadable:
         reasons[backup.backup_id] = [] if expire_unreadable else [_KEY_MAY_BE_FOUND]
+
     clock_problem = detect_clock_jump(own_entries, logs, now, max(strategy.retention.values()), last_expiry)
     if refusal := clock_problem or _reason_to_keep_all(own_entries, reasons):
         verdicts = tuple(
@@ -127,6 +128,8 @@ def plan_retention(
         )
         log_verdicts = tuple(LogVerdict(log, True, refusal) for log in logs)
         return RetentionPlan(strategy.store, source, now, verdicts, log_verdicts, refusal)
+
+    # The newest backup comes first, so that an incremental backup is deleted before its parent.
     backups = []
     for entry in reversed(own_entries):
         if keep_reasons := reasons[entry.backup.backup_id]:
@@ -153,6 +156,7 @@ def _keep_for_unreadable(
     ranges: Sequence[LogVerdict], newest: Backup, entries: Sequence[CatalogueEntry]
 ) -> tuple[LogVerdict, ...]:
     """Keep the ranges that precede, by time or position, the first backup after the newest unreadable one."""
+    # The positions of an unreadable backup are unknown, so the next readable backup provides the bound.
     later = (entry.backup for entry in entries if entry.backup.sort_key > newest.sort_key and entry.backup.begins)
     first = next(later, None)
 
@@ -201,6 +205,9 @@ def _reasons_to_keep(
             reasons[entry.backup.backup_id].append("only pgBackRest expires it")
         elif entry.backup.ended_at >= now - period:
             reasons[entry.backup.backup_id].append(f"{entry.backup.kind} backups are kept for {_format_period(period)}")
+
+    # The primary's cluster is also counted alone. Otherwise two PROVEN backups of a staging server or an empty stack
+    # would let the primary's last ones expire.
     proven = _newest_proven_backups(entries)
     of_primary = _newest_proven_backups([entry for entry in entries if entry.backup.incarnation not in bases.foreign])
     for backup, reason in of_primary:
@@ -208,6 +215,7 @@ def _reasons_to_keep(
             proven.append((backup, f"{reason} of the primary's cluster"))
     for backup, reason in proven + bases.chosen:
         reasons[backup.backup_id].append(reason)
+
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
     # Newest first: a parent that is kept for a child's sake keeps its own parent.
     for entry in reversed(entries):
@@ -217,7 +225,7 @@ def _reasons_to_keep(
 
 
 def _is_in_repository(strategy: StoreStrategy, backup: Backup) -> bool:
-    """Return whether a backup is in the policy's stanza. Of one in a former stanza, only the record expires."""
+    """Return whether a backup is in the policy's pgBackRest stanza. For a former stanza, only the record expires."""
     rules = strategy.pgbackrest
     if rules is None or not backup.is_pgbackrest:
         return False
@@ -227,6 +235,7 @@ def _is_in_repository(strategy: StoreStrategy, backup: Backup) -> bool:
 def _keep_chain(backup_id: str, parents: Mapping[str, str | None], reasons: dict[str, list[str]]) -> None:
     child = backup_id
     parent = parents[backup_id]
+    # The walk ends at a link that is already recorded, which also ends it if the parents form a cycle.
     while parent in reasons and not any(reason.startswith(f"{child} ") for reason in reasons[parent]):
         reasons[parent].append(f"{child} depends on it")
         child = parent
@@ -269,6 +278,7 @@ class _WindowBases:
         self._forks = {key: encode_position(position) for key, position in forks.items()}
         self.has_window = strategy.log_window is not None
         self.opens = now - (strategy.log_window or timedelta())
+
         self.logs: dict[str, list[_ArchivedRange]] = defaultdict(list)
         for log in logs:
             self.logs[log.incarnation].append(
@@ -276,13 +286,17 @@ class _WindowBases:
             )
         for spans in self.logs.values():
             spans.sort(key=lambda span: span.begins)
+
+        # Each event is (time, incarnation, timeline), so `max` returns the latest.
         self._activity = [(log.stored_at, log.incarnation, log.timeline) for log in logs]
         for entry in entries:
             if entry.backup.incarnation:
                 self._activity.append((entry.backup.ended_at, entry.backup.incarnation, _timeline_of(entry.backup)))
+
         self._usable: dict[str, list[CatalogueEntry]] = defaultdict(list)
         if self.has_window:
             for entry in restorable_entries(entries):
+                # A dump cannot replay WAL, and pgBackRest has its own archive.
                 if not entry.backup.is_logical and not entry.backup.is_pgbackrest:
                     self._usable[entry.backup.incarnation].append(entry)
         self.chosen = [pair for incarnation in list(self._usable) for pair in self._choose_bases(incarnation)]
@@ -297,13 +311,17 @@ class _WindowBases:
         """For each timeline in the window, select the newest usable and newest PROVEN backup before the window."""
         usable_entries = self._usable[incarnation]
         logs = self.logs.get(incarnation, [])
+        # The newest backup may still fail its test restore, and an unchecked incremental backup is restored only by
+        # name. The newest backup of each class is therefore kept.
         old = [entry for entry in usable_entries if entry.backup.ended_at < self.opens]
         proven = [entry for entry in old if entry.state is BackupState.PROVEN]
         with_all_blocks = [entry for entry in old if not entry.backup.may_lack_blocks]
         proven_with_all_blocks = [entry for entry in proven if not entry.backup.may_lack_blocks]
+
         starts = {branch: position for (name, branch), position in self._forks.items() if name == incarnation}
         for span in logs:
             starts[span.log.timeline] = min(span.begins, starts.get(span.log.timeline, span.begins))
+
         chosen: dict[str, tuple[Backup, str]] = {}
         for branch in self._active_timelines(incarnation):
             gapless_from = self._contiguous_from(logs, branch)
@@ -313,6 +331,7 @@ class _WindowBases:
                 (with_all_blocks, "newest backup with all blocks"),
                 (proven_with_all_blocks, "newest proven backup with all blocks"),
             ):
+                # Replay cannot cross a gap, so a backup from before one does not reach the window.
                 candidates = [entry.backup for entry in entries if _first_needed_position(entry.backup) >= gapless_from]
                 for backup in _newest_on_branch(candidates, starts, branch):
                     reason = f"the {label} from which the PITR window is replayed"
@@ -326,6 +345,8 @@ class _WindowBases:
         an idle server archives nothing more. For a server that was just recovered, only the timeline's start is known.
         """
         timelines = {branch for at, name, branch in self._activity if at >= self.opens and name == incarnation}
+        # Another cluster's activity is ignored for the primary, which keeps its last state even if only a staging
+        # server has been archived since.
         activity = [event for event in self._activity if incarnation in self.foreign or event[1] not in self.foreign]
         if activity and max(activity)[1] == incarnation:
             newest = max(branch for _, name, branch in activity if name == incarnation)
@@ -377,6 +398,7 @@ def _first_needed_position(backup: Backup) -> str:
     position = encode_position(replay_start(backup))
     if backup.store in _NEEDS_LOG_TO_START:
         return position
+    # A MongoDB backup includes the oplog up to its end, so the archive may begin one increment later.
     head, dot, tail = position.rpartition(".")
     return f"{head}{dot}{int(tail) + 1:0{len(tail)}d}"
 
@@ -417,6 +439,8 @@ def _reason_to_keep_range(
 
 
 def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
+    """Return a backup's ID and incarnation, and the encoded start and end of the WAL that the backup needs."""
+    # A restore to the backup's end time also needs the commits between its last WAL record and that time.
     ends = str(backup.facts.get(WAL_ENDS, backup.ends))
     return backup.backup_id, backup.incarnation, encode_position(backup.begins), encode_position(ends)
 

@@ -160,22 +160,25 @@ class Timelines:
         edges = sorted({edge for timeline in self._of_primary for edge in (timeline.begins_at, timeline.ends_at)})
         holes = []
         for begins, ends in pairwise(edges):
+            # The candidates change only at an edge, so one time stands for the whole interval.
             midpoint = begins + (ends - begins) / 2
             candidates = self._candidates_at(midpoint)
             if not candidates:
                 holes.append((begins, ends))
             elif len(candidates) > 1:
+                # The edges of an overlap are ambiguous too, and an open interval would exclude them.
                 holes.append((begins - _MARGIN, ends + _MARGIN))
         return tuple(holes)
 
     def abandoned_intervals(self, timeline: Timeline | None) -> tuple[Interval, ...]:
         """Return the times that a timeline's history skips, from each fork to the first commit after it.
 
-        For None, which is `current` while two timelines compete, these are the times since they do.
+        `timeline` is None while there is no current one. The result is then all the time since the newest one began.
         """
         if timeline is None:
             return ((self._of_primary[-1].begins_at - _MARGIN, NEVER),) if self.all else ()
         path = [branch for branch in self.all if branch is timeline or branch.name in timeline.ancestors]
+        # A promoted standby that had all of its parent's archived commits abandons nothing.
         forks = [branch for branch in path if branch.parent and not (branch.continues and branch.is_promotion)]
         return tuple((branch.forked_at or EARLIEST, branch.begins_at) for branch in forks)
 
@@ -186,7 +189,7 @@ class Timelines:
         return NotFound("restore", f"{self.subject} to {text}", f"{cause}: {self}", hint)
 
     def _is_stray(self, timeline: Timeline) -> bool:
-        """Return whether it is one backup of a copy, taken while the primary went on being archived."""
+        """Return whether a timeline is a single backup of a copy, taken while the primary was still being archived."""
         if not timeline.is_one_backup:
             return False
         for other in self.all:
@@ -200,6 +203,8 @@ class Timelines:
         if not leaves:
             return None
         last = max(reversed(leaves), key=lambda timeline: timeline.ends_at)
+        # While two servers are both archived, either may have the newest commit by chance. The last timeline is
+        # therefore current only once it has clearly outlasted those that overlap it.
         rivals = [other for other in leaves if other is not last and other.ends_at > last.begins_at]
         is_settled = all(not last.is_one_backup and last.ends_at - other.ends_at > SETTLED_AFTER for other in rivals)
         return last if is_settled else None
@@ -211,6 +216,7 @@ class Timelines:
             # The clocks of two servers differ, so a timeline may seem to begin before its parent has ended.
             parents = {child.parent for child in covering if child.continues}
             return [timeline for timeline in covering if timeline.name not in parents]
+
         before = max(
             (branch for branch in self._of_primary if branch.ends_at < at),
             key=lambda branch: branch.ends_at,
@@ -219,6 +225,8 @@ class Timelines:
         after = next((branch for branch in self._of_primary if branch.begins_at > at), None)
         if before is None or after is None:
             return [timeline for timeline in (before, after) if timeline is not None]
+        # Between two timelines, the state is known only after a failover that lost no archived commit. After a restore,
+        # the old primary may have had commits that were never archived.
         return [after] if after.is_promotion and after.continues and after.parent == before.name else []
 
 

@@ -164,6 +164,7 @@ def choose_path(ranges: Sequence[LogRange], histories: Mapping[int, str], timeli
 def covered_until(spans: Spans, path: Sequence[WalRange], begins: int) -> int:
     """Return the LSN up to which WAL is archived without a gap from `begins`."""
     position = begins
+    # Each timeline counts only up to its fork. Its later WAL was abandoned, and must not fill a gap of its child.
     for wal_range in path:
         if position >= wal_range.ends:
             continue
@@ -204,6 +205,7 @@ def find_gaps(spans: Spans, path: Sequence[WalRange], begins: int) -> tuple[WalR
             if low > position:
                 gaps.append(WalRange(wal_range.timeline, position, low))
             position = max(position, min(high, wal_range.ends))
+        # Replay reaches the next timeline only through the fork, so an ancestor that ends before it leaves a gap.
         is_last = wal_range is path[-1]
         if not is_last and position < wal_range.ends:
             gaps.append(WalRange(wal_range.timeline, position, wal_range.ends))
@@ -297,7 +299,10 @@ def target_too_early_error(bases: Sequence[Backup], target: RecoveryTarget) -> N
 
 
 def bases_of_window(bases: Sequence[Backup], window_start: datetime) -> list[Backup]:
-    """Cut `usable_bases` after the newest one before the PITR window. Retention deletes the WAL between older ones."""
+    """Return the bases in the PITR window and the newest one before it. `bases` has the newest first.
+
+    Older bases are omitted, because retention deletes the WAL between them.
+    """
     kept = []
     for base in bases:
         kept.append(base)
@@ -334,6 +339,7 @@ def evaluate_archive(
     timeline = path[-1].timeline
     if not bases:
         return LogReport(timeline, 0, (), "there is no full backup of this history")
+
     spans = merge_spans(logs)
     gaps = find_gaps(spans, path, lsn_number(bases[-1].begins))
     # An incremental backup that opens the window stands for its full backup, whose WAL has expired.

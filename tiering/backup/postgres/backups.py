@@ -81,6 +81,8 @@ class PostgresBackups(StoreBackups):
         with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
             verify_backup(self.catalogue, backup)
             verify_configuration(self.catalogue.vault, backup)
+
+            # No server can start on a base backup without the WAL that was written during it, so that is read too.
             segment_bytes = segment_bytes_of(backup)
             timeline = int(str(backup.facts["timeline"]))
             archive = LogArchive(self.catalogue, backup.source, backup.incarnation, segment_bytes, timeline)
@@ -110,6 +112,7 @@ class PostgresBackups(StoreBackups):
             )  # fmt: skip
             details.update(moment=str(restored.moment), links=[link.backup_id for link in restored.moment.links])
             details["restore_seconds"] = round(time.monotonic() - started_at, 3)
+
             started_at = time.monotonic()
             with scratch.start(restored.directory, *_login_of(backup)) as server:
                 details["start_seconds"] = round(time.monotonic() - started_at, 3)
@@ -119,6 +122,8 @@ class PostgresBackups(StoreBackups):
                     hint = "Keep the backup for investigation, and run a test restore of an older one."
                     raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
                 details.update(findings.facts())
+
+            # pg_checksums needs a data directory whose server has been shut down cleanly.
             if backup.facts.get("data_checksums") == "on":
                 tools.check_pages(restored.directory)
         return details
@@ -135,7 +140,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """An existing directory is moved aside once its replacement is complete."""
+        """Restore a new primary. An existing directory is moved aside once its replacement is complete."""
         if not (contents := self.describe_contents(place)):
             return self._result(self._restore_primary(at, Path(place)))
         if not is_approved:
@@ -219,6 +224,7 @@ class PostgresBackups(StoreBackups):
                 if not (bases := usable_bases(entries, path, scan.incarnation)):
                     raise target_too_early_error(bases, RecoveryTarget(TargetKind.LATEST))
                 commit = branch.last_commit(lsn_number(bases[0].begins))
+
         ends = max(consistent_at(bases[0]), commit.ended_at if commit else EARLIEST)
         begins = min(map(consistent_at, bases))
         abandoned = timelines.abandoned_intervals(followed)

@@ -63,6 +63,7 @@ def read_clusters(catalogue: Catalogue, source: str, tools: PgTools, temp_parent
         if timelines:
             times += [timeline.ends_at for timeline in timelines]
         else:
+            # Without commit times, the upload times of the WAL are the best estimate.
             stored_times = [span.stored_at for span in catalogue.logs(STORE, source, system_id)]
             times += sorted(stored_times)[-1:] if own_backups else stored_times
         if times:  # retention may have deleted its last WAL meanwhile

@@ -30,6 +30,7 @@ def find_space_shortage(
         needs = {into.parent: combining_bytes + wal_bytes, into: result_bytes + 2 * wal_bytes}
     else:
         needs = {into.parent: max(combining_bytes, result_bytes) + 2 * wal_bytes}
+
     for directory, needed_bytes in needs.items():
         free_bytes = shutil.disk_usage(directory).free
         if free_bytes < needed_bytes:

@@ -46,12 +46,15 @@ def save_configuration(vault: Vault, backup: Backup, configuration: ExternalConf
 
 
 def list_left_out(backup: Backup) -> list[str]:
-    """Say what a physical backup is known to lack."""
+    """List what a physical backup is known to lack."""
     return cast(list[str], backup.facts.get("left_out", []))
 
 
 def verify_configuration(vault: Vault, backup: Backup) -> None:
-    """Read it back. Damage is only a warning, because a FAILED backup's data would not be restored either."""
+    """Read the saved configuration back, and only warn if it is damaged.
+
+    An error would mark the backup FAILED, which would also exclude its intact data from restores.
+    """
     try:
         _read_configuration(vault, backup)
     except (errors.CorruptCopy, errors.NotFound) as exc:
@@ -59,7 +62,7 @@ def verify_configuration(vault: Vault, backup: Backup) -> None:
 
 
 def restore_configuration(vault: Vault, backup: Backup, directory: Path) -> list[str]:
-    """Complete the configuration files of a restored directory, and say how they differ from the original's."""
+    """Complete the configuration files of a restored directory, and describe how they differ from the original's."""
     remarks = []
     try:
         configuration = _read_configuration(vault, backup)
@@ -68,15 +71,19 @@ def restore_configuration(vault: Vault, backup: Backup, directory: Path) -> list
         remarks.append(f"the configuration from outside the data directory is lost: {exc.cause}")
     for name, text in configuration.files.items():
         if text is not None:
-            _write(directory / name, "w", text)  # the original did not use the file that may be there
+            # The data directory may have a file of this name, but the original server did not use it.
+            _write(directory / name, "w", text)
     if not (directory / SETTINGS_FILE).exists():
         remarks.append(f"the backup has no {SETTINGS_FILE}, so its settings have their defaults")
+
     lines, disabled_names = format_settings(configuration.settings)
     if lines:
         heading = "# Written by `tiering restore`: the settings from outside the data directory."
         _write(directory / SETTINGS_FILE, "a", "\n".join(["", heading, *lines, ""]))
     if disabled_names:
         remarks.append(f"review these settings, which are comments in {SETTINGS_FILE}: {', '.join(disabled_names)}")
+
+    # PostgreSQL does not start with a pg_hba.conf that is missing or has no entries.
     rules = directory / "pg_hba.conf"
     if not rules.exists() or not rules.stat().st_size:
         _write(rules, "w", _LOOPBACK_RULES)

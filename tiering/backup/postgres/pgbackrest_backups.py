@@ -40,7 +40,7 @@ class PgBackRestBackups(PostgresBackups):
 
     Attributes:
         records: the vault's catalogue.
-        rules: the policy's, which only taking a backup needs.
+        rules: the policy's pgBackRest settings, which only `take` needs.
     """
 
     is_pgbackrest = True
@@ -62,7 +62,7 @@ class PgBackRestBackups(PostgresBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        """With `follow`, only record the owner's backups, and return the newest."""
+        """Run pgBackRest's backup, record all new backups, and return the newest. With `follow`, only record them."""
         assert self.rules is not None
         repository, server_facts = admit_server(url, self.source, self.rules)
         configuration = read_external_configuration(url)
@@ -73,7 +73,10 @@ class PgBackRestBackups(PostgresBackups):
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Check the backup's WAL and pgBackRest's verdict. Only a test restore reads the files, and sets a state."""
+        """Check the backup's WAL and pgBackRest's report of page errors.
+
+        Success records no state, because only a test restore reads the backup's files.
+        """
         backup = self._find_in_repository(backup)
         begins = lsn_number(backup.begins) - lsn_number(backup.begins) % segment_bytes_of(backup)
         archive = RepositoryArchive(self.catalogue, backup, int(str(backup.facts["timeline"])), begins)
@@ -105,7 +108,10 @@ class PgBackRestBackups(PostgresBackups):
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
-        """Only completed segments count as lag. `archive_timeout` limits the age of the current one."""
+        """Describe the repository's gaps and lag.
+
+        Only completed segments count as lag. `archive_timeout` limits the age of the current segment.
+        """
         status = read_archiving_status(url)
         if not status.is_enabled:
             return [NOT_ARCHIVING]
@@ -116,7 +122,8 @@ class PgBackRestBackups(PostgresBackups):
                 archive = self._open_recent_archive(timeline)
                 if archive.incarnation != status.system_id:
                     return [f"the backups are of cluster {archive.incarnation}, but the server is {status.system_id}"]
-                problems = _describe_gaps(archive)  # parallel archiving leaves gaps for a moment, so these wait too
+                # Parallel archiving leaves short-lived gaps, so a gap too is reported only at the deadline.
+                problems = _describe_gaps(archive)
                 if archive.covered_until(completed - 1) < completed:
                     problems.append(
                         f"the repository lacks the WAL before {lsn_text(completed)}; run `pgbackrest check`"
@@ -124,12 +131,16 @@ class PgBackRestBackups(PostgresBackups):
                 if not problems or time.monotonic() >= deadline:
                     return problems
                 time.sleep(_POLL_SECONDS)
-        except errors.TieringError as exc:  # which must not hide the gaps of other stores
+        except errors.TieringError as exc:
+            # An unreadable repository is only reported, so that the other stores are still checked.
             return [str(exc)]
 
     @override
     def _with_gaps(self, window: Window, archive: LogArchive) -> Window:
-        """Only a gap after the newest backup is a defect: `repo-retention-archive` makes the others on purpose."""
+        """Add the archive's gaps to a window.
+
+        Only a gap after the newest backup is a defect. `repo-retention-archive` creates the earlier ones on purpose.
+        """
         holes = wal.find_holes(_list_bases(archive), archive.spans, archive.path)
         return replace(window, gap="; ".join(_describe_gaps(archive)), holes=window.holes + holes)
 
@@ -150,7 +161,7 @@ class PgBackRestBackups(PostgresBackups):
         raise errors.NotFound("verify", backup.backup_id, cause, "`pgbackrest info` lists the backups.")
 
     def _open_recent_archive(self, timeline: int) -> RepositoryArchive:
-        """List the WAL since a timeline's newest backup. All of it may be hundreds of thousands of files."""
+        """List the WAL since a timeline's newest backup. The whole archive may have over 100,000 files."""
         newest = newest_backup(self.catalogue, self.source)
         archive = RepositoryArchive(self.catalogue, newest, timeline, lsn_number(newest.begins))
         bases = _list_bases(archive)
@@ -160,7 +171,7 @@ class PgBackRestBackups(PostgresBackups):
 
 
 def admit_server(url: SecretStr, source: str, rules: PgBackRestRules) -> tuple[PgBackRest, dict[str, object]]:
-    """Check that the policy's stanza is that of a server; return it, and what a restore needs to know of the server."""
+    """Check that the policy's stanza belongs to a server. Return the stanza, and the server's facts for a restore."""
     subject = f"{StoreName.POSTGRESQL}/{source}"
     if source not in rules.stanzas:
         hint = "Write `stanza: NAME` for one server, and `stanza: {hot: NAME, warm: NAME}` for two."
@@ -169,6 +180,7 @@ def admit_server(url: SecretStr, source: str, rules: PgBackRestRules) -> tuple[P
     if os.geteuid() == 0 and not rules.follows and os.environ.get("PGBACKREST_ALLOW_ROOT") != "y":
         cause = "a backup by root leaves files in the repository that the server cannot read, which stops its archiving"
         raise errors.SettingsError("back up", subject, cause, f"Run Tiering as pgBackRest's usual user. {GUIDE_HINT}")
+
     server = WalServer(url)
     if server.is_side_copy():
         raise side_copy_error(StoreName.POSTGRESQL, source)
@@ -176,6 +188,7 @@ def admit_server(url: SecretStr, source: str, rules: PgBackRestRules) -> tuple[P
     if server_facts["server_version"] // 10_000 < PHYSICAL_VERSION_MIN:
         cause = f"`method: pgbackrest` needs PostgreSQL {PHYSICAL_VERSION_MIN}"
         raise errors.SettingsError("back up", subject, cause, "Until you upgrade, write `method: logical`.")
+
     repository = PgBackRest(rules.stanzas[source], rules.repo)
     stanza_id = str(current_cluster(repository.read_info())["system-id"])
     server_id = read_archiving_status(url).system_id

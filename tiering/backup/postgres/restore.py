@@ -83,7 +83,7 @@ class RestoredDirectory:
 
     Attributes:
         tablespaces: the original locations of the tablespaces that recovery creates inside the directory instead.
-        remarks: what else the server will lack, or have otherwise than the original.
+        remarks: the other ways in which the server will differ from the original.
     """
 
     directory: Path
@@ -120,11 +120,13 @@ def restore_directory(
     if into.exists() and (not into.is_dir() or any(into.iterdir())):
         raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
     into.parent.mkdir(parents=True, exist_ok=True)
+
     if backup_id is not None and not incarnation:
         backups = [entry.backup for entry in catalogue.entries(StoreName.POSTGRESQL, source)]
         incarnation = next((backup.incarnation for backup in backups if backup.backup_id == backup_id), None)
     with _raising_store_full(into):
         incarnation = choose_cluster(catalogue, source, tools, into.parent, target.at, named=incarnation or "")
+
     with (
         _raising_store_full(into),
         open_wal_scan(catalogue, source, tools, into.parent, incarnation) as full_scan,
@@ -135,20 +137,28 @@ def restore_directory(
         except NotFound as exc:
             if len(full_scan.archive.spans) < 2 or purpose is RestorePurpose.SCRATCH:
                 raise
+            # The target may be on another timeline, so the error lists them for the operator.
             raise NotFound(exc.operation, exc.subject, f"{exc.cause}; {read_timelines(full_scan)}", exc.hint) from exc
         stop_point = _fit_to_disk(stop_point, into, scan, may_use_parent=backup_id is None)
         progress(0, str(stop_point))
+
         _write_base_backup(catalogue, stop_point.links, into, scan.tools, progress)
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
+        # `stop` is the start of the last record, which may extend into later segments.
         ends = stop_point.beyond or scan.archive.covered_until(stop_point.stop)
         scan.write_segments(into / "pg_wal", lsn_number(stop_point.links[-1].begins), ends, stop_point.timeline)
+        # Otherwise the replay of CREATE TABLESPACE would write into the original server's directories.
         tablespaces = redirect_tablespaces(into / "pg_wal", scan.archive.segment_bytes)
-        # A number that is skipped would hide all later timelines from the owner's own `pgbackrest restore`.
+
+        # A reserved number keeps two restored servers from archiving the same timeline. With pgBackRest none is
+        # reserved: an unused number would hide all later timelines from the owner's own `pgbackrest restore`.
         is_reserved = purpose is not RestorePurpose.SCRATCH and not stop_point.links[-1].is_pgbackrest
         scan.archive.put_histories(into / "pg_wal", reserve_timeline(scan.archive) if is_reserved else 0)
         _mark_archived(into / "pg_wal")
+
         remarks = _describe_omissions(stop_point.links[-1], into)
-        if purpose is not RestorePurpose.SCRATCH:  # which has settings and logins of its own
+        # A scratch server gets settings and logins of its own.
+        if purpose is not RestorePurpose.SCRATCH:
             remarks += restore_configuration(catalogue.vault, stop_point.links[-1], into)
         configure_recovery(
             into, lsn_text(stop_point.stop), stop_point.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
@@ -161,7 +171,8 @@ def restore_directory(
 
 def _describe_omissions(backup: Backup, directory: Path) -> list[str]:
     omissions = list_left_out(backup)
-    # Earlier releases recorded no names, and our role may not see every database. `_init` marks them.
+    # The facts may omit unlogged tables: earlier releases did not record them, and the backup's role may not connect to
+    # every database. Each unlogged relation has an `_init` fork.
     if UNLOGGED_ROWS not in "".join(omissions) and any(directory.glob("base/*/*_init")):
         omissions = [*omissions, UNLOGGED_ROWS]
     return [f"not in the backup: {omission}" for omission in omissions]
@@ -174,12 +185,14 @@ def _choose_timeline(scan: WalScan, target: RecoveryTarget, backup_id: str | Non
     timelines = read_timelines(scan)
     if target.kind in (TargetKind.LATEST, TargetKind.TIME):
         return int(timelines.choose(target.at, str(target.timeline or "")).name)
+
     # LSNs and transaction ids are used again after a fork, so each branch may have the target.
     stops = {}
     for timeline in timelines.all:
         if timelines.state_of(timeline) != "stray":
             with suppress(NotFound), scan.open_timeline(int(timeline.name)) as branch:
                 stop_point = resolve_target(scan.archive.catalogue, branch, target, scan.archive.source, backup_id)
+                # Branches that share the target before their fork give the same key, so they are not ambiguous.
                 stops[stop_point.timeline, stop_point.stop] = int(timeline.name)
     if len(stops) > 1:
         raise timelines.ambiguity_error(target, "more than one timeline has this target")
@@ -198,8 +211,11 @@ def resolve_target(
         if not bases:
             hint = "`tiering backups` shows the usable ones."
             raise NotFound("restore", backup_id, "no usable backup has this id on this timeline and cluster", hint)
+
+    # The newest base needs the least replay. An older one is tried if the target precedes the newer one's end.
     for base in wal.bases_before(bases, target):
         reach = scan.archive.covered_until(lsn_number(base.begins))
+        # If the WAL reaches a backup's end, it has every commit up to that backup's time, even on an idle server.
         complete_at = max(
             wal.consistent_at(other) for other in bases if other is base or lsn_number(other.ends) <= reach
         )
@@ -228,6 +244,7 @@ def check_target_reached(restored: RestoredDirectory, server: ScratchServer) -> 
     """
     stop_point = restored.moment
     (replayed, system_id) = read_replay_position(server.url())
+    # The server reports the end of the last replayed record, whereas `stop` is that record's start.
     is_short = replayed <= stop_point.stop
     is_past_target = bool(stop_point.beyond) and replayed > stop_point.beyond
     if is_short or is_past_target or system_id != stop_point.links[-1].incarnation:
@@ -239,6 +256,7 @@ def _write_base_backup(
     catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools: PgTools, progress: Progress
 ) -> None:
     into.mkdir(mode=0o700, exist_ok=True)
+    # The directory may have existed, and PostgreSQL refuses a data directory that all users can access.
     into.chmod(0o700)
     if links[-1].is_pgbackrest:
         restore_files(links[-1], into)
@@ -246,6 +264,7 @@ def _write_base_backup(
     if len(links) == 1:
         _unpack_backup(catalogue, links[0], into, progress)
         return
+
     with temporary_directory(".tiering-links-", into.parent) as temp_dir:
         directories = [Path(temp_dir) / link.backup_id for link in links]
         for link, directory in zip(links, directories, strict=True):
@@ -255,6 +274,7 @@ def _write_base_backup(
         tools.combine_backups(directories, combined)
         for entry in combined.iterdir():
             shutil.move(entry, into)
+        # The manifest lists the visibility maps, so they are removed only after the check.
         verify_directory(into, links[-1].backup_id)
         remove_visibility_maps(into)
 
@@ -305,6 +325,8 @@ def _fit_to_disk(stop_point: ResolvedTarget, into: Path, scan: WalScan, *, may_u
     shortage = find_shortage(stop_point.links)
     if shortage is None:
         return stop_point
+
+    # The full backup alone needs no space for combining, but all the WAL since its start.
     full = stop_point.links[0]
     has_wal = scan.archive.covered_until(lsn_number(full.begins)) > stop_point.stop
     if not may_use_parent or not has_wal or find_shortage((full,)):

@@ -42,6 +42,7 @@ class WalArchiveService(Service):
         settings = load_settings()
         self.source, self._url = choose_source(settings, StoreName.POSTGRESQL, source)
         self._patroni = open_patroni(settings, self.source)
+        # The archiver has to report an outage of the bucket at once, whereas a full backup waits it out.
         self._catalogue = open_catalogue(settings)
         self._backup_catalogue = open_catalogue(settings, for_transfer=True)
         self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report=report)

@@ -61,6 +61,7 @@ def take_backup(
         try:
             return _stream_base_backup(catalogue, url, source, parent, facts, position, now, progress)
         except _MissingBlocks as exc:
+            # The incremental backup was not published, so retention deletes its objects as leftovers.
             progress(0, str(exc))
             return _stream_base_backup(catalogue, url, source, None, facts, position, now, progress)
 
@@ -88,6 +89,8 @@ def _stream_base_backup(
     prefix = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/"
     parent_manifest = catalogue.vault.fetch(parent.objects[0]) if parent else None
     tar = HashedTar(lambda count: progress(count, backup_id), backup_id)
+
+    # The keeper's slot is created before the backup starts, so that no checkpoint removes the backup's first WAL.
     with WalKeeper(catalogue, url, source, position, int(facts["wal_segment_bytes"]), prefix) as keeper:
 
         def consume_block(block: memoryview) -> memoryview:
@@ -100,8 +103,11 @@ def _stream_base_backup(
             parts = catalogue.vault.put_stream(f"{prefix}base.", stream, consume_block)
             manifest_data = stream.manifest()
             end = tar.finish(manifest_data)
+
+        # Recovery targets are compared with commit times, so the backup's end is read from the server's clock.
         facts = facts | {"server_ended_at": server.now().isoformat()}
-        # A restore to that time needs every commit before it. An outage may delay it far beyond the backup's end.
+        # A restore to that time needs every earlier commit, so the WAL's end is read after the clock. After an outage,
+        # both can be far beyond the backup's last record.
         flushed = keeper.read_wal_end()
         manifest = parse_manifest(manifest_data, backup_id)
         wal_range = _wal_range(manifest, position, backup_id)
@@ -110,11 +116,13 @@ def _stream_base_backup(
                 files = plural(len(bad_files), "file")
                 raise _MissingBlocks(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
             facts[HAS_ALL_BLOCKS] = True
+
         parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
         manifest_object = catalogue.vault.put(f"{prefix}manifest", manifest_data)
         wal_ends = max(wal_range.ends, flushed)
         keeper.finish(WalRange(wal_range.timeline, wal_range.begins, wal_ends))
         facts[WAL_ENDS] = lsn_text(wal_ends)
+
     ended_at = now + timedelta(seconds=time.monotonic() - started_at)
     facts |= {"timeline": wal_range.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
     new_backup = Backup(

@@ -30,6 +30,8 @@ def read_timelines(scan: WalScan) -> Timelines:
     paths = {number: wal.parse_history(number, archive.histories.get(number, "")) for number in archive.spans}
     times: dict[int, tuple[list[datetime], datetime | None]] = {}
     reach: dict[int, int] = {}
+
+    # The highest timeline comes first, so `times` is empty until the newest one with a known time has been read.
     for number in sorted(paths, reverse=True):
         own_backups = [backup for backup in backups if backup.facts.get("timeline", 1) == number]
         try:
@@ -43,6 +45,7 @@ def read_timelines(scan: WalScan) -> Timelines:
             reach[number] = archive.spans[number][-1][1]
         if moments := commits + [wal.consistent_at(backup) for backup in own_backups]:
             times[number] = moments, forked_at
+
     timelines = []
     for number, (moments, forked_at) in times.items():
         *ancestors, last = paths[number]
@@ -60,7 +63,10 @@ def read_timelines(scan: WalScan) -> Timelines:
 
 
 def _read_commits(scan: WalScan, backups: Sequence[Backup]) -> tuple[list[datetime], int, datetime | None]:
-    """Return the times of a timeline's first and last commit, how far those and its backups reach, and its fork's time.
+    """Read the commits that delimit a timeline.
+
+    Returns:
+        The times of its first and last commit, the LSN that its commits and backups reach, and the time of its fork.
 
     Raises:
         KeyMissing, CorruptCopy, NotFound: its newest WAL or its history file cannot be read.
@@ -99,6 +105,7 @@ def reserve_timeline(archive: LogArchive) -> int:
         try:
             vault.put(f"{prefix}{number:08x}", b"")
         except AlreadyExists:
+            # A concurrent restore has reserved this number since the listing.
             continue
         except (AccessDenied, StoreFull) as exc:
             log.warning("timeline %d could not be reserved, so another restore may get it too: %s", number, exc)

@@ -119,6 +119,7 @@ def restore_keys(
     if keys_before and not is_approved:
         hint = "Choose an empty destination, or approve replacing keys with the same names."
         raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(keys_before, 'key')}", hint)
+    # The backup is loaded and checked first, so that a damaged one never changes the destination.
     with open_loaded_backup(catalogue, backup, servers, scratch) as copy, _undone_on_error(into, scratch) as undo_log:
         sources = _choose_sources(copy, into)
         for number, url in enumerate(sources):
@@ -146,7 +147,7 @@ def _undone_on_error(into: SecretStr, scratch: Path | None) -> Iterator[KeyUndoL
 
 
 def _undo_writes(undo_log: KeyUndoLog) -> str:
-    """Put the replaced keys back, and say what the destination has."""
+    """Restore the replaced keys, and describe the destination's state."""
     try:
         undo_log.undo()
     except TieringError:
@@ -172,6 +173,7 @@ def _fetch_master_files(catalogue: Catalogue, part: MasterNodeBackup, path: Path
         return _write_file(catalogue, part.objects, path)
     path.mkdir(mode=0o700)
     for name, objects in part.files:
+        # The names come from the server's manifest, and must not lead out of the directory.
         if name != os.path.basename(name) or name.startswith("."):
             raise CorruptCopy("load", name, "it is not a valid name for an append-only file")
         _write_file(catalogue, objects, path / name)
@@ -209,6 +211,7 @@ def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -
         key_count = plural(state.keys if part.files else state.loaded, "key was", "keys were")
         cause = f"{key_count} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
         raise CorruptCopy("load", subject, cause, "Choose another backup: `tiering backups`.")
+
     foreign_slots = state.slots - {slot for begin, end in part.slots for slot in range(begin, end + 1)}
     if foreign_slots:
         cause = (

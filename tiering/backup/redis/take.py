@@ -78,8 +78,11 @@ def take_backup(
         parts = []
         moments = []
         for number, master in enumerate(before.masters):
+            # The time is read before the snapshot, so that the snapshot has every write up to that time.
             moments.append(datetime.now(UTC))
             parts.append(take_part(catalogue, url, master, f"{prefix}master-{number:03d}.", progress))
+
+        # A slot that moved between two snapshots would have its keys in both, or in neither.
         after = read_topology(url)
         check_slots_stable(after, source)
         if (before.masters, before.epoch) != (after.masters, after.epoch):
@@ -157,7 +160,8 @@ def _take_rdb(
 ) -> MasterNodeBackup:
     subject = f"{master.host}:{master.port}"
     require_scratch_space(scratch_dir, _SPARE_BYTES, "back up", subject)
-    # Redis drops a reader that stalls for repl-timeout, and its fork holds memory until the snapshot is read.
+    # The snapshot goes to disk first, because an upload can stall. Redis drops a reader that stalls for repl-timeout,
+    # and its fork holds memory until the snapshot is read.
     with tempfile.TemporaryFile(dir=scratch_dir) as file:
         with open_snapshot(node_url(url, master), subject) as (info, stream):
             while block := stream.read(BLOCK_BYTES):

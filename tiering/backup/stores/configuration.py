@@ -37,7 +37,7 @@ def postgres_settings(database: Postgres) -> bytes:
     """List the non-default settings of the server, its databases and its roles."""
     with database.transaction("read settings of", database.name, read_only=True) as connection:
         roles = fetch(connection, _ROLE_SETTINGS)
-        # Our usual sessions hide the server's value of each setting that they override.
+        # A plain session is needed: Tiering's usual sessions hide the server's value of each setting that they set.
         parameters = {"connect_timeout": 5} | parse_url(database.url, database.name)
         track = partial(track_session, url=database.url)
         with closing(open_session(parameters, {"client_encoding": "UTF8"}, track)) as plain_session:

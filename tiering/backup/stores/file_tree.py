@@ -131,6 +131,7 @@ class RetryingReader:
             digest = hashlib.sha256()
             with os.fdopen(descriptor, "rb", buffering=0) as file:
                 before = os.fstat(descriptor)
+                # Once the tick of the last change is over, any write during the read gets a new timestamp.
                 if time.time_ns() - before.st_ctime_ns < _TICK_NS:
                     time.sleep(_TICK_NS / 1e9)
                 while block := self._read_block(file):
@@ -229,6 +230,9 @@ class TreeWriter:
                     if os.geteuid() == 0:
                         os.chown(name, node.uid, node.gid, dir_fd=parent, follow_symlinks=False)
                     os.utime(name, ns=(node.mtime_ns, node.mtime_ns), dir_fd=parent, follow_symlinks=False)
+
+            # Directories come last, because creating an entry changes their times. Children precede their parents,
+            # whose final mode may deny access.
             for path in sorted(self._directories, reverse=True):
                 with self._open_directory(path) as descriptor:
                     _apply_metadata(descriptor, self._directories[path])
@@ -246,6 +250,7 @@ class TreeWriter:
                     file.write(block)
                     digest.update(block)
                     size += len(block)
+                # A write at close would change the modification time that is set below.
                 file.flush()
                 if (size, digest.hexdigest()) != (node.size, node.sha256):
                     os.unlink(name, dir_fd=parent)

@@ -73,6 +73,7 @@ def table_references(metadata_location: str, read: Read) -> list[ObjectReference
             for manifest_entry in manifest.fetch_manifest_entry(files, discard_deleted=True):
                 file = manifest_entry.data_file
                 existing = references.get(file.file_path)
+                # Several manifests can list one file, which is needed if any of them is in the current snapshot.
                 needed = path in current or (existing is not None and existing.is_needed)
                 references[file.file_path] = ObjectReference(file.file_path, file.file_size_in_bytes, is_needed=needed)
     except TieringError:

@@ -115,6 +115,7 @@ class Vault:
         """
         encryptor = _Encryptor(self._keys, name)
         view = memoryview(data)
+        # Empty data gets one frame too, because an object without a last frame is rejected as truncated.
         begins = range(0, len(data) or 1, FRAME_BYTES)
         blocks = (view[offset : offset + FRAME_BYTES] for offset in begins)
         last = len(begins) - 1
@@ -152,7 +153,7 @@ class Vault:
                     encryptor = _Encryptor(self._keys, f"{prefix}{len(parts) + len(uploads):05d}")
                 frames.append(pool.submit(_encrypt_and_free, encryptor, len(frames), block, is_last, buffers))
                 if is_last:
-                    # _store waits for its frames. They were submitted first, so this cannot deadlock.
+                    # _store_frames waits for its frames. They were submitted first, so this cannot deadlock.
                     uploads.append(pool.submit(self._store_frames, encryptor, _drain_results(frames), cancelled))
                     frames = deque()
                 if len(uploads) > THREADS:
@@ -247,7 +248,8 @@ class Vault:
         try:
             _WITH_RETRIES(self._objects.put_new, name, body, size, sha256)
         except AlreadyExists:
-            # Our own upload, if its response was lost: no other writer produces the same ciphertext.
+            # An object with this hash is from an attempt whose response was lost: no other writer produces the same
+            # ciphertext.
             if not self._has_object(name, sha256):
                 raise
 
@@ -282,6 +284,7 @@ class Vault:
         header = bytes(body[: HEADER.size])
         _, key_id, salt = HEADER.unpack(header)
         cipher = AESGCM(_object_key(self._keys.find(key_id, name), salt))
+
         offset = HEADER.size
         number = 0
         last = False

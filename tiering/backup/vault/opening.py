@@ -23,6 +23,7 @@ def open_vault(settings: Settings | RecoverySettings, *, for_transfer: bool = Fa
         hint = "Set it to 32 random bytes in base64, and keep a copy off site. `tiering stack up` generates a key."
         raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", "not set", hint)
     keys = Keyring(settings.backup_key)
+    # A malformed key fails here instead of in the middle of a backup.
     keys.newest_key()
     guard = standalone_guard(settings, VAULT) if isinstance(settings, Settings) else recovery_kit_guard(settings)
     location = open_backup_location(settings)

@@ -65,7 +65,7 @@ class Transfer:
         self._context = copy_context()
 
     def run(self, request: Callable[[], Result], cancelled: threading.Event | None = None) -> Result:
-        """Send a request that is safe to repeat, and repeat it for up to `outage_seconds` while the store is away.
+        """Send a request that is safe to repeat, and repeat it for up to `outage_seconds` during an outage.
 
         Raises:
             StoreUnavailable, Throttled: the store has never answered, or has not come back in time.
@@ -78,9 +78,11 @@ class Transfer:
                 result = request()
             except (StoreUnavailable, Throttled) as exc:
                 now = time.monotonic()
+                # The first failure sets the deadline. Only `stop_waiting` moves it, and only to an earlier time.
                 deadline = min(deadline, now + self.outage_seconds)
                 if now >= deadline or not self._has_answered:
-                    self._has_answered = False  # or each queued request would wait as long again
+                    # Otherwise each queued request would wait for the whole period again.
+                    self._has_answered = False
                     raise
                 if now - self._warned_at >= _WARNING_SECONDS:
                     self._warned_at = now
@@ -93,7 +95,7 @@ class Transfer:
                 return result
 
     def for_other_store(self) -> Transfer:
-        """Return the same wait for another store, such as the lake's, which has to answer once itself."""
+        """Return a transfer for another store, such as the lake's, with the same outage limit and no rate limits."""
         return Transfer(self.outage_seconds)
 
     def stop_waiting(self) -> None:

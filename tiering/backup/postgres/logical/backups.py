@@ -75,7 +75,7 @@ class LogicalBackups(StoreBackups):
 
     @override
     def describe_contents(self, place: str) -> str:
-        """A destination with data is refused here already, because no approval lets a dump overwrite it."""
+        """Return "", or raise if the destination has data: no approval lets a dump overwrite it."""
         self._require_destinations(place, read_manifest(self.catalogue, self.newest_entry().backup))
         return ""
 
@@ -104,7 +104,7 @@ class LogicalBackups(StoreBackups):
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """The restore has compared every table with the snapshot already."""
+        """Report no defect, because the restore has already compared every table with the snapshot."""
         return ()
 
     @override
@@ -126,7 +126,8 @@ class LogicalBackups(StoreBackups):
 
     @override
     def choose_cluster(self, at: datetime | None) -> str:
-        return self.cluster  # which `newest_entry` refuses
+        # A dump has no cluster. The operator's choice is passed on, so that `newest_entry` refuses it.
+        return self.cluster
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
@@ -143,7 +144,10 @@ class LogicalBackups(StoreBackups):
         return backup
 
     def _require_destinations(self, place: str, manifest: Sequence[DumpedDatabase]) -> list[SecretStr]:
-        """Return an empty database for each dumped one. The configured hot URL stands for the warm one too."""
+        """Return the URL of an empty database for each dumped database.
+
+        If `place` is the configured hot URL, the configured warm database is the second destination.
+        """
         if not place.startswith(POSTGRES_SCHEMES):
             hint = "Name an empty database on a running server, as postgresql://… or env:NAME."
             raise errors.BadArgument("restore", self.subject, "its backups are logical, and need a URL", hint)
@@ -158,6 +162,7 @@ class LogicalBackups(StoreBackups):
             cause = f"the backup has {plural(len(manifest), 'database')}, and the destination names {len(urls)}"
             path = ",".join(f"new_{dumped.name}" for dumped in manifest)
             raise errors.BadArgument("restore", self.subject, cause, f"Write postgresql://…/{path}.")
+        # All destinations are checked before the first is written, so that a refusal leaves no partial restore.
         for database_url, dumped in zip(urls, manifest, strict=True):
             require_destination(database_url, dumped)
         return urls
@@ -189,7 +194,8 @@ class LogicalBackups(StoreBackups):
             return cleanup.enter_context(
                 LocalScratchPostgres(self.scratch_dir, find_programs).start_empty(initdb)
             ).url()
-        except (StackError, errors.VerificationError) as exc:  # no fault of the backup
+        except (StackError, errors.VerificationError) as exc:
+            # The server is still empty, so its failure must not mark the backup FAILED.
             raise errors.SettingsError("start", "a scratch server", exc.cause, SCRATCH_HINT) from exc
 
 

@@ -64,6 +64,7 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
         _record_migrations(settings, datasets)
         databases = [pools.enter_context(closing(Postgres(url, f"{StoreName.POSTGRESQL}/{source}"))) for url in urls]
         with hold_snapshots(databases) as snapshots:
+            # Recoveries choose a dump by this time. It is read after the snapshots, so the dump has no later write.
             snapshot_at = now + timedelta(seconds=time.monotonic() - started_at)
             server_version = snapshots[0].server_version
             tools = find_dump_tools(server_version // 10_000)
@@ -73,10 +74,12 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
             for number, (url, snapshot, dumped) in enumerate(zip(urls, snapshots, manifest, strict=True)):
                 with ExitStack() as hashing:
                     with open_dump(tools, url, snapshot, dumped) as archive:
+                        # The tables are hashed while pg_dump runs, which shortens the time for which moves wait.
                         await_hashes = hashing.enter_context(hash_in_background(snapshot, dumped))
                         stream = cast(ReadableStream, archive)
                         parts += catalogue.vault.put_stream(f"{prefix}dump-{number}.", stream, report_block)
                     manifest[number] = await_hashes()
+
         omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
         facts = {
             "format_version": FORMAT_VERSION,
@@ -109,7 +112,7 @@ def tiered_datasets(settings: Settings) -> list[Dataset]:
 
 
 def describe_omitted(relations: list[str]) -> str:
-    """Say which relations a dump lacks; "" if none."""
+    """Describe the relations that a dump lacks; return "" if there are none."""
     names = ", ".join(relations[:_NAMES_MAX]) + (", …" if len(relations) > _NAMES_MAX else "")
     return names and f"it lacks {plural(len(relations), 'relation')} that our role cannot read in full: {names}"
 
@@ -128,7 +131,10 @@ def find_dump_tools(major: int) -> PgTools:
 
 
 def _record_migrations(settings: Settings, datasets: list[Dataset]) -> None:
-    """Let the ledger see the latest migrations. A dump keeps no attnums, so a rename could not be traced afterwards."""
+    """Record the latest schema changes in the ledger.
+
+    A dump does not preserve attribute numbers, so a renamed column could not be traced after a restore.
+    """
     from tiering.lifecycle.definitions.check import require_definition
     from tiering.lifecycle.schema.value_changes import record_changes  # deferred: restores need no lifecycle
 

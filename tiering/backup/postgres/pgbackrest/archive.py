@@ -52,6 +52,7 @@ class RepositoryArchive(LogArchive):
                 segments.append(LogRange(STORE, self.source, self.incarnation, timeline, *positions, stored, stored_at))
         self.histories = wal.with_ancestors(histories)
         self.ranges = segments + find_inherited_ranges(segments, self.histories)
+        # In this order, the longest of the ranges with the same start is the one that stays in `_longest_ranges`.
         self.ranges.sort(key=lambda span: lsn_number(span.ends))
         self.spans = wal.merge_spans(self.ranges)
         self._longest_ranges = {(span.timeline, lsn_number(span.begins)): span for span in self.ranges}

@@ -18,7 +18,8 @@ def restore_files(backup: Backup, into: Path) -> None:
         data_dir.mkdir(mode=0o700)
         repository_of(backup).restore(str(backup.facts["label"]), data_dir, Path(temp_dir))
         detach_from_archive(data_dir)
-        (data_dir / "tablespace_map").unlink(missing_ok=True)  # from which PostgreSQL would link to the primary's
+        # With this file, PostgreSQL would link pg_tblspc to the primary's tablespace directories.
+        (data_dir / "tablespace_map").unlink(missing_ok=True)
         links = [path for path in (data_dir / "pg_tblspc").iterdir() if path.is_symlink()]
         for link in links:
             tablespace = link.resolve()
@@ -27,6 +28,7 @@ def restore_files(backup: Backup, into: Path) -> None:
             tablespace.rename(link)
         if links:
             allow_in_place_tablespaces(data_dir)
+
         # PG_VERSION goes last, so that no server starts on a part of the files.
         for path in sorted(data_dir.iterdir(), key=lambda path: path.name == "PG_VERSION"):
             path.rename(into / path.name)

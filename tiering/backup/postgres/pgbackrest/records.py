@@ -48,6 +48,8 @@ def record_backups(
         if backup.backup_id not in listed_by_id:
             backups[index] = save_configuration(catalogue.vault, backup, configuration)
             catalogue.publish(backups[index])
+
+    # The labels include those of the stanza's former clusters, which `backups` omits but the repository still has.
     labels = {item["label"] for item in info["backup"]}
     for entry in _read_records(catalogue, source):
         if repository_of(entry.backup) == repository and entry.backup.facts["label"] not in labels:
@@ -85,6 +87,7 @@ class RepositoryCatalogue(Catalogue):
             raise NotFound("find", f"{STORE}/{self.source}", "no backup of pgBackRest is recorded", _HINT)
         newest = max((entry.backup for entry in recorded.values()), key=lambda backup: backup.recorded_at)
         repository = repository_of(newest)
+
         entries: dict[str, CatalogueEntry] = {}
         for backup in parse_backups(repository.read_info(), self.source, newest.facts):
             system_id = str(backup.facts["system_id"])
@@ -93,6 +96,7 @@ class RepositoryCatalogue(Catalogue):
                 raise NotFound("read pgBackRest's", str(repository), cause, f"After a major upgrade: {_HINT}")
             entry = recorded.get(backup.backup_id) or CatalogueEntry(backup, BackupState.UPLOADED)
             parent = entries.get(backup.parent_id or "")
+            # The parent is omitted below, so an untested backup has to inherit its parent's failure here.
             if parent and parent.state is BackupState.FAILED and entry.state is BackupState.UPLOADED:
                 entry = replace(entry, state=parent.state, problem=parent.problem)
             whole_backup = replace(entry.backup, incarnation=system_id, parent_id=None)

@@ -26,13 +26,18 @@ def admit_server(catalogue: Catalogue, url: SecretStr, source: str, stream: WalS
     position = stream.identify()
     server = WalServer(url)
     archive_key = (STORE, source, position.system_id)
+    # A side copy may be archived as a source of its own, but not where its original's timelines are.
     if server.is_side_copy():
         archived_ranges = catalogue.covered_ranges(*archive_key)
         if any(span.timeline < position.timeline for span in archived_ranges):
             raise side_copy_error(STORE, source)
+
     history = stream.history(position.timeline) if position.timeline > 1 else ""
     if history:
         store_history(catalogue, source, position.system_id, position.timeline, history)
+
+    # A clone, or a server that was rolled back to a disk snapshot, keeps the system identifier and the timeline. Only
+    # the bytes of its WAL reveal it.
     recent_ranges = catalogue.logs_from(
         *archive_key, position.timeline, lsn_text(max(0, position.flushed - _RECENT_BYTES))
     )
@@ -53,11 +58,13 @@ def _compare_last_segment(
     pieces = [
         (start, data[: ends - start]) for start, data in archive.read_pieces(position.timeline, begins) if start < ends
     ]
+
     server_wal = bytearray()
     with closing(WalStream(url, "tiering check")) as stream:
         stream.start(None, begins, position.timeline)
         while stream.position < ends:
             server_wal += stream.read(0.05)
+
     for start, data in pieces:
         if server_wal[start - begins : start - begins + len(data)] != data:
             cause = f"its WAL after {lsn_text(start)} differs from what is archived for timeline {position.timeline}"

@@ -22,6 +22,7 @@ from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_te
 
 STORE = StoreName.POSTGRESQL
 READERS = 8
+# The receiver's limit for unfinished uploads. A gap further from the archive's end is not a late upload.
 IN_FLIGHT_BYTES_MAX = 12 << 20
 _UPLOAD_SECONDS = 2.0
 _TAKE_BACKUP = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
@@ -139,6 +140,7 @@ class LogArchive:
         other = copy.copy(self)
         other.timeline = timeline
         other.histories = self.histories
+        # The copy would otherwise keep the cached path of the original timeline.
         vars(other).pop("path", None)
         return other
 
@@ -147,6 +149,7 @@ class LogArchive:
 
         With `next_timeline`, the recovered server starts the timeline with that id.
         """
+        # PostgreSQL takes the first number that has no history file, so every lower number needs one.
         placeholders = dict.fromkeys(range(2, next_timeline), RESERVED_HISTORY)
         for timeline, text in (placeholders | self.histories).items():
             write_private_file(directory / f"{timeline:08X}.history", text.encode())
@@ -158,6 +161,7 @@ class LogArchive:
             self.ranges = list(self._list_segment(self.begins))
         self.spans = wal.merge_spans(self.ranges)
         self._by_segment: dict[tuple[int, int], list[LogRange]] = {}
+        # The inputs of a merge are skipped: the merged object has their bytes, and they may be deleted at any time.
         obsolete = {span.stored.name for span in wal.superseded_ranges(self.ranges)}
         for span in self.ranges:
             if span.stored.name not in obsolete:
@@ -169,12 +173,16 @@ class LogArchive:
             if span.timeline != self.timeline:
                 return
             yield span
+            # One range beyond the segment is enough to distinguish a gap from the end of the archive.
             if lsn_number(span.begins) >= begins + self.segment_bytes:
                 return
 
 
 def with_late_uploads(catalogue: Catalogue, ranges: list[LogRange]) -> list[LogRange]:
-    """Complete one system's listing if it has a gap near its end: the receiver's parallel uploads end in any order."""
+    """Return one system's listed ranges, plus those that close a gap near its end after a short wait.
+
+    The receiver's parallel uploads finish in any order, so a listing can show a gap that is about to be filled.
+    """
     if not ranges:
         return ranges
     last = ranges[-1]
@@ -185,7 +193,8 @@ def with_late_uploads(catalogue: Catalogue, ranges: list[LogRange]) -> list[LogR
     time.sleep(_UPLOAD_SECONDS)
     by_name = {span.stored.name: span for span in ranges}
     for span in catalogue.logs_from(STORE, last.source, last.incarnation, last.timeline, lsn_text(gap_starts[0])):
-        if lsn_number(span.begins) < last_begins:  # the newer ones may have such gaps again
+        # Newer ranges are ignored, because they may have such temporary gaps again.
+        if lsn_number(span.begins) < last_begins:
             by_name[span.stored.name] = span
     return [by_name[name] for name in sorted(by_name)]
 

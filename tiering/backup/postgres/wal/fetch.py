@@ -48,6 +48,7 @@ def fetch_wal_file(catalogue: Catalogue, source: str, name: str, path: Path) -> 
 
 
 def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
+    # PostgreSQL asks for the file in pg_wal, directly below the data directory.
     data_directory = path.parent.parent
     backup = _find_cluster_backup(catalogue, source, data_directory)
     segment_bytes = segment_bytes_of(backup)
@@ -62,14 +63,18 @@ def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> boo
         return text is not None
     if not SEGMENT_NAME.fullmatch(name):
         return False
+
     timeline, begins = parse_segment_name(name, segment_bytes)
     archive = LogArchive(catalogue, source, backup.incarnation, segment_bytes, timeline, begins)
     reach = covered_until(archive.spans, [WalRange(timeline, 0, LSN_MAX)], begins)
     has_later_wal = any(spans[-1][1] > max(reach, begins) for spans in archive.spans.values())
     if reach == begins and not has_later_wal:
         return False
+    # Only the archive's last segment may be partial. PostgreSQL would take the zeros of a gap for the end of the WAL,
+    # and promote without the later commits.
     if reach < begins + segment_bytes and has_later_wal:
         raise NotFound("fetch", name, "the archived WAL has a gap there", "Choose a recovery target before the gap.")
+
     data = _assemble_segment(archive, begins)
     ends = begins + segment_bytes
     for record in find_tablespaces(data, lambda: _assemble_segment(replace(archive, begins=ends), ends)):

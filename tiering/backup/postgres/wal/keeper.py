@@ -37,7 +37,11 @@ _LOST_HINT = "Leave a replication slot free for the backup, or raise max_slot_wa
 
 
 class WalKeeper:
-    """Enter it before BASE_BACKUP is sent, `start` it once the start LSN is known, and `finish` before publishing."""
+    """Retains the WAL of one base backup until it is archived.
+
+    Enter the context before BASE_BACKUP is sent, call `start` once the start LSN is known, and call `finish` before
+    publishing the backup.
+    """
 
     def __init__(
         self, catalogue: Catalogue, url: SecretStr, source: str, server: ServerPosition, segment_bytes: int, prefix: str
@@ -58,6 +62,7 @@ class WalKeeper:
         self._thread = threading.Thread(target=self._follow_server, name="backup WAL", daemon=True)
 
     def __enter__(self) -> WalKeeper:
+        # The first call creates the slot. LSN 0 releases no WAL.
         self._slot.advance(0)
         return self
 
@@ -72,12 +77,13 @@ class WalKeeper:
 
     def start(self, begins: int) -> None:
         """Follow the server's WAL from the backup's start LSN, in a thread."""
+        # Recovery reads a segment from its first page, so the WAL before the start LSN is needed too.
         self._kept_until = begins - begins % self._segment_bytes
         self._archived_at = time.monotonic()
         self._thread.start()
 
     def check(self) -> None:
-        """Raise if the backup's WAL is lost, so that it does not run on for hours."""
+        """Raise if the backup's WAL is lost, so that a useless backup does not run for hours."""
         if self._problem:
             raise self._problem
 
@@ -95,11 +101,13 @@ class WalKeeper:
         self._stop_thread()
         position = self._await_archiver(wal_range)
         if self._staged:
-            # Copying hours of staged WAL takes long, and the slot would retain all that the server writes meanwhile.
+            # Copying hours of staged WAL takes long, and the slot would retain all that the server writes meanwhile. So
+            # the remaining pieces are staged first, and the slot is dropped before the copy.
             self._kept_until = self._archived_until(self._catalogue, max(position, self._kept_until))
             while self._kept_until < wal_range.ends:
                 self._stage_next_piece(self._catalogue, wal_range.ends)
             self._slot.close()
+
         while position < wal_range.ends:
             begins = position - position % self._piece_bytes
             if begins in self._staged:
@@ -144,6 +152,7 @@ class WalKeeper:
             try:
                 self._keep_new_wal(catalogue)
             except (NotFound, VerificationError) as exc:
+                # The WAL is gone or the server was replaced, so a retry cannot help. `check` ends the backup.
                 self._problem = exc
                 return
             except TieringError as exc:
@@ -155,6 +164,7 @@ class WalKeeper:
         while not self._stop.is_set():
             begins = self._kept_until - self._kept_until % self._piece_bytes
             ends = begins + self._piece_bytes
+            # While the server has not completed the piece, the archiver is not late, so its timer restarts.
             if self._slot.advance(begins) < ends:
                 self._archived_at = time.monotonic()
                 return
@@ -182,7 +192,10 @@ class WalKeeper:
         return max(position, stored_until(catalogue, *archive_key, position - position % self._segment_bytes))
 
     def _read_piece(self, catalogue: Catalogue, begins: int, needed_until: int) -> bytes:
-        """Read one piece, or enough of it, from the server. Return b"" if it is gone there but has been archived."""
+        """Read one piece from the server, up to at least `needed_until` or the piece's end.
+
+        Return b"" if the server has removed the piece but the archive has it.
+        """
         ends = min(needed_until, begins + self._piece_bytes)
         try:
             return _read_wal(self._url, self._server, begins, ends)[: self._piece_bytes]
@@ -193,7 +206,7 @@ class WalKeeper:
 
 
 def _read_wal(url: SecretStr, server: ServerPosition, begins: int, ends: int) -> bytes:
-    """Read WAL up to at least `ends`. A connection that stayed open during the upload could time out."""
+    """Read WAL up to at least `ends` on a new connection. An idle connection could time out during an upload."""
     blocks = []
     with closing(WalStream(url, "tiering fill")) as stream:
         current = stream.identify()

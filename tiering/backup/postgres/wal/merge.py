@@ -39,6 +39,7 @@ def merge_small_ranges(
         if deletes_leftovers:
             obsolete += [span.stored.name for span in wal.superseded_ranges(ranges)]
         for run in wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
+            # Ranges under a lost key stay as they are, and must not keep later segments from being merged.
             with suppress(KeyMissing):
                 _store_merged(catalogue, run, segment_bytes, recent)
                 obsolete += [span.stored.name for span in run]
@@ -73,6 +74,7 @@ def _delete_until_locked(catalogue: Catalogue, names: list[str]) -> bool:
     for begin in range(0, len(names), _DELETE_BATCH):
         batch = names[begin : begin + _DELETE_BATCH]
         catalogue.vault.discard(batch)
+        # `discard` ignores Object Lock errors, so only a listing shows that an object was locked.
         if len(batch) == _DELETE_BATCH and next(catalogue.vault.list_objects(batch[-1]), None):
             return False
     return True

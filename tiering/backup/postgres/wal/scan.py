@@ -71,6 +71,7 @@ class WalScan:
     tools: PgTools
     directory: Path
     incarnation: str
+    # Maps the start LSN of each fetched segment to the timeline in the segment's real file name.
     _here: dict[int, int] = field(default_factory=dict, init=False)
     _searched: int = field(default=LSN_MAX, init=False)
 
@@ -100,6 +101,8 @@ class WalScan:
         elif target.kind is TargetKind.TIME:
             boundary = self._boundary_at_time(target, begins, ends, complete_at)
         else:
+            # The caller tries ever older backups, and each search skips the WAL that the previous one covered. They
+            # overlap by one segment, for a record that crosses the boundary.
             boundary = self._boundary_at_record(target, begins, min(ends, self._searched))
             self._searched = begins + self.archive.segment_bytes
         if boundary is None or (boundary.beyond and max(boundary.stop, boundary.beyond) < consistent):
@@ -126,6 +129,7 @@ class WalScan:
             self._fetch_segments(starts)
 
         def write_segment(start: int) -> None:
+            # A fetched segment is reused, unless a timeline ended in it: that needs one file for each timeline.
             if archive is self.archive and not archive.has_timeline_switch(start):
                 name = segment_name(self._here[start], start, archive.segment_bytes)
                 shutil.move(self._segment_path(start), directory / name)
@@ -160,11 +164,14 @@ class WalScan:
         for record in self._transactions(begins, ends):
             if not record.is_commit or record.ended_at is None:
                 continue
+            # Commit times need not increase in WAL order. Like PostgreSQL, stop before the first commit past the
+            # target.
             if record.ended_at > target.at or (record.ended_at == target.at and not target.inclusive):
                 return RecoveryBoundary(record.previous, record.lsn, last, _commit_of(record))
             last = _commit_of(record)
         if last is None or last.ended_at < target.at:
             if target.at <= complete_at:
+                # A backup that ended at or after the target shows that no commit is missing.
                 return self._latest_boundary(begins, ends)
             # Without a later commit, the archive may still lack commits from before the target.
             raise target_too_late_error(target, ends, last.ended_at if last else None)
@@ -210,6 +217,7 @@ class WalScan:
         """Return the last commit before a position, searching back to `begins`, or for 0 to the nearest gap."""
         for step in self._backward_start_lsns(begins, position):
             last = None
+            # pg_waldump prints only records that end within its range, so the range extends beyond `position`.
             until = position + 2 * self.archive.segment_bytes if inclusive else position
             for record in self._records(step, until, "Transaction"):
                 if record.lsn > position or (record.lsn == position and not inclusive):

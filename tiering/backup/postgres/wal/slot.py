@@ -16,7 +16,7 @@ from tiering.stores.operators.patroni import Patroni
 
 DROP = f"SELECT pg_drop_replication_slot('{SLOT}')"
 RELEASE_SECONDS = 3.0
-"""How long the server may take to notice that our own receiver has disconnected."""
+"""How long the server may take to notice that this installation's receiver has disconnected."""
 
 
 def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Patroni | None = None) -> Iterator[str]:
@@ -38,13 +38,16 @@ def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Pat
     if slot.is_active:
         yield f"the replication slot {SLOT} is in use by another archiver, and stays. When that one has ended: {DROP}"
         return
+
+    # Every installation uses this slot name by default. Without WAL in this vault, the slot may be another's.
     with closing(WalStream(url, f"{APPLICATION_NAME} check")) as stream:
         system_id = stream.identify().system_id
     if not catalogue.covered_ranges(STORE, source, system_id):
         yield f"the replication slot {SLOT} stays, because this backup location has no WAL from it. If unused: {DROP}"
         return
     if patroni:
-        patroni.set_slot(SLOT, is_kept=False)  # or it would create the slot again
+        # Patroni's configuration changes first, or Patroni would create the slot again.
+        patroni.set_slot(SLOT, is_kept=False)
     server.drop_slot(SLOT)
     yield f"dropped the replication slot {SLOT}, which would retain WAL until the disk is full. The backups are kept."
     if server.has_synchronous_standby(APPLICATION_NAME):

@@ -111,7 +111,7 @@ class WalReceiver:
         Reconnects indefinitely. A gap that the server cannot fill is reported, and streaming continues after it.
 
         Raises:
-            PermanentError: the server is refused by `admit`, or the credentials are rejected.
+            PermanentError: the server is refused by `admit_server`, or the credentials are rejected.
         """
         while not stop.is_set():
             try:
@@ -123,6 +123,7 @@ class WalReceiver:
             except NotFound as exc:
                 self.progress.problem = str(exc)
                 self.report(f"{self.source}: GAP in the WAL; a new full backup is needed: {exc}")
+                # Resuming at the archive's end would fail forever, so the next attempt starts at the slot.
                 self._is_gap_accepted = True
                 stop.wait(_RETRY_SECONDS)
 
@@ -154,6 +155,8 @@ class WalReceiver:
         if (highest := max(archived, default=0)) > position.timeline:
             timelines = f"the server is on timeline {position.timeline}, and the archive also has timeline {highest}"
             self.report(f"{self.source}: {timelines}; `tiering backups` shows which one is current")
+
+        # Only the server's own timeline and its ancestors can be continued. Others belong to another branch.
         newest = max(archived & {wal_range.timeline for wal_range in path}, default=0)
         segment_bytes = self._server.segment_bytes()
         restart = self._ensure_slot(is_expected=bool(ranges))
@@ -162,6 +165,8 @@ class WalReceiver:
         if not newest or self._is_gap_accepted:
             self._is_gap_accepted = False
             return [(position.timeline, restart - restart % segment_bytes, None)]
+
+        # After a failover, the rest of each ancestor is streamed first, because replay needs it up to the fork.
         stream_ranges: list[tuple[int, int, int | None]] = []
         for wal_range in path:
             if wal_range.timeline < newest:
@@ -197,11 +202,13 @@ class WalReceiver:
         with _WalUploader(store, begins, self._server.segment_bytes(), is_synchronous) as uploader:
             while True:
                 is_finished = stop.is_set() or (ends is not None and progress.received >= ends)
+                # While the bucket is slow or unreachable, the WAL stays on the server instead of filling memory.
                 if not is_finished and uploader.has_capacity:
                     # Poll more often during uploads, if commits are waiting for the confirmation.
                     uploader.add(stream.read(0.003 if is_synchronous and uploader.is_busy else 0.05))
                 stored = uploader.collect_stored(is_finished)
                 now = time.monotonic()
+                # An unchanged position is confirmed too, or wal_sender_timeout would end the connection in an outage.
                 if stored > progress.stored or now - confirmed_at > _CONFIRM_SECONDS:
                     stream.confirm(stored)
                     confirmed_at = now
@@ -234,6 +241,7 @@ class WalReceiver:
                 if stop.wait(_RETRY_SECONDS):
                     raise
             except AlreadyExists as exc:
+                # `put_log` accepts a repeated upload, so the stored range has different bytes.
                 hint = "Two servers are writing the same timeline. Stop one, or give it its own source."
                 raise PermanentError("stream WAL", self.source, str(exc), hint) from exc
 
@@ -283,12 +291,17 @@ class _WalUploader:
 
     def collect_stored(self, flush: bool) -> int:
         """Submit the batch if it is due, and return the LSN up to which all is stored. Re-raises upload errors."""
+        # Commits wait for a synchronous receiver, so its batch is sent as soon as no upload is running.
         is_due = time.monotonic() - self._since >= BATCH_SECONDS or (self._at_once and not self._waiting)
         if self._batch and (flush or is_due):
             self._submit()
+
+        # Uploads finish in any order, but only the oldest one advances the LSN. Confirming a later one would let the
+        # server remove WAL that is not stored yet.
         while self._waiting and (flush or not self.has_capacity or self._waiting[0][1].done()):
             ends, future = self._waiting[0]
             try:
+                # The timeout lets the caller send status updates to the server during an outage of the bucket.
                 future.result(None if flush else 1.0)
             except FutureTimeout:
                 break
@@ -319,7 +332,9 @@ def push_wal_file(catalogue: Catalogue, source: str, path: Path) -> str:
     if not SEGMENT_NAME.fullmatch(path.name):
         # A .backup file is informational, and a .partial file repeats the next timeline's first segment.
         return "not needed"
+
     header, data = read_segment_file(path)
+    # The name gives the timeline. After a promotion, the first segment's header has that of the parent.
     timeline = int(path.name[:8], 16)
     archive = LogArchive(catalogue, source, header.system_id, header.segment_bytes, timeline, header.begins)
     ends = header.begins + len(data)

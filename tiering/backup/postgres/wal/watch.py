@@ -102,6 +102,7 @@ def check_wal_archive(
         if not is_incomplete or time.monotonic() > deadline or stop.wait(pause_seconds):
             break
         pause_seconds = min(2 * pause_seconds, _POLL_SECONDS_MAX)
+
     problems = [_gap_text(gap) for gap in report.gaps]
     if lag_bytes > 0:
         problems.append(

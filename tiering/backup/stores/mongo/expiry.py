@@ -34,6 +34,7 @@ def count_expiring(server: MongoServer, contents: Mapping[str, CollectionContent
 
 
 def _expiry_filters(content: CollectionContent, deadline: datetime) -> Iterator[dict[str, Any]]:
+    # A clustered collection has its TTL among its options, where it applies to `_id`.
     clustered_index: Mapping[str, Any] = {"key": {"_id": 1}, **content.options}
     for index in (*content.indexes.values(), clustered_index):
         seconds = index.get("expireAfterSeconds")

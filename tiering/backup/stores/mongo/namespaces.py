@@ -79,7 +79,7 @@ def move_collection(server: MongoServer, source: str, target: str, caps: Mapping
 
 
 def await_renames(server: MongoServer, name_part: str) -> None:
-    """Wait for the renames from or to a name with this part: the server finishes those of a client that was killed."""
+    """Wait for running renames whose names contain `name_part`. The server completes those of a killed client."""
     pattern = {"$regex": re.escape(name_part)}
     is_rename = {"$or": [{"command.renameCollection": pattern}, {"command.to": pattern}]}
     pipeline: list[dict[str, object]] = [{"$currentOp": {}}, {"$match": is_rename}]
@@ -89,7 +89,7 @@ def await_renames(server: MongoServer, name_part: str) -> None:
 
 
 def read_free_bytes(server: MongoServer) -> int | None:
-    """Return the free space on the server's disk; None if the server does not say."""
+    """Return the free space on the server's disk; None if the server does not report it."""
     try:
         with map_errors("query", server.name):
             stats = server.client.admin.command("dbStats")
@@ -99,7 +99,10 @@ def read_free_bytes(server: MongoServer) -> int | None:
 
 
 def _despite_empty_database(server: MongoServer, create: Callable[[], None]) -> None:
-    """Run a command that may create a database. An empty one in another case is not listed, but keeps the name."""
+    """Run a command that may create a database, dropping an empty database that blocks the name.
+
+    MongoDB does not list an empty database, but still refuses a name that differs from it only in case.
+    """
     try:
         create()
     except PermanentError as exc:

@@ -57,7 +57,7 @@ class ReplayRules:
     """What replay has to know about a backup.
 
     Attributes:
-        has_admin: it has the collections of `admin`, so their entries apply.
+        has_admin: the backup has the collections of `admin`, so their entries apply.
         lifts_caps: its oplog has every eviction, so capped collections get their limits only at the end. Otherwise
             the restored server evicts, and they cannot be checked.
         time_series: the time series collections that it left out.
@@ -104,7 +104,7 @@ class OplogReplay:
     Args:
         server: the server to write to.
         create: creates a collection for a namespace, with these options, and returns the namespace that it used.
-        rules: those of the backup that the entries follow.
+        rules: the replay rules of the backup that precedes the entries.
 
     Attributes:
         contents: the expected contents, by namespace.
@@ -165,6 +165,7 @@ class OplogReplay:
             CorruptCopy: an entry does not match the data, which shows that an earlier entry is missing.
             Unsupported: replay does not know an entry; see `replayable.py`.
         """
+        # Buffered entries are validated when they are written, so they are flushed before the mode changes.
         if may_be_newer != self._may_be_newer:
             self.flush()
             self._may_be_newer = may_be_newer
@@ -240,6 +241,7 @@ class OplogReplay:
                 self.flush()
 
     def _apply_command(self, entry: OplogEntry) -> None:
+        # Buffered writes refer to collections by name, so they must precede a drop or a rename.
         self.flush()
         name = command_name(entry)
         command = bson.decode(entry.document, CODEC)
@@ -329,6 +331,7 @@ class OplogReplay:
             raise CorruptCopy("replay", old, "the oplog renames it, but it does not exist")
         self._evict_namespace(old)
         self._drop_namespace(new)
+        # The staging collection keeps its name on the server until the swap, so only the mapping changes.
         self.contents[new] = self.contents.pop(old)
 
     def _add_indexes(self, namespace: str, command: Mapping[str, Any]) -> None:
@@ -368,15 +371,19 @@ class OplogReplay:
         if self._evicts(content) and self._may_be_newer:
             self._replay_capped(namespace, content, entries)
             return
+
         before = self._current_documents(namespace, entries)
         after: dict[Element, bytes | None] = dict(before)
         appended = set()
         for entry in entries:
             identity = entry.document_id
             after[identity] = self._apply_to_document(content, entry, after[identity])
-            if content.is_capped and entry.kind == "i":  # its order decides what is evicted next
+            # A capped collection evicts in insertion order. A document that is inserted again must therefore move to
+            # the end, so it is deleted and inserted instead of updated.
+            if content.is_capped and entry.kind == "i":
                 after[identity] = after.pop(identity)
                 appended.add(identity)
+
         removed = []
         for identity, document in after.items():
             if before[identity] is not None and (document is None or identity in appended):
@@ -386,6 +393,7 @@ class OplogReplay:
             if document is not None and (document != after[identity] or identity in appended):
                 old_docs.append(document)
         before |= dict.fromkeys(appended)
+
         # New documents are inserted in oplog order, which becomes their natural order.
         new_docs = []
         changed = {}
@@ -396,6 +404,7 @@ class OplogReplay:
                 new_docs.append(document)
             elif before[identity] != document:
                 changed[identity] = document
+
         # Deletes go first: the server treats 1 and 1.0 as the same `_id`, and "a" and "A" under some collations.
         dump.write_changes(self._server, content.stored_as, changed, removed)
         if new_docs:
@@ -446,6 +455,7 @@ class OplogReplay:
         return documents
 
     def _apply_to_document(self, content: CollectionContent, entry: OplogEntry, document: bytes | None) -> bytes | None:
+        # A dump may already reflect an entry. After the dump's own oplog, a mismatch means that an entry is missing.
         if entry.kind == "i":
             if document is not None and not self._may_be_newer:
                 raise self._mismatch_error(entry, "the oplog inserts a document that already exists")

@@ -1,4 +1,4 @@
-"""Decide from an oplog entry alone whether replay can apply it. The archiver, backups and restore plans all ask."""
+"""Decide from an oplog entry alone whether replay can apply it. Archiver, backups and restores share this check."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def command_name(entry: OplogEntry) -> str:
 
 
 def find_replay_obstacle(raw: bytes) -> str:
-    """Say why a raw entry cannot be replayed; return "" if it can. Writes of single documents are not parsed."""
+    """Return why a raw entry cannot be replayed, or "" if it can. Writes of single documents are not parsed."""
     if raw.startswith(_KNOWN_KIND_VALUES, raw.find(_KIND_FIELD) + len(_KIND_FIELD)) and _COMMAND_NAMESPACE not in raw:
         return ""
     return next(filter(None, map(describe_unknown, _operations_of(parse_entry(raw)))), "")
 
 
 def describe_unknown(entry: OplogEntry) -> str:
-    """Say that replay does not know an operation; return "" if it does, or if it concerns no application."""
+    """Describe an operation that replay does not support; return "" if it is supported or affects no user data."""
     if entry.kind in _KNOWN_KINDS or entry.database in UNSAVED_DATABASES:
         return ""
     if entry.kind != "c":

@@ -56,7 +56,7 @@ class RestorePhase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class _SwapStep:
-    """Takes an old collection or view from its name, or gives that name to a new one.
+    """One step of a swap, which sets an old collection or view aside, or gives a new one its final name.
 
     Attributes:
         stored_as: where the collection is while it does not have the name; empty for a view.
@@ -77,7 +77,7 @@ def read_restore_phase(server: MongoServer) -> RestorePhase | None:
 
 
 def end_interrupted_restore(server: MongoServer, now: datetime) -> RestorePhase | None:
-    """Take a restore over, end it, and return its phase. If its process is alive, that fails at its next step."""
+    """Take over a restore, end it, and return its phase. If its process still runs, that fails at its next step."""
     owner = secrets.token_hex(8)
     with map_errors("take over the restore of", server.name):
         head = server.collection(_JOURNAL).find_one_and_update(_HEAD, {"$set": {"owner": owner}})
@@ -89,8 +89,8 @@ class StagedRestore:
     """One restore on a server.
 
     Attributes:
-        token: is in the names of its collections. Only those with the journal's token are ever dropped as ours.
-        owner: identifies the process that may continue it.
+        token: a part of the names of its staging collections. Cleanup drops only those with the journal's token.
+        owner: identifies the process that may continue the restore.
     """
 
     server: MongoServer
@@ -100,14 +100,16 @@ class StagedRestore:
     _numbers: Iterator[int] = field(default_factory=itertools.count, init=False)
 
     def begin(self) -> None:
-        """Start the journal; raise CommitConflict if another restore has."""
+        """Start the journal; raise CommitConflict if another restore has started one."""
         head = {"token": self.token, "owner": self.owner, "phase": RestorePhase.STAGING.value}
         with map_errors("begin the restore of", self.server.name):
             self.server.collection(_JOURNAL).update_one(_HEAD, {"$setOnInsert": head}, upsert=True)
+        # The upsert leaves another restore's head unchanged, so the owner has to be checked.
         self._update_head()
 
     def stop_backups(self, incarnation: OplogHistoryId, on_abort: OplogHistoryId | None) -> None:
         """End the server's timeline. `on_abort` is its incarnation if the restore is undone."""
+        # The journal is written first, so that after a crash `end` can always clear the restoring flag.
         self._update_head(incarnation=asdict(on_abort) if on_abort else None, note="a restore was undone")
         self.server.record_incarnation(replace(incarnation, is_restoring=True), note="restoring", now=self.now)
 
@@ -128,7 +130,8 @@ class StagedRestore:
             record = {"_id": {"token": self.token, "number": number}, **asdict(step)}
             with map_errors("record the restore of", step.namespace):
                 self.server.collection(_JOURNAL).insert_one(record)
-            self._update_head()  # a process that takes over from now on finds this step
+            # Ownership is checked after the step is recorded, so a process that takes over later finds the step.
+            self._update_head()
             if not step.is_old:
                 self._give_name(step)
             elif step.stored_as:
@@ -147,13 +150,17 @@ class StagedRestore:
             CommitConflict: another process has taken it over.
         """
         journal = self.server.collection(_JOURNAL)
+        # A rename of a killed process may still be running, and would otherwise complete after its undo.
         if self._update_head()["phase"] == RestorePhase.SWAPPING:
             namespaces.await_renames(self.server, self.token)
         head = self._update_head()
         is_committed = head["phase"] == RestorePhase.COMMITTED
-        # New collections go first, so that a process that still runs cannot put one over a returned old one.
+
+        # An undo drops the new collections first. A former owner that still runs then cannot rename one of them over an
+        # old collection that has its name back.
         databases = self.drop_collections("old" if is_committed else "new")
         with map_errors("end the restore of", self.server.name):
+            # Steps are undone in reverse, so that each name is free before the old collection returns to it.
             for record in list(journal.find({"_id.token": self.token}).sort("_id", -1)):
                 step_id = record.pop("_id")
                 step = _SwapStep(**record)
@@ -161,14 +168,19 @@ class StagedRestore:
                 if not is_committed:
                     self._update_head()
                     self._undo_step(step)
+                    # If a resumed undo repeated a new collection's step, it would drop the returned old collection.
                     journal.delete_one({"_id": step_id})
             for database in sorted(databases):
                 namespaces.drop_database_if_empty(self.server, database)
+
+            # Backups resume only now that the data is final. A missing key means that they were never stopped, and None
+            # that the server had no incarnation before.
             if head.get("incarnation"):
                 self.server.record_incarnation(OplogHistoryId(**head["incarnation"]), note=head["note"], now=self.now)
             elif "incarnation" in head:
                 self.server.forget_incarnation()
             self._update_head()
+            # The journal is dropped last, so that `end` can be repeated after a crash at any earlier point.
             journal.drop()
         return RestorePhase(head["phase"])
 
@@ -190,6 +202,8 @@ class StagedRestore:
             if shape.kind == "view":
                 yield _SwapStep(shape.namespace, True, "", shape.options)
             else:
+                # MongoDB refuses two databases whose names differ only in case. If the restore needs the other
+                # spelling, the old collections have to leave their database.
                 may_stay = spellings.get(shape.database.lower(), shape.database) == shape.database
                 stored_as = self._next_name(shape.database if may_stay else RECOVERY_DATABASE, "old")
                 yield _SwapStep(shape.namespace, True, stored_as, dump.caps_of(shape.options))
@@ -213,14 +227,18 @@ class StagedRestore:
         elif step.stored_as and namespaces.collection_exists(self.server, step.stored_as):
             self._undo_onto_taken_name(step)
         elif step.options and step.stored_as.startswith(f"{RECOVERY_DATABASE}."):
+            # A move between databases lifts a capped collection's limits, and may have been interrupted.
             dump.set_caps(self.server, step.namespace, step.options)
 
     def _undo_onto_taken_name(self, step: _SwapStep) -> None:
-        if split_namespace(step.namespace)[1] == FUNCTIONS:  # it is copied, and either copy may be the partial one
+        # `system.js` is moved by copying, and either copy may be the partial one, so the two are merged.
+        if split_namespace(step.namespace)[1] == FUNCTIONS:
             for batch in dump.read_documents(self.server, step.stored_as):
                 dump.insert_documents(self.server, step.namespace, batch)
             dump.drop(self.server, step.stored_as)
             return
+
+        # An application's write has created the collection again. Its documents may exist nowhere else.
         kept_as = f"{step.namespace}.during-restore-{secrets.token_hex(4)}"
         dump.rename_collection(self.server, step.namespace, kept_as)
         log.warning("%s was created again during the restore; those documents are now in %s", step.namespace, kept_as)

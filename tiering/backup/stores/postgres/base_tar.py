@@ -181,7 +181,7 @@ def _unpack_file(stream: IO[bytes], hasher: FileHasher, size: int, path: str, su
             while data:
                 data = data[os.write(target, data) :]
             if begin and begin % _WRITEBACK_BYTES == 0 and hasattr(os, "posix_fadvise"):
-                # The disk starts to write now, and not when the server starts and waits for it.
+                # This starts the writeback now, which the server would otherwise wait for at startup.
                 os.posix_fadvise(target, 0, begin, os.POSIX_FADV_DONTNEED)
     finally:
         os.close(target)

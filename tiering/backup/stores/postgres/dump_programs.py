@@ -59,7 +59,7 @@ def open_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: Dump
     options = ["--format=custom", "--compress=0", "--no-subscriptions", f"--lock-wait-timeout={LOCK_WAIT_SECONDS}s"]
     options.append(f"--snapshot={fetch_value(snapshot, 'SELECT pg_export_snapshot()')}")
     options += [f"--exclude-table={relation}" for relation in dumped.omitted]
-    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen, as ours were up to 0.4.0.
+    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen, as warm chunks were up to 0.4.0.
     # Only a superuser can turn that off.
     startup_options = ""
     if dumped.has_timescale and fetch_value(snapshot, "SHOW is_superuser") == "on" and not is_behind_pooler(snapshot):
@@ -119,7 +119,11 @@ class DumpArchive:
         return [] if is_strict else failures
 
     def _send_script(self, numbers: Sequence[int], options: Sequence[str], psql: _Child, server_version: int) -> None:
-        """pg_restore does not connect itself: from version 17 on, it begins with a setting that older servers lack."""
+        """Pipe pg_restore's script for the given entries into psql.
+
+        pg_restore does not connect itself, because from version 17 on it sets transaction_timeout, which older servers
+        reject.
+        """
         with tempfile.NamedTemporaryFile("w", prefix="tiering-entries-") as listing, suppress(BrokenPipeError):
             listing.writelines(f"{number};\n" for number in numbers)
             listing.flush()
@@ -146,6 +150,8 @@ class DumpArchive:
             feeding = pool.submit(feed, child.stdin)
             yield child.stdout
             code, messages = child.finish()
+            # An error of the vault is raised first. pg_restore sees it only as a truncated archive, so an outage would
+            # otherwise mark the backup FAILED.
             feeding.result()
         if code < 0:
             raise errors.StoreUnavailable("read", self.name, f"pg_restore got signal {-code}", "Repeat the restore.")
@@ -154,7 +160,10 @@ class DumpArchive:
 
 
 def _await_session(future: Future[None], observer: Connection, session: str) -> None:
-    """An index can take hours to build, during which only the server knows that the restore is not hung."""
+    """Wait for a restore, and report progress to the watchdog while its session is active.
+
+    An index can take hours to build, during which only the server knows that the restore is not hung.
+    """
     while not wait([future], _POLL_SECONDS).done:
         if fetch(observer, _IS_WORKING, (session,)):
             record_store_call()
@@ -164,6 +173,7 @@ def _await_session(future: Future[None], observer: Connection, session: str) -> 
 @contextmanager
 def _start(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[_Child]:
     """Start a program, and kill it if it outlasts the block."""
+    # Messages are read only after the exit, so a pipe could fill up and block the program.
     with tempfile.TemporaryFile() as stderr:
         variables = {"LC_ALL": "C", **environment}
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, env=variables)
@@ -180,7 +190,7 @@ def _start(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[_
 
 
 def _login_options(url: SecretStr, application_name: str, options: str = "") -> tuple[list[str], dict[str, str]]:
-    """Return the options and the environment with which a program connects as our own sessions do."""
+    """Return the options and the environment with which a program connects as Tiering's own sessions do."""
     parameters = {"connect_timeout": 10, **KEEPALIVES, **parse_url(url, "PostgreSQL")}
     parameters["application_name"] = application_name
     if options:

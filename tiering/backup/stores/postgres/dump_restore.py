@@ -86,26 +86,34 @@ def restore_dump(archive: DumpArchive, dumped: DumpedDatabase, url: SecretStr, u
         absent_extensions = _create_extensions(connection, dumped, use)
         remarks = [f"the extension {name} is missing: {reason}" for name, reason in absent_extensions.items()]
         remarks += _create_roles(connection, dumped)
+
+        # While this schema exists, the database counts as a side copy. A killed or unverified restore therefore cannot
+        # take over the stores.
         execute(connection, f"CREATE SCHEMA IF NOT EXISTS {UNFINISHED_SCHEMA}")
         _run_timescale(connection, dumped, "SELECT {0}.timescaledb_pre_restore()")
         required, optional = dumps.select_entries(entries, dumped, use, absent_extensions)
-        # In a scratch database we own everything, because the original owners lack their attributes there.
+        # In a scratch database the restoring role owns everything: the original owners lack their attributes there.
         sets_owners = use is not DumpUse.SCRATCH and fetch_value(connection, "SHOW is_superuser") == "on"
         options = [] if sets_owners else ["--no-owner"]
+        # A single transaction rolls back on failure, but holds a lock on every object that it creates.
         has_locks = len(dumped.tables) * _LOCKS_PER_TABLE < fetch_value(connection, _LOCKS_MAX)
         strict_options = [*options, "--single-transaction"] if has_locks else options
         if failures := archive.run_entries(required, url, connection, strict_options, is_strict=True):
             is_same_version = connection.server_version // 10_000 == dumped.major_version
             raise _restore_error(archive.name, *failures[0], use, is_like_original=is_same_version)
+
+        # The tables are compared before timescaledb_post_restore starts the jobs, which may delete rows.
         _verify_tables(url, dumped, archive.name)
         if use is not DumpUse.PRIMARY:
             _run_timescale(connection, dumped, _PAUSE_JOBS)
         _run_timescale(connection, dumped, "SELECT {0}.timescaledb_post_restore()")
+
         failures = archive.run_entries(optional, url, connection, options, is_strict=False)
         remarks += [f"a privilege or another optional object is missing: {message}" for _, message in failures]
         if use is not DumpUse.SCRATCH:
             remarks += _restore_owners(connection, dumped, only_schemas=sets_owners)
-            for table in dumped.tables:  # not the partitioned ones, whose foreign partitions would be read
+            # Partitioned tables are not in this list. Analyzing them would read their foreign partitions.
+            for table in dumped.tables:
                 try_statement(connection, "ANALYZE {}", sql.SQL(table))
         remarks += _restore_settings(connection, dumped, use)
         execute(connection, f"DROP SCHEMA {UNFINISHED_SCHEMA}")
@@ -120,6 +128,7 @@ def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: Dump
         template = "CREATE EXTENSION IF NOT EXISTS {} SCHEMA {}"
         names = (extension.name, extension.schema)
         reason = try_statement(connection, template + " VERSION {}", *names, extension.version)
+        # Other extensions may fall back to their default version. TimescaleDB's catalog needs the exact one.
         if extension.name != TIMESCALE:
             if reason:
                 reason = try_statement(connection, template, *names)
@@ -154,7 +163,8 @@ def _run_timescale(connection: Connection, dumped: DumpedDatabase, template: str
 
 def _verify_tables(url: SecretStr, dumped: DumpedDatabase, subject: str) -> None:
     with connect_autocommit(url, subject) as connection:
-        _run_timescale(connection, dumped, "SET timescaledb.restoring = off")  # its jobs, which delete rows, still wait
+        # Only this session leaves the restore mode. TimescaleDB's jobs, which delete rows, stay stopped.
+        _run_timescale(connection, dumped, "SET timescaledb.restoring = off")
         differences = dumps.compare_tables(dumped.tables, hash_tables(connection, dumped.tables))
     if differences:
         hint = "Do not use the restored database. Take a new backup, or restore an older one."
@@ -164,7 +174,11 @@ def _verify_tables(url: SecretStr, dumped: DumpedDatabase, subject: str) -> None
 def _restore_error(
     subject: str, code: str, message: str, use: DumpUse, *, is_like_original: bool
 ) -> errors.TieringError:
-    """Blame the backup only for what the destination cannot have caused: a FAILED backup is not restored by default."""
+    """Build the error for a failed statement of a restore.
+
+    The backup is blamed only if the destination cannot be the cause, because a FAILED backup is not restored by
+    default.
+    """
     family, hint = classify_sqlstate(code)
     if issubclass(family, errors.TransientError | errors.AccessDenied | errors.StoreFull):
         return family("restore", subject, message, hint)
@@ -177,7 +191,10 @@ def _restore_error(
 
 
 def _restore_owners(connection: Connection, dumped: DumpedDatabase, *, only_schemas: bool) -> Iterator[str]:
-    """This follows the grants: without a superuser, an object's new owner needs CREATE on its schema."""
+    """Give objects their original owners, and yield a remark for each failure.
+
+    Call this after the grants are restored: without a superuser, an object's new owner needs CREATE on its schema.
+    """
     user = fetch_value(connection, "SELECT current_user")
     for kind, name, owner in dumped.owners:
         if owner != user and (kind == "schema" or not only_schemas):
@@ -187,7 +204,7 @@ def _restore_owners(connection: Connection, dumped: DumpedDatabase, *, only_sche
 
 
 def _restore_settings(connection: Connection, dumped: DumpedDatabase, use: DumpUse) -> Iterator[str]:
-    """Repeat ALTER DATABASE … SET. FROM CURRENT spares us the quoting rules of lists such as search_path."""
+    """Repeat ALTER DATABASE … SET. FROM CURRENT avoids the quoting rules of lists such as search_path."""
     collation = fetch_value(connection, "SELECT datcollate FROM pg_database WHERE datname = current_database()")
     if collation != dumped.collation:
         yield f"the collation is {collation} instead of {dumped.collation}"

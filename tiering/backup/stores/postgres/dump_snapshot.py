@@ -53,7 +53,8 @@ _WITH_DEPENDENTS = """
     JOIN pg_class root ON root.oid = coalesce(pg_partition_root(c.oid), c.oid)
     JOIN pg_namespace root_schema ON root_schema.oid = root.relnamespace
     WHERE c.relkind IN ('r', 'p', 'S', 'v', 'm', 'f') ORDER BY 2"""
-# By name: a restore puts inherited columns first. It also computes generated columns again.
+# Columns are hashed in the order of their names, because a restore puts inherited columns first. Generated columns are
+# skipped, because a restore computes them again.
 _COLUMNS = """
     SELECT name, (SELECT coalesce(string_agg(quote_ident(attname), ', ' ORDER BY attname), '') FROM pg_attribute
                   WHERE attrelid = to_regclass(name) AND attnum > 0 AND NOT attisdropped AND attgenerated = '')
@@ -104,8 +105,8 @@ class UserRelation:
 def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
     """Lock the tables of each database against DDL, and yield a transaction with a snapshot of each.
 
-    Of two databases, the ledger's is the last. No move has advanced between their snapshots, so together they are what
-    a crash could have left.
+    With two databases, the ledger's must be the last. No move advances between the two snapshots, so together they
+    show a state that a crash could have left.
 
     Raises:
         CommitConflict: tables or moves kept changing, or a table stayed locked.
@@ -113,7 +114,8 @@ def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
     ledger = databases[-1]
     with ExitStack() as gate:
         for attempt in range(ATTEMPTS):
-            if attempt == 1:  # a backlog renames tables for days, so its moves must wait until we have the snapshots
+            # A backlog of moves can rename tables for days. After one lost race, new steps wait at the gate.
+            if attempt == 1:
                 take_advisory_lock(gate.enter_context(ledger.transaction("back up", ledger.name)), STEP_GATE)
             time.sleep(attempt * PAUSE_SECONDS)
             with ExitStack() as transactions:
@@ -124,6 +126,7 @@ def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
                 except errors.NotFound:
                     continue
                 if ledger_state is None or ledger_state == read_ledger_state(connections[-1]):
+                    # The gate opens before the dump. From here on, the table locks and the snapshots protect it.
                     gate.close()
                     yield connections
                     return
@@ -137,10 +140,10 @@ def list_relations(connection: Connection) -> list[UserRelation]:
 
 
 def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict[int, str]:
-    """Return the OID and name of each relation that our role cannot dump.
+    """Return the OID and name of each relation that the connection's role cannot dump.
 
     Raises:
-        AccessDenied: a tiered table or one of ours is among them.
+        AccessDenied: a tiered table or one of Tiering's own tables is among them.
     """
     unreadable = {relation.oid: relation.name for relation in list_relations(connection) if not relation.is_readable}
     rows = fetch(connection, _WITH_DEPENDENTS, (list(unreadable), list(_OWN_SCHEMAS), list(tiered_tables)))
@@ -193,6 +196,7 @@ def hash_tables(
     connection: Connection, tables: Collection[str], stop: threading.Event | None = None
 ) -> dict[str, tuple[int, str]]:
     """Return the row count, and a hash that ignores the order of the rows, of each of these tables that exists."""
+    # Rows are hashed as text, which must not depend on the server's search path or currency format.
     execute(connection, "SET search_path = pg_catalog; SET lc_monetary = 'C'; SET statement_timeout = 0")
     if not connection.autocommit:
         execute(connection, "SAVEPOINT hashes")
@@ -203,14 +207,17 @@ def hash_tables(
         query = f'SELECT count(*), sum(hashtextextended(ROW({columns})::text COLLATE "C", 0)) FROM ONLY {table}'
         [(row_count, digest)] = fetch(connection, query)
         hashes[table] = row_count, str(digest or 0)
-        if not connection.autocommit:  # the planner has locked every index, which would fill the server's lock table
+        # The rollback releases the planner's locks on the table's indexes, which would fill the server's lock table.
+        if not connection.autocommit:
             execute(connection, "ROLLBACK TO hashes")
     return hashes
 
 
 @contextmanager
 def _lock_and_snapshot(database: Postgres) -> Iterator[Connection]:
-    """Raise NotFound if a table was created, renamed or dropped meanwhile. SET and LOCK take no snapshot."""
+    """Lock the tables, and then yield a snapshot; raise NotFound if one was created, renamed or dropped meanwhile."""
+    # The first query of a transaction takes its snapshot, so the tables are listed in another one. SET and LOCK take no
+    # snapshot.
     with database.transaction("back up", database.name, read_only=True) as connection:
         tables = _list_lockable(connection)
     with database.snapshot("back up", database.name) as connection:

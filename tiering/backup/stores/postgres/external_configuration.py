@@ -26,7 +26,7 @@ from tiering.stores.postgres.urls import parse_url
 _FILES = {SETTINGS_FILE: "config_file", "pg_hba.conf": "hba_file", "pg_ident.conf": "ident_file"}
 _SETTINGS = """SELECT name, reset_val, vartype = 'string', CASE source WHEN 'command line' THEN '' ELSE sourcefile END
                FROM pg_settings WHERE source IN ('configuration file', 'command line') ORDER BY name"""
-# Only this view has custom settings, and those that our role or database overrides.
+# Only this view has custom settings, and those that the session's role or database overrides.
 _FILE_SETTINGS = """SELECT f.name, f.setting, coalesce(vartype = 'string', false), f.sourcefile FROM pg_file_settings f
                     LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name) WHERE applied ORDER BY seqno"""
 _CONF_FILES = """SELECT name FROM pg_ls_dir(%s) name WHERE name ~ '^[^.].*[.]conf$' ORDER BY name COLLATE "C" """
@@ -36,11 +36,11 @@ _INCLUDE_DEPTH_MAX = 10
 
 
 def read_external_configuration(url: SecretStr) -> ExternalConfiguration:
-    """Read as much as our role may, which must at least have pg_read_all_settings."""
+    """Read the external files and settings that the role may see. The role needs at least pg_read_all_settings."""
     parameters = parse_url(url, "PostgreSQL") | {"connect_timeout": 10}
     with (
         map_errors("read the configuration of", "PostgreSQL"),
-        # Without our usual session settings, which would hide the server's own.
+        # Tiering's usual session settings are omitted, because they would hide the server's own.
         closing(open_session(parameters, {}, lambda connection: track_session(connection, url))) as connection,
     ):
         connection.autocommit = True

@@ -1,4 +1,4 @@
-"""Query a PostgreSQL server for its version, its settings and our privileges. Read-only."""
+"""Query a PostgreSQL server for its version, its settings and the role's privileges. Read-only."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def postgres_facts(url: SecretStr, name: str, slot: str = "") -> PostgresFacts:
 
 
 def is_behind_pooler(connection: Connection) -> bool:
-    """Return whether a pooler, which announces a PID of its own, is between us and the server."""
+    """Return whether the connection goes through a pooler, which announces a PID other than the backend's."""
     return fetch(connection, "SELECT pg_backend_pid()") != [(connection.info.backend_pid,)]
 
 

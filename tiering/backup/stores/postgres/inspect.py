@@ -31,7 +31,7 @@ from tiering.stores.servers.scratch import SESSION_OPTIONS
 
 UNCHECKED_MAX = 20
 PIECE_BLOCKS = 1 << 17
-"""1 GB."""
+"""The blocks that one check reads: 1 GB at the default block size."""
 
 _CONNECTIONS_MIN = 2
 _CONNECTIONS_MAX = 16
@@ -41,7 +41,9 @@ _BLOOM_BYTES_MAX = 512 << 20
 _HOST_ERROR_SOURCES = ("dfmgr.c", "pg_locale")
 """The server's source files that load libraries and locales. A missing library has the SQLSTATE of a lost data file."""
 
+# The classes "internal error", which includes corrupt data and indexes, and "system error", such as failed I/O.
 _DAMAGE_SQLSTATES = ("XX", "58")
+# The classes "insufficient resources" and "operator intervention".
 _INTERRUPTION_SQLSTATES = ("53", "57")
 _NO_BINARY_OUTPUT = ("0A000", "42883")
 
@@ -193,7 +195,9 @@ def _inspect_database(connections: list[Any], name: str, piece_blocks: int, find
     connection = connections[0]
     for (gid,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
         execute(connection, "ROLLBACK PREPARED %s", (gid,))  # nobody else would release its locks
-    checks: list[_Check] = []  # the indexes first, because their checks cannot be split
+
+    # The indexes come first, because their checks cannot be split.
+    checks: list[_Check] = []
     if fetch(connection, "SELECT FROM pg_available_extensions WHERE name = 'amcheck'"):
         findings.has_amcheck = True
         with findings.record_errors(name):
@@ -208,6 +212,7 @@ def _inspect_database(connections: list[Any], name: str, piece_blocks: int, find
         for blocks in zip([0, *edges], [*edges, None], strict=True):
             checks.append(partial(_read_blocks, name, relation, columns if kind in "rm" else None, blocks))
     _run_checks(connections, checks, findings)
+
     for schema, table in fetch(connection, _LEDGER_TABLES):
         with findings.record_errors(f"{name}: {schema}.{table}"):
             count_query = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, table))
@@ -244,11 +249,12 @@ def _read_blocks(
     database: str, relation: str, columns: list[str] | None, blocks: tuple[int, int | None], connection: Connection,
     findings: InspectionFindings,
 ) -> None:  # fmt: skip
-    """Read and count the rows. COPY has to output the TOAST values too. ONLY: a child may be a foreign table."""
+    """Read and count the rows in a block range."""
     begin, end = blocks
     condition = f"ctid >= '({begin},0)'" if begin else "true"
     if end:
         condition += f" AND ctid < '({end},0)'"
+    # Unlike count(*), COPY also reads the TOAST values. ONLY is needed because a child may be a foreign table.
     copy = f"COPY (SELECT {', '.join(columns or ())} FROM ONLY {relation} WHERE {condition}) TO '/dev/null'"
     with findings.record_errors(f"{database}: {relation}"):
         try:
@@ -264,7 +270,7 @@ def _read_blocks(
 
 
 def _install_amcheck(connection: Connection) -> sql.Identifier:
-    """Return the name of its function for B-trees."""
+    """Install amcheck, and return the qualified name of its function for B-trees."""
     for (trigger,) in fetch(connection, "SELECT evtname FROM pg_event_trigger"):  # it may forbid or record DDL
         execute(connection, sql.SQL("ALTER EVENT TRIGGER {} DISABLE").format(sql.Identifier(trigger)))
     execute(connection, "CREATE EXTENSION IF NOT EXISTS amcheck SCHEMA pg_catalog")

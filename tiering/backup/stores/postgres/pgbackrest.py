@@ -73,7 +73,7 @@ class PgBackRest:
 
     def back_up(self, kind: BackupKind) -> None:
         """Take a full or a differential backup."""
-        # Retention usually counts backups, so ours would make the owner's expire early.
+        # pgBackRest's retention usually counts backups, so each additional one would expire one of the owner's early.
         self._run_long("backup", "--type=full" if kind is BackupKind.FULL else "--type=diff", "--no-expire-auto")
 
     def restore(self, label: str, data_dir: Path, work_dir: Path) -> None:
@@ -140,7 +140,10 @@ class PgBackRest:
         return result.stdout
 
     def _run_long(self, command: str, *arguments: str) -> None:
-        """Run a command that may take hours. It logs each file, which shows the watchdog work on other hosts too."""
+        """Run a command that may take hours.
+
+        Each logged file counts as progress for the watchdog, which cannot otherwise see work on other hosts.
+        """
         words = self._build_command(command, "--log-level-console=detail", *arguments)
         last_lines = deque[bytes](maxlen=_LOG_LINES_MAX)
         with subprocess.Popen(
@@ -174,7 +177,8 @@ class PgBackRest:
         elif code in _OUTAGE_CODES or code < 0:
             error_type = errors.StoreUnavailable
         elif code in _DAMAGE_CODES and command in ("restore", "repo-get"):
-            self.read_info()  # a repository that was unmounted meanwhile has missing files too
+            # An unmounted repository also has missing files. In that case this raises, and the backup is not blamed.
+            self.read_info()
             error_type = errors.CorruptCopy
         return error_type(f"run pgbackrest {command} on", str(self), cause, GUIDE_HINT)
 

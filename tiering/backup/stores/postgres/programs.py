@@ -275,7 +275,8 @@ class _StreamedProcess:
         self.stdout.close()
         code = self._child.wait()
         self._listener.join()
-        _require_not_killed(self._name, code)  # or its truncated output would pass for the end of the WAL
+        # The truncated output of a killed pg_waldump must not be taken for the end of the WAL.
+        _require_not_killed(self._name, code)
         return (self._stderr.decode(errors="replace").strip() or f"exit code {code}") if code else ""
 
     def _read_stderr(self) -> None:

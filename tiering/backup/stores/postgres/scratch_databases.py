@@ -48,6 +48,7 @@ def create_scratch_database(server_url: SecretStr, dumped: DumpedDatabase) -> It
             connection = cleanup.enter_context(connect_autocommit(server_url, _SERVER))
         except errors.PermanentError as exc:
             raise errors.SettingsError("connect to", _SERVER, exc.cause, _HINT) from exc
+        # The name is set before the database exists, so that a concurrent test restore never finds it abandoned.
         execute(connection, "SET application_name = %s", (name,))
         for (abandoned,) in fetch(connection, _ABANDONED):
             _drop_database(connection, abandoned)
@@ -69,7 +70,7 @@ def recreate_database(server_url: SecretStr, name: str, dumped: DumpedDatabase) 
 
 
 def _create_database(connection: Connection, name: str, dumped: DumpedDatabase, *, uses_libc: bool) -> str:
-    """Use the dump's locale, or else C. Return the server's reason if it refuses both."""
+    """Create a database with the dump's locale, or else with C. Return the server's reason if it refuses both."""
     template = "CREATE DATABASE {} TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {}"
     if uses_libc:
         template += " LOCALE_PROVIDER libc"
@@ -93,7 +94,7 @@ def require_scratch_server(server_url: SecretStr, major: int, timescale_version:
 
 
 def _drop_database(connection: Connection, name: str) -> None:
-    # FORCE is refused while autovacuum works there, unless we are a superuser. A plain DROP stops it.
+    # Without a superuser, FORCE is refused while autovacuum runs in the database. A plain DROP cancels autovacuum.
     if try_statement(connection, "DROP DATABASE IF EXISTS {} WITH (FORCE)", name):
         reason = try_statement(connection, "DROP DATABASE IF EXISTS {}", name)
         if reason:

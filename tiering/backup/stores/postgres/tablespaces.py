@@ -90,6 +90,7 @@ def find_tablespaces(segment: bytes, read_next: Callable[[], bytes]) -> Iterator
     )
     # A row can contain the same bytes, so a match only selects a page, whose records are then followed one by one.
     matched_pages = {pages.page_of(max(0, match.start() - _KIND.start - 1)) for match in _CANDIDATE.finditer(stream)}
+    # The last page is always read, because the pattern misses a header that continues in the next segment.
     for page in sorted(matched_pages | {pages.page_numbers[-1]}):
         start = pages.start_of(page) + _aligned_size(_read_number(segment, page * page_bytes + _REMAINING_AT))
         while start < pages.start_of(page + 1) and (size := _read_number(stream, start)) >= _RECORD_HEADER_BYTES:

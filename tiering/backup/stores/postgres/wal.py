@@ -221,8 +221,10 @@ class WalServer:
         with self.open_connection("reconfigure") as connection:
             query = "SELECT name, setting FROM pg_file_settings WHERE sourcefile ~ 'auto[.]conf$' ORDER BY seqno"
             file_settings = fetch(connection, query)
-            for name, our_value in reversed(SIDE_COPY_SETTINGS.items()):  # the mark last, so that a retry finishes
+            # The side-copy flag is reset last, so that a retry after a crash still resets the other settings.
+            for name, our_value in reversed(SIDE_COPY_SETTINGS.items()):
                 values = [value for other, value in file_settings if other == name]
+                # The restore appended its value after the original's. A value that was changed since then stays.
                 if values[-1:] == [our_value]:
                     former = _quote_setting(name, values[-2]) if len(values) > 1 else sql.SQL("DEFAULT")
                     execute(connection, sql.SQL("ALTER SYSTEM SET {} TO {}").format(sql.Identifier(name), former))
@@ -244,6 +246,7 @@ class WalServer:
     def write_empty_commit(self) -> None:
         """Write an empty commit, which advances the latest recoverable time of an idle server."""
         with self.open_connection("commit on") as connection:
+            # The receiver calls this, and may be the synchronous standby that the commit would wait for.
             execute(connection, "SET synchronous_commit = off")
             execute(connection, "SELECT pg_logical_emit_message(true, 'tiering', '')")
 
@@ -289,7 +292,7 @@ class WalServer:
         return open_session(parameters, _SETTINGS, lambda connection: track_session(connection, self._url))
 
     def _inspect_database(self, database: str) -> tuple[dict[str, str], list[str]]:
-        """Return the versions of its extensions, and its unlogged tables."""
+        """Return a database's extension versions and its unlogged tables."""
         dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "client_encoding": "UTF8"}
         with map_errors("inspect", database), closing(self._connect(dsn)) as connection:
             rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")

@@ -166,6 +166,9 @@ def _try_open_files(
         handles = [files.enter_context((manifest.parent / line[1]).open("rb")) for line in lines]
     except FileNotFoundError:
         return None
+
+    # The server keeps appending. Its own count is read before and after the file sizes, which bounds the difference
+    # between the two.
     before = int(client.info("persistence")["aof_current_size"])
     sizes = [file.seek(0, 2) for file in handles]
     info = client.info("persistence", "replication", "keyspace")
@@ -181,6 +184,8 @@ def _try_open_files(
         raise errors.PermanentError("copy", subject, cause, _REMOTE_HINT) from None
     if extra_bytes is None:
         return None
+
+    # The last file is cut at the length that INFO reported, so that it matches the key counts of the same reply.
     lengths = [*sizes[:-1], aof_size + extra_bytes - sum(sizes[:-1])]
     for file in handles:
         file.seek(0)

@@ -80,6 +80,7 @@ def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Itera
         for entry_id, fields in entries:
             yield "XADD", key, entry_id, *(word for pair in fields.items() for word in pair)
         after = b"(" + entries[-1][0]
+    # XSETID needs an existing stream. An entry that is trimmed at once creates an empty one.
     if not info["length"]:
         yield "XADD", key, "MAXLEN", 0, "0-1", "x", "y"
     knows_counts = version >= (7, 0)

@@ -51,7 +51,8 @@ class KeyUndoLog:
         """Give every recorded key its earlier value and expiry, or delete it if it had none."""
         with map_redis_errors("put back the replaced keys of", "Redis"):
             pipeline = self._client.pipeline(transaction=False)
-            for batch in self._read_batches():  # deletions go first: the server may be out of memory
+            # New keys are deleted first, because the server may be out of memory.
+            for batch in self._read_batches():
                 for key in (key for key, value, _ in batch if not value):
                     pipeline.delete(key)
                 pipeline.execute()
@@ -59,12 +60,13 @@ class KeyUndoLog:
                 for key, value, ttl_ms in batch:
                     if value:
                         pipeline.restore(key, ttl_ms, value, replace=True)
-                    else:  # again, because SCAN may have returned it twice
+                    else:
+                        # If SCAN returned the key twice, a newer batch has just put the backup's value back.
                         pipeline.delete(key)
                 pipeline.execute()
 
     def _read_batches(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
-        """Yield the batches, newest first, with the TTLs that remain; 0 is none."""
+        """Yield the batches, newest first, with each key's remaining TTL in milliseconds, or 0 for no expiry."""
         for offset, count, recorded_at in reversed(self._batches):
             self._file.seek(offset)
             batch = []
