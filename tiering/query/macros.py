@@ -114,9 +114,8 @@ class Macros:
         """Return an expression for the rank of the text `x` in PostgreSQL's order."""
         texts, values = self._texts_query(macro.origin)
         self.engine.execute(f"CREATE OR REPLACE TEMP TABLE tiering_texts AS SELECT DISTINCT x FROM ({texts})", values)
-        count, size = self.engine.execute("SELECT count(*), coalesce(sum(strlen(x)), 0) FROM tiering_texts").fetchall()[
-            0
-        ]
+        statement = "SELECT count(*), coalesce(sum(strlen(x)), 0) FROM tiering_texts"
+        count, size = self.engine.execute(statement).fetchall()[0]
         if count > RANKED_MAX or size > RANKED_BYTES_MAX:
             limit = f"{RANKED_MAX:,} values or {format_bytes(RANKED_BYTES_MAX)}"
             raise column_error(
