@@ -105,9 +105,9 @@ def run_group(
             outcome = run_step(stores, step, move_ids, now, owner)
         except UnitsFailed as exc:
             outcome = exc.outcome
-        earlier_results = {move_id: result for move_id, result in total.done.items() if move_id not in move_ids}
+        dropped_out = {move_id: result for move_id, result in total.done.items() if move_id not in move_ids}
         total = GroupOutcome(
-            {**earlier_results, **outcome.done}, {**total.leased, **outcome.leased}, {**total.failed, **outcome.failed}
+            {**dropped_out, **outcome.done}, {**total.leased, **outcome.leased}, {**total.failed, **outcome.failed}
         )
         move_ids = outcome.remaining
     return total
@@ -149,9 +149,9 @@ def run_step(
             with _collect_error(move_id, leased, failed):
                 context = context_of(_require_runnable(leases[move_id]))
                 kind = kind_of(context.dataset)
-                guarded = kind.changed_stores(context) if step in kind.guarded_steps else frozenset()
-                writes_mark = step is MoveStep.COMMIT and context.record.state is State.VERIFIED and bool(guarded)
-                guard_before_effects.check_marks(guarded, advances=writes_mark)
+                guarded_stores = kind.changed_stores(context) if step in kind.guarded_steps else frozenset()
+                will_commit = step is MoveStep.COMMIT and context.record.state is State.VERIFIED
+                guard_before_effects.check_marks(guarded_stores, advances=will_commit and bool(guarded_stores))
                 results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
 
         # This includes the moves that an earlier run committed: it may have been killed before it retired the source.
@@ -304,14 +304,14 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
         # If the suite cannot run, fail before the seal takes any row out of the hot table.
         if step is MoveStep.SEAL and has_checkpoint:
             kind_of(context.dataset).require_suite(context)
-        by_step = {
+        effect_by_step = {
             MoveStep.SEAL: effects.seal,
             MoveStep.COPY: _copy_unless_copied,
             MoveStep.VERIFY: effects.verify,
             MoveStep.COMMIT: effects.commit,
         }
         with _explain_forced_duplicates(context):
-            new_record = retry_conflicts(by_step[step], context)
+            new_record = retry_conflicts(effect_by_step[step], context)
     except (errors.IncompatibleColumns, errors.DuplicateRows, errors.DocumentConflict, errors.UnsupportedValue) as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED

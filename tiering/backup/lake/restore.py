@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import IO
+from typing import IO, Literal
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.chunks import ChunkReader
@@ -42,7 +42,7 @@ from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
 
-NAMED_MAX = 10
+QUOTED_LOCATIONS_MAX = 10
 
 Download = Callable[[IO[bytes]], None]
 """Writes the contents of a copy to an empty file."""
@@ -107,15 +107,15 @@ def restore_in_place(
         _merge_reference(references, named_by_ledger)
 
     copies = [search.find(reference) for reference in references.values()]
-    missing += [copy.reference.location for copy in copies if copy.where == "" and copy.reference.is_needed]
+    missing += [copy.reference.location for copy in copies if copy.where == "nowhere" and copy.reference.is_needed]
     if missing and not allow_missing:
-        text = ", ".join(sorted(set(missing))[:NAMED_MAX])
+        text = ", ".join(sorted(set(missing))[:QUOTED_LOCATIONS_MAX])
         hint = (
             "Run `tiering recover --to latest --into lake=in-place`, which restores the others and reconciles, or "
             f"restore the catalog to {search.newest_inventory_time() or 'the time of an inventory'} or earlier."
         )
         raise NotFound("restore", "lake", f"no copy was found of {plural(len(set(missing)), 'object')}: {text}", hint)
-    damaged = [copy for copy in copies if copy.is_over]
+    damaged = [copy for copy in copies if copy.must_overwrite]
     if damaged and not is_approved:
         cause = f"found {plural(len(damaged), 'object')} with wrong contents, including {damaged[0].reference.location}"
         raise HeldError("restore", "lake", cause, "Approve overwriting them with intact versions.")
@@ -126,7 +126,7 @@ def restore_in_place(
                 progress(search.put(copy), copy.reference.location)
     counts = Counter(copy.where for copy in copies)
     # Superseded copies that no longer exist hold no live data, and are not counted.
-    objects = len(copies) - counts[""]
+    objects = len(copies) - counts["nowhere"]
     return RestoredLake(
         len(table_pointers), objects, counts["present"], counts["version"], counts["vault"], len(set(missing))
     )
@@ -144,24 +144,24 @@ def _merge_reference(references: dict[str, ObjectReference], reference: ObjectRe
 
 @dataclass(frozen=True, slots=True)
 class _CopyLocation:
-    """The location of an intact copy of an object: "present", "version", "vault", or "" if there is none."""
+    """Where an intact copy of an object was found. `must_overwrite` is set if the bucket's current one is damaged."""
 
     reference: ObjectReference
-    where: str
+    where: Literal["present", "version", "vault", "nowhere"]
     download: Download | None = None
-    is_over: bool = False
+    must_overwrite: bool = False
     attributes: Callable[[], Mapping[str, str] | None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)
 class _VaultCopy:
-    """An object version in the vault, with a table of only its own chunks."""
+    """An object version in the vault, with the stored objects that hold its chunks."""
 
-    table: list[StoredObject]
+    chunk_table: list[StoredObject]
     version: InventoryVersion
 
     def download(self, vault: Vault, file: IO[bytes]) -> None:
-        with ChunkReader(vault, self.table) as reader:
+        with ChunkReader(vault, self.chunk_table) as reader:
             for block in stream_version(reader, self.version):
                 file.write(block)
 
@@ -206,7 +206,7 @@ class _CopySearch:
                 if is_candidate and self._matches(download, reference.size, sha256):
                     attributes = partial(self._recorded_attributes, key, copy.version.sha256)
                     return _CopyLocation(reference, "vault", download, must_overwrite, attributes)
-        return _CopyLocation(reference, "")
+        return _CopyLocation(reference, "nowhere")
 
     def read(self, location: str) -> bytes:
         """Return the intact contents of a metadata object."""
@@ -224,7 +224,7 @@ class _CopySearch:
         may_lock = has_lock(attributes) and self.transfer.run(self.target.is_lockable)
         if has_lock(attributes) and not may_lock:
             log.warning("%s is restored without its lock: the bucket has no Object Lock", copy.reference.location)
-        put_restored = partial(self.target.put_restored, may_lock=may_lock, over=copy.is_over)
+        put_restored = partial(self.target.put_restored, may_lock=may_lock, over=copy.must_overwrite)
         with self._spool(copy.download) as (file, size, sha256):
             try:
                 self.transfer.run(lambda: put_restored(key, file, size, sha256, attributes))
@@ -272,8 +272,8 @@ class _CopySearch:
                 copy_key = inventory.copy_key(version)
                 if version.bucket == LAKE and version.sha256 and copy_key not in seen_copies:
                     seen_copies.add(copy_key)
-                    table, [selected] = inventory.select([version])
-                    copies.setdefault(version.key, []).insert(0, _VaultCopy(table, selected))
+                    chunk_table, [selected] = inventory.select([version])
+                    copies.setdefault(version.key, []).insert(0, _VaultCopy(chunk_table, selected))
         return copies
 
     def _fetch(self, key: str, version_id: str, file: IO[bytes]) -> None:

@@ -29,18 +29,19 @@ class ReplacementGuard:
         self._context = context
         self._finder = ConflictFinder(context.stores, context.dataset, required=context.unit)
         hot = hot_collection(context.stores, context.dataset)
-        keys = hot.read_ids(context.unit) if self._finder.records else set()
-        self._new_keys = set(keys)
+        self._has_moved_units = bool(self._finder.records)
+        keys = hot.read_ids(context.unit) if self._has_moved_units else set()
+        self._unmoved_keys = set(keys)
         self._checked_digests: set[bytes] = set()
         self._check_pairs(self._pair_with_hot(keys))
 
     def check_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
         """Yield each batch once none of its documents is in conflict."""
         for batch in batches:
-            if self._finder.records:
+            if self._has_moved_units:
                 # A lookup can read lake files. It is skipped for the keys that have no moved version, and for the
                 # documents that are unchanged since their check.
-                rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key not in self._new_keys)
+                rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key not in self._unmoved_keys)
                 documents = ((key, batch.document(row)) for row, key in rows)
                 changed = {key: hot for key, hot in documents if digest_of(hot) not in self._checked_digests}
                 for versions in self._finder.find_moved(changed):
@@ -49,7 +50,7 @@ class ReplacementGuard:
 
     def _pair_with_hot(self, keys: set[bytes]) -> Iterator[VersionPair]:
         for versions in self._finder.find_moved(keys):
-            self._new_keys.difference_update(versions)
+            self._unmoved_keys.difference_update(versions)
             yield from self._finder.pair_with_hot(versions)
 
     def _check_pairs(self, pairs: Iterable[VersionPair]) -> None:

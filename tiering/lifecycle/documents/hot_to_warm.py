@@ -81,7 +81,14 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         record = context.record
         with context.commit() as connection:
             collections.trash_superseded(context, connection)
-            unit = UnitRecord(context.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)
+            unit = UnitRecord(
+                context.unit,
+                Tier.WARM,
+                warm.collection,
+                is_compressed=False,
+                row_count=record.row_count,
+                size_bytes=record.bytes_after,
+            )
             context.stores.ledger.put_unit(connection, unit)
             context.audit(connection, "hot-to-warm", rows=record.row_count, location=warm.collection)
             is_separate_server = (

@@ -81,10 +81,11 @@ def record_source(context: MoveContext, connection: Connection, side: str, size_
     # The lock keeps the sweep from dropping the shared collection before this move's item is committed.
     newest_location = trash.lock_newest_matching(connection, name, pattern, context.now - SHARED_GAP_MAX)
     if match := re.match(pattern, newest_location or ""):
+        shared_collection, first_move_id = match.groups()
         # Two moves of one unit cannot share a collection, because their documents would be in the same range.
-        is_taken = trash.is_in_trash(connection, "documents", _format_location(side, match[1], context.unit))
-        if abs(move_id - int(match[2])) < SHARED_MOVES_MAX and not is_taken:
-            collection = match[1]
+        is_taken = trash.is_in_trash(connection, "documents", _format_location(side, shared_collection, context.unit))
+        if abs(move_id - int(first_move_id)) < SHARED_MOVES_MAX and not is_taken:
+            collection = shared_collection
     context.record_trash(connection, "documents", _format_location(side, collection, context.unit), size_bytes)
     return {side: collection}
 

@@ -127,7 +127,12 @@ class DocumentUndo:
                 )
         count = warm.count(unit)
         return UnitRecord(
-            unit, Tier.WARM, warm.collection, False, count, warm.documents.size_bytes(warm.collection, count)
+            unit,
+            Tier.WARM,
+            warm.collection,
+            is_compressed=False,
+            row_count=count,
+            size_bytes=warm.documents.size_bytes(warm.collection, count),
         )
 
     def finish(

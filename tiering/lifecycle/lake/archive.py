@@ -26,8 +26,11 @@ class LakeObjectArchival(TransitionEffects):
     def seal(self, context: MoveContext) -> MoveRecord:
         """Record the object and its target storage class."""
         unit = context.unit_record(Tier.COLD)
-        step = next_class(context.dataset.storage, unit.storage_class, unit.unit.end, context.now)
-        target_class = step[0] if step and step[1] <= context.now else unit.storage_class
+        target_class = unit.storage_class
+        if next_step := next_class(context.dataset.storage, unit.storage_class, unit.unit.end, context.now):
+            colder_class, due_at = next_step
+            if due_at <= context.now:
+                target_class = colder_class
         return context.advance_and_commit(
             State.SEALED,
             source=unit.location,

@@ -88,7 +88,15 @@ class LocalLakeFile:
                 key, self.content, size, sha256, locked_until=locked_until, storage_class=storage_class
             )
         location = self.stores.location(key)
-        return UnitRecord(unit, Tier.COLD, location, False, self.receipt.row_count, size, sha256=sha256)
+        return UnitRecord(
+            unit,
+            Tier.COLD,
+            location,
+            is_compressed=False,
+            row_count=self.receipt.row_count,
+            size_bytes=size,
+            sha256=sha256,
+        )
 
 
 @contextmanager
@@ -284,7 +292,15 @@ def written_record(context: MoveContext) -> UnitRecord:
     """Build the ledger record of the object that this move has written."""
     move = context.record
     sha256 = move.details.sha256
-    return UnitRecord(context.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
+    return UnitRecord(
+        context.unit,
+        Tier.COLD,
+        move.target,
+        is_compressed=False,
+        row_count=move.row_count,
+        size_bytes=move.bytes_after,
+        sha256=sha256,
+    )
 
 
 def publish_object(context: MoveContext, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:

@@ -114,6 +114,7 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
     """Move the unit's rows. Return whether all movable rows have left, and the rows that links connect."""
     dataset = context.dataset
     root = batches.members[0]
+    sealed_table = root.ours
     movable_rows = movable_rows_condition(context.dataset, context.unit)
     with batches.transaction() as connection:
         is_heap = catalog.is_heap(connection, root.table)
@@ -127,8 +128,8 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
     for _ in range(PASSES):
         with batches.transaction() as connection:
             # A row that has been taken may have been written again. The first pass runs faster without the index.
-            needs_key = is_large or partitions.has_rows(connection, root.ours)
-            replaces = is_unique and needs_key and sealed.add_primary_key(connection, root.ours, dataset)
+            needs_key = is_large or partitions.has_rows(connection, sealed_table)
+            replaces = is_unique and needs_key and sealed.add_primary_key(connection, sealed_table, dataset)
             linked_rows = links.find_linked_rows(connection, dataset, movable_rows, pairs_max=LINKED_PAIRS_MAX)
         for groups in batches.pack_groups(linked_rows.groups):
             group_rows = transfer.ctid_condition(list(chain.from_iterable(groups)))
@@ -164,32 +165,33 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
     table = batches.members[0].table
     time = sql.Identifier(context.dataset.time_column)
     begin, end = (times.bound_literal(context.dataset, at) for at in (context.unit.begin, context.unit.end))
-    rest = sql.SQL("{} >= {}").format(time, begin)
-    previous = None
+    lower_bound = sql.SQL("{} >= {}").format(time, begin)
+    previous_boundary = None
     nth_time_query = sql.SQL(
         "SELECT at::text FROM (SELECT {0} FROM {1} WHERE {2} ORDER BY 1 OFFSET {3} LIMIT 1) n (at)"
     )
     with batches.transaction() as connection:
         is_wide = is_heap and has_toast_data(connection, table)
     while True:
-        in_unit = sql.SQL("{} AND {} < {}").format(rest, time, end)
+        in_unit = sql.SQL("{} AND {} < {}").format(lower_bound, time, end)
         count = batches.count_fitting_rows(table, in_unit) if is_wide else batches.size
         with batches.transaction() as connection:
-            at = fetch_value(connection, nth_time_query.format(time, identifier(table), in_unit, sql.Literal(count)))
-        if at is None:
-            yield rest
+            query = nth_time_query.format(time, identifier(table), in_unit, sql.Literal(count))
+            boundary = fetch_value(connection, query)
+        if boundary is None:
+            yield lower_bound
             return
-        before, tied, since, after = (
-            sql.SQL("{} {} {}").format(time, sql.SQL(sign), sql.Literal(at)) for sign in ("<", "=", ">=", ">")
+        before, equal, since, after = (
+            sql.SQL("{} {} {}").format(time, sql.SQL(sign), sql.Literal(boundary)) for sign in ("<", "=", ">=", ">")
         )
         # If the boundary has not advanced, more rows share this time than fit into a batch.
-        if at == previous:
-            yield from _position_conditions(batches, tied) if is_heap else [tied]
-            rest = after
+        if boundary == previous_boundary:
+            yield from _position_conditions(batches, equal) if is_heap else [equal]
+            lower_bound = after
         else:
-            yield sql.SQL("{} AND {}").format(rest, before)
-            rest = since
-        previous = at
+            yield sql.SQL("{} AND {}").format(lower_bound, before)
+            lower_bound = since
+        previous_boundary = boundary
 
 
 def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:

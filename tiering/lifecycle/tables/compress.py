@@ -105,7 +105,14 @@ class TableCompression(TransitionEffects):
             if trashed_table:
                 context.record_trash(connection, "warm", trashed_table, unit.size_bytes)
             record = context.record
-            new_record = UnitRecord(context.unit, Tier.WARM, location, True, record.row_count, record.bytes_after)
+            new_record = UnitRecord(
+                context.unit,
+                Tier.WARM,
+                location,
+                is_compressed=True,
+                row_count=record.row_count,
+                size_bytes=record.bytes_after,
+            )
             context.stores.ledger.put_unit(connection, new_record)
             context.audit(connection, "compress", before=record.bytes_before, after=record.bytes_after)
             return context.advance(connection, State.COMMITTED, target=location)

@@ -85,7 +85,10 @@ class TableHotToWarm(CheckedTransitionEffects):
             location = context.stores.warm_tables.put(connection, context.dataset, context.unit, table)
             size = partitions.size_bytes(connection, location)
             rows = context.record.row_count
-            context.stores.ledger.put_unit(connection, UnitRecord(context.unit, Tier.WARM, location, False, rows, size))
+            context.stores.ledger.put_unit(
+                connection,
+                UnitRecord(context.unit, Tier.WARM, location, is_compressed=False, row_count=rows, size_bytes=size),
+            )
             context.audit(connection, "hot-to-warm", rows=rows, location=location)
             if not context.stores.is_one_database:
                 # The hot database cannot join this transaction. `retire_source` renames the table afterwards.

@@ -154,7 +154,9 @@ def swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitR
     if old_copy.tier is Tier.COLD:
         drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
         return lake_file.publish_object(context, connection, replaces=old_copy)
-    staged = UnitRecord(context.unit, Tier.WARM, stage, False, context.record.row_count, 0)
+    staged = UnitRecord(
+        context.unit, Tier.WARM, stage, is_compressed=False, row_count=context.record.row_count, size_bytes=0
+    )
     trash = partitions.trash_table(context.unit, context.record.move_id, "old")
     new = swap_warm(context.stores, connection, context.dataset, old_copy, staged, trash)
     if old_copy.tier is Tier.WARM:

@@ -104,7 +104,7 @@ def return_unit(
             # The plan is made under these locks, so that no sweep can destroy its copies and no move can change the
             # unit. The sweep takes them in the same order.
             items = trash.lock_unit_trash(connection, record.unit)
-            open_id = takeover.block_moves(connection, record.unit, "undo")
+            open_move_id = takeover.block_moves(connection, record.unit, "undo")
             moves = stores.ledger.read_moves([row[0] for row in list_unit_moves(connection, dataset.name, [begin])])
             present_copy = read_unit(connection, record.unit)
             if present_copy is None:
@@ -117,11 +117,11 @@ def return_unit(
                 return None
 
             # The committed moves are leased too, because a run may still be retiring their sources.
-            move_ids = [open_id] if open_id else []
+            move_ids = [open_move_id] if open_move_id else []
             move_ids += [move.move_id for move in undo_plan.moves]
             takeover.take_leases(connection, record.unit, move_ids)
             context = MoveContext(stores, dataset, undo_plan.move, now, actor, read_layout)
-            return _UnitUndo(context, connection, undo_plan).run(effects, moves, items, open_id, reason)
+            return _UnitUndo(context, connection, undo_plan).run(effects, moves, items, open_move_id, reason)
 
     result: UndoResult | None = retry_conflicts(attempt_undo)
     return result
@@ -168,8 +168,18 @@ def _trashed_object_record(
     rows = copies[0].row_count
     sha256 = copies[0].sha256
     fingerprint = fingerprint_from_json(copies[0].fingerprint)
-    kind = nearest_class(stat.storage_class)
-    return UnitRecord(unit, Tier.COLD, item.location, False, rows, stat.size, fingerprint, sha256, kind)
+    storage_class = nearest_class(stat.storage_class)
+    return UnitRecord(
+        unit,
+        Tier.COLD,
+        item.location,
+        is_compressed=False,
+        row_count=rows,
+        size_bytes=stat.size,
+        fingerprint=fingerprint,
+        sha256=sha256,
+        storage_class=storage_class,
+    )
 
 
 def _written_copy(move: MoveRecord) -> SupersededCopy:
@@ -191,14 +201,14 @@ class _UnitUndo:
         effects: UndoEffects | None,
         moves: Sequence[MoveRecord],
         items: Sequence[TrashRecord],
-        open_id: int | None,
+        open_move_id: int | None,
         reason: str,
     ) -> UndoResult:
         """Bring the copies back and record the result."""
         context = self.context
         connection = self.connection
         plan = self.plan
-        open_moves = [move for move in moves if move.move_id == open_id]
+        open_moves = [move for move in moves if move.move_id == open_move_id]
         # An open merge has already used the next generation for the names of its tables and objects.
         latest_unit = max([plan.present.unit, *(move.unit for move in open_moves)])
         unit = replace(latest_unit, generation=latest_unit.generation + 1)
@@ -228,10 +238,19 @@ class _UnitUndo:
         """Keep the objects of an expired unit, which are all still in place. A unit in STANDARD has no record."""
         trash.remove_from_trash(self.connection, self.plan.items)
         move = self.plan.move
-        kind = self.plan.present.storage_class
+        storage_class = self.plan.present.storage_class
+        if storage_class is StorageClass.STANDARD:
+            return None
         location = self.plan.present.location
-        record = UnitRecord(unit, tier_of(kind), location, False, move.row_count, move.bytes_before, storage_class=kind)
-        return None if kind is StorageClass.STANDARD else record
+        return UnitRecord(
+            unit,
+            tier_of(storage_class),
+            location,
+            is_compressed=False,
+            row_count=move.row_count,
+            size_bytes=move.bytes_before,
+            storage_class=storage_class,
+        )
 
     def _undo_rows(
         self,
@@ -265,7 +284,7 @@ class _UnitUndo:
         if plan.tier is Tier.WARM:
             record = effects.reinstate(context, connection, plan, unit)
         elif plan.tier is Tier.EXPIRED:
-            record = UnitRecord(unit, Tier.EXPIRED, "", False, 0, 0)
+            record = UnitRecord(unit, Tier.EXPIRED, "", is_compressed=False, row_count=0, size_bytes=0)
         self._switch_objects(cold_copy)
         effects.finish(context, connection, plan, cold_copy, items)
         return record, late_count

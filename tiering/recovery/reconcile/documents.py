@@ -395,7 +395,7 @@ class _UnitRepair:
         unit = self.unit
         if self.record:
             unit = replace(unit, generation=unit.generation + 1)
-        record = UnitRecord(unit, Tier.WARM, warm.collection, False, count, size)
+        record = UnitRecord(unit, Tier.WARM, warm.collection, is_compressed=False, row_count=count, size_bytes=size)
         self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}")
 
     def _prefer_later_versions(self) -> None:

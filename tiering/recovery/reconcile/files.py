@@ -43,9 +43,9 @@ def as_record(lake_object: LakeObject) -> UnitRecord:
         lake_object.unit,
         Tier.COLD,
         lake_object.location,
-        False,
-        lake_object.row_count,
-        lake_object.size_bytes,
+        is_compressed=False,
+        row_count=lake_object.row_count,
+        size_bytes=lake_object.size_bytes,
         storage_class=storage_class,
     )
 
@@ -100,7 +100,15 @@ def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> Lak
     """Write a unit's object again from the compacted file that has its rows; None if that is unreadable."""
     stores = run.stores
     dataset = run.dataset
-    record = UnitRecord(unit, Tier.COLD, compacted.location, False, 0, compacted.size_bytes, sha256=compacted.sha256)
+    record = UnitRecord(
+        unit,
+        Tier.COLD,
+        compacted.location,
+        is_compressed=False,
+        row_count=0,
+        size_bytes=compacted.size_bytes,
+        sha256=compacted.sha256,
+    )
 
     def rows(file: IO[bytes], columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
         for batch in read_parquet_batches(file, columns):

@@ -212,7 +212,16 @@ class ReconcileRun(ABC):
 
     def expire_unit(self, record: UnitRecord) -> None:
         """Record a unit as expired whose copy was swept in the abandoned history."""
-        last = UnitRecord(record.unit, Tier.EXPIRED, "", False, 0, 0, record.fingerprint, record.sha256)
+        last = UnitRecord(
+            record.unit,
+            Tier.EXPIRED,
+            "",
+            is_compressed=False,
+            row_count=0,
+            size_bytes=0,
+            fingerprint=record.fingerprint,
+            sha256=record.sha256,
+        )
         self.replace_unit(record.unit, last, "recorded as expired: its retention is over, and its copy is gone")
 
     def trash_name(self, connection: Connection, unit: Unit) -> str:

@@ -162,7 +162,9 @@ class TableReconcileRun(ReconcileRun):
             with self.transaction() as connection:
                 cancel_move(connection, unit)
                 context = MoveContext(stores, self.dataset, untier, self.now, self.actor)
-                plan = UndoPlan(UnitRecord(unit, Tier.HOT, "", False, 0, 0), copy=table)
+                plan = UndoPlan(
+                    UnitRecord(unit, Tier.HOT, "", is_compressed=False, row_count=0, size_bytes=0), copy=table
+                )
                 record = kind_of(self.dataset).undo.reinstate(context, connection, plan, unit)
                 stores.ledger.put_unit(connection, record)
             self.reload_unit(unit)

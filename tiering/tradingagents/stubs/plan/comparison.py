@@ -91,23 +91,25 @@ def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | Non
     uuids = evidence.uuids
     bound = evidence.bound
     replaced_alone = StubMismatch(f"it was dropped or restored past the gateway, without the database {STATE_DATABASE}")
-    unrestored = [stub for stub in evidence.trimmed if uuid_text(stub["origin"]["stubs"]) == uuids.stubs]
+    unrestored_stubs = [stub for stub in evidence.trimmed if uuid_text(stub["origin"]["stubs"]) == uuids.stubs]
     if bound is None:
-        if any(uuid_text(stub["origin"]["documents"]) != uuids.documents for stub in unrestored):
+        if any(uuid_text(stub["origin"]["documents"]) != uuids.documents for stub in unrestored_stubs):
             return replaced_alone
         is_complete = recorded and uuids.documents and recorded.complete == uuids.documents
         if recorded and not is_complete and not evidence.trimmed and recorded.stubs != uuids.stubs:
             return StubMismatch(f"it was trimmed, but this server has neither its stubs nor its markers in {MARKERS}")
-    counts = {stub["_id"]: stub["count"] for stub in evidence.stubs if stub["state"] != RECALLED}
-    orphans = {
+
+    document_counts = {stub["_id"]: stub["count"] for stub in evidence.stubs if stub["state"] != RECALLED}
+    orphan_markers = {
         marker["_id"]: marker["count"]
         for marker in evidence.needed_markers
-        if marker["_id"] not in counts or (evidence.is_replaced and counts[marker["_id"]] != marker["count"])
+        if marker["_id"] not in document_counts
+        or (evidence.is_replaced and document_counts[marker["_id"]] != marker["count"])
     }
-    if orphans:
-        documents = plural(sum(orphans.values()), "trimmed document")
-        return StubMismatch(f"{STATE_DATABASE}.stubs lacks the stubs of {documents}", orphans.keys())
-    if bound is None or (evidence.is_replaced and not unrestored):
+    if orphan_markers:
+        documents = plural(sum(orphan_markers.values()), "trimmed document")
+        return StubMismatch(f"{STATE_DATABASE}.stubs lacks the stubs of {documents}", orphan_markers.keys())
+    if bound is None or (evidence.is_replaced and not unrestored_stubs):
         return None  # a backup of the whole server reads the stubs first, and may lack the markers of a later recall
     if evidence.is_replaced and not evidence.has_own_markers:
         return replaced_alone

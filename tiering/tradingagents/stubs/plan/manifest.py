@@ -20,7 +20,7 @@ FORMAT = 2
 MASK = "\0"
 """Begins the hash that stands for a text in the ledger. No stored text has this character."""
 MICROSECOND = timedelta(microseconds=1)
-_DIGESTS = 1 << 128
+_DIGEST_MODULUS = 1 << 128
 _OBJECT_ID = re.compile("[0-9a-f]{24}")
 
 
@@ -56,7 +56,7 @@ class Manifest:
         """Return the manifest of the other documents."""
         ids = {ref.id for ref in refs}
         members = [member for member in self.members if member.id not in ids]
-        return Manifest(members, (self.digest - digest_versions(refs)) % _DIGESTS)
+        return Manifest(members, (self.digest - digest_versions(refs)) % _DIGEST_MODULUS)
 
     def masked(self) -> Manifest:
         """Return it without the texts that could name a person. The rows that it names have them, until an erasure."""
@@ -73,7 +73,7 @@ class Manifest:
 
 def digest_versions(refs: Iterable[VersionReference]) -> int:
     """Return the digest of some versions, in any order."""
-    return sum(int(ref.version, 16) for ref in refs) % _DIGESTS
+    return sum(int(ref.version, 16) for ref in refs) % _DIGEST_MODULUS
 
 
 def build_manifest(refs: Sequence[VersionReference], saved: Mapping[VersionReference, int]) -> Manifest:
