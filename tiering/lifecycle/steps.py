@@ -4,8 +4,9 @@
 Steps are idempotent: one whose state has already been reached returns at once, so any process can repeat any step after
 a crash. `run_group` runs the steps in order in this process; the flows run each as a task (flows/lifecycle.py).
 
-Every step first checks the high-water marks (integrity/marks.py). The commit step writes one mark before the group's
-commits, to reveal a restore that loses a copy, and one before any source is retired, to reveal one that loses a commit.
+Every step first checks the high-water marks (integrity/marks.py). If the moves change a store outside the ledger's
+database, the commit step writes a mark before their commits, which reveals a restore that loses a copy. It writes
+another mark before any source is retired, which reveals a restore that loses a commit.
 """
 
 from __future__ import annotations
@@ -154,7 +155,8 @@ def run_step(
                 guard_before_effects.check_marks(guarded_stores, advances=will_commit and bool(guarded_stores))
                 results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
 
-        # This includes the moves that an earlier run committed: it may have been killed before it retired the source.
+        # The commit step ends by retiring the sources. That includes the moves that an earlier run committed, because
+        # it may have been killed at this point.
         for move_id, result in list(results.items()):
             if step is MoveStep.COMMIT and result.record.state is State.COMMITTED:
                 with _collect_error(move_id, leased, failed):
@@ -339,7 +341,7 @@ def _explain_forced_duplicates(context: MoveContext) -> Iterator[None]:
         yield
     except errors.PermanentError as exc:
         record = context.record
-        # A constraint violation has no class of its own.
+        # A constraint violation is raised as a plain PermanentError, so any subclass is a different failure.
         if type(exc) is not errors.PermanentError or not record.forced_because or context.dataset.hot != "postgresql":
             raise
         with context.stores.hot.transaction("check", str(context.unit), read_only=True) as connection:
@@ -366,7 +368,8 @@ def _quarantine_move(
 ) -> MoveRecord:
     """Stop a move until an operator releases it; it then continues from `resume_at`. `report` is its failed check.
 
-    A move that has taken rows from an ordinary table returns them, and resumes from PLANNED instead.
+    `is_unequal` means that the copy failed verification. A move that has taken rows from an ordinary table returns
+    them, and resumes from PLANNED instead.
     """
     returns_rows = seal_takes_rows(context)
     with context.stores.warm.transaction("quarantine", str(context.record)) as connection:

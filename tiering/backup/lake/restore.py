@@ -1,7 +1,7 @@
 """Repair the lake bucket in place, so that every object that its catalog references is present and intact.
 
 The catalog pointers and the ledger are restored with PostgreSQL. Each object that they reference is searched for in the
-bucket, then among its older versions, then in the vault. Nothing is written until all objects have been found.
+bucket, then among its older versions, then in the vault. Nothing is written until the search has finished.
 Unreferenced objects are left for the sweep to delete.
 """
 
@@ -55,7 +55,7 @@ class RestoredLake:
     Attributes:
         tables: the tables in the catalog.
         objects: the objects that they need, all of which are now intact.
-        present: objects that were already intact.
+        present: objects that were already intact. Those in deep archive are assumed to be.
         from_versions: objects restored from older versions in the bucket.
         from_vault: objects restored from backups.
         missing: needed objects of which no copy was found; 0 unless `allow_missing` was set.
@@ -177,6 +177,7 @@ class _CopySearch:
     scratch_dir: Path | None
 
     def find(self, reference: ObjectReference) -> _CopyLocation:
+        """Search the current object, its older versions and the vault, in that order."""
         key = self.target.key(reference.location)
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
         download = partial(self._fetch, key, "")
@@ -218,6 +219,7 @@ class _CopySearch:
         return body.getvalue()
 
     def put(self, copy: _CopyLocation) -> int:
+        """Upload a copy to the bucket, and return its size in bytes."""
         assert copy.download is not None
         key = self.target.key(copy.reference.location)
         attributes = copy.attributes()
@@ -286,6 +288,7 @@ class _CopySearch:
         self.transfer.run(attempt)
 
     def _matches(self, download: Download, size: int, sha256: str) -> bool:
+        """Download a copy and compare it. An unknown size (-1) or hash (empty) matches any."""
         with self._spool(download) as (_, actual_size, actual_sha256):
             return size in (-1, actual_size) and sha256 in ("", actual_sha256)
 

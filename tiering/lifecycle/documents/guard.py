@@ -29,8 +29,9 @@ class ReplacementGuard:
         self._context = context
         self._finder = ConflictFinder(context.stores, context.dataset, required=context.unit)
         hot = hot_collection(context.stores, context.dataset)
-        self._has_moved_units = bool(self._finder.records)
-        keys = hot.read_ids(context.unit) if self._has_moved_units else set()
+        # The finder has no records if no unit has moved, or if the policy allows every replacement.
+        self._may_conflict = bool(self._finder.records)
+        keys = hot.read_ids(context.unit) if self._may_conflict else set()
         self._unmoved_keys = set(keys)
         self._checked_digests: set[bytes] = set()
         self._check_pairs(self._pair_with_hot(keys))
@@ -38,7 +39,7 @@ class ReplacementGuard:
     def check_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
         """Yield each batch once none of its documents is in conflict."""
         for batch in batches:
-            if self._has_moved_units:
+            if self._may_conflict:
                 # A lookup can read lake files. It is skipped for the keys that have no moved version, and for the
                 # documents that are unchanged since their check.
                 rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key not in self._unmoved_keys)

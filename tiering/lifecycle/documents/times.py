@@ -27,7 +27,7 @@ def record_format(stores: Stores, dataset: Dataset, unit: Unit, batch: RawBatch)
     """Record the narrowest time format that dates a batch's documents. Call it before they are copied."""
     if dataset.time_format is TimeFormat.DATE:
         return
-    from tiering.stores.bson.typed import narrowest_field  # readers of this module do not need numba
+    from tiering.stores.bson.typed import narrowest_field  # imported here because it loads numba
 
     if (needed_field := narrowest_field(batch, time_field(dataset))).format is not TimeFormat.DATE:
         with stores.warm.transaction("record the time format of", str(unit)) as connection:
@@ -49,7 +49,7 @@ def forget_formats(stores: Stores, dataset: Dataset) -> None:
 
 
 def suggest_format(stores: Stores, dataset: Dataset, begin: datetime = EARLIEST, end: datetime = LATEST) -> str:
-    """Say which keys would date the undated hot documents; empty if none has a value that looks like a time."""
+    """Suggest policy settings that would date the undated hot documents; empty if no value looks like a time."""
     field = time_field(dataset)
     for other_format, value_filter in field.lookalikes(begin, end):
         if (value := stores.hot_documents.first_value(dataset.hot_collection, field, value_filter)) is not None:

@@ -1,15 +1,14 @@
 """Trash collections, which keep superseded documents until the sweep destroys them.
 
 `trash_<dataset>_<move>` has the older versions that one move replaced, or the late documents that it expired.
-`trash_<dataset>_<move>_hot` and `…_warm` have the documents that moves took from those collections. The moves of one
-run share them, one time range each, so that moving thousands of units does not create thousands of collections.
-`trash_<dataset>_<delete>_deleted` has the documents that one delete removed, likewise.
+`trash_<dataset>_<move>_hot` and `…_warm` have the documents that moves took from those collections. Consecutive
+moves share them, one time range each, so that moving thousands of units does not create thousands of collections.
+`trash_<dataset>_<delete>_deleted` has the documents that one delete removed, with one time range per unit.
+
+A *side* is the database that holds a collection: "hot" or "warm".
 
 Documents cannot be renamed into the trash, so a server-side `$merge` copies them there, which slows a move by a tenth.
 Up to 256 moves share a trash collection. Hot-to-warm needs none within one database, which is restored as a whole.
-
-Nobody notices a mistake in `retention` within a day, so an unusual expiry fires an alert and its trash is kept for two
-weeks.
 
 Rejected alternatives:
 
@@ -17,7 +16,6 @@ Rejected alternatives:
 - One collection per move: each costs two open files, and a first run over years of data makes thousands of moves.
 - One collection per dataset: deleting a range costs half as much as copying it, whereas dropping a collection is free.
 - Leaving the documents in the warm collection: readers and merges treat those as changes to the cold unit.
-- Asking for approval before an unusual expiry: retention is often a legal duty, and must not wait for a person.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ class LakeObjectArchival(TransitionEffects):
             stat.storage_class != target_class
             and CLASS_RANKS[target_class] > CLASS_RANKS[context.record.details.class_before]
         ):
-            # The old version stays until the verify step calls `finish_change`.
+            # In a versioned bucket, the old version stays until the verify step calls `finish_change`.
             stat = objects.change_class(key, target_class, stat.etag, keep_source=True)
         details = MoveDetails(etag=stat.etag, object_key=key)
         return context.advance_and_commit(State.COPIED, bytes_after=stat.size, details=details)

@@ -2,6 +2,8 @@
 
 plan/expiry.py decides what is unusual. The two weeks count by the database server's clock, so that no `--at` shortens
 them; only `accept_expiries` does.
+
+The expiry fires an alert instead of waiting for approval, because retention is often a legal duty.
 """
 
 from __future__ import annotations

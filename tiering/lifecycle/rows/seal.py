@@ -45,6 +45,8 @@ def seal_rows(
 ) -> MoveRecord:
     """Fill and fence the unit's sealed table. A move that finds no rows ends without a commit.
 
+    `on_fenced` is called with the sealed table's name, in the transaction that blocks writes to that table.
+
     Raises:
         SchemaMismatch: the table has gained a foreign key, trigger or other obstacle. No further row has moved.
         CommitConflict: the table, or all of the unit's rows, stayed locked.
@@ -72,7 +74,8 @@ def seal_rows(
         cause = f"its rows in {context.dataset.table} are locked by a long transaction, or a trigger keeps them"
         raise errors.CommitConflict("seal", str(context.unit), cause, "See pg_stat_activity; it will be retried.")
 
-    # No movable row is left of those that were planned. The move is cancelled, so that it creates no empty unit.
+    # No movable row is left of those that were planned. The move is cancelled, so that it creates no empty unit,
+    # and the unit keeps the generation that it had before.
     with context.commit() as connection:
         context.advance(connection, State.PLANNED, row_count=0, bytes_before=0)
         mark_undone(connection, [context.record.move_id], max(1, context.unit.generation - 1))
@@ -127,7 +130,8 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
 
     for _ in range(PASSES):
         with batches.transaction() as connection:
-            # A row that has been taken may have been written again. The first pass runs faster without the index.
+            # The application may insert a key again after its row has moved. The new row must then replace the sealed
+            # one, which needs a primary key. An empty table fills faster without that index.
             needs_key = is_large or partitions.has_rows(connection, sealed_table)
             replaces = is_unique and needs_key and sealed.add_primary_key(connection, sealed_table, dataset)
             linked_rows = links.find_linked_rows(connection, dataset, movable_rows, pairs_max=LINKED_PAIRS_MAX)
@@ -195,7 +199,10 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
 
 
 def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:
-    """Move one batch. Return False if it may have left rows that a writer has locked."""
+    """Move one batch, and return whether it is certain that no row was skipped.
+
+    The result is always False for a table with children or links, whose batches skip locked rows from the start.
+    """
     members = batches.members
 
     def take_unlocked_rows(connection: Connection) -> int:

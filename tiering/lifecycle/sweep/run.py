@@ -54,7 +54,10 @@ class SweepRun:
     dry_run: bool
 
     def guard_destruction(self, needs: Collection[str] = ()) -> None:
-        """Check and advance the high-water marks, so that a ledger restored to before this point is noticed."""
+        """Check and advance the high-water marks, so that a ledger restored to before this point is noticed.
+
+        `needs` names the stores, besides the lake, whose marks must be checked.
+        """
         if not self.dry_run:
             marks.guard_move(self.stores, "sweep", {LAKE, *needs}, advances=True)
 

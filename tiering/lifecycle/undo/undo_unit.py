@@ -3,6 +3,8 @@
 plan/undo.py chooses the copies, and tables/undo.py and documents/undo.py bring them back. One transaction of the ledger
 switches the unit over, under a new generation, so that repeating a move never reuses the name of an earlier copy. The
 replaced copy becomes trash; nothing is destroyed.
+
+A *rescue* is the undo of a unit whose present copy is missing. It goes back to the newest complete copy in the trash.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class UndoResult:
 
     @property
     def recovered_count(self) -> int:
-        """How many of its rows a unit whose copy was missing has again."""
+        """The number of rows that a rescue recovered, at most as many as the missing copy had."""
         return min(self.row_count + self.late_count, self.plan.present.row_count)
 
 
@@ -84,7 +86,8 @@ def return_unit(
 ) -> UndoResult | None:
     """Undo a unit's last move, and cancel its open one. None if there is no usable copy. Can be killed at any time.
 
-    With `latest_id`, nothing is undone unless that is still the unit's last move.
+    With `latest_id`, nothing is undone unless the move with that id is still the unit's last. `is_missing` selects
+    a rescue, which may undo several moves.
 
     Raises:
         LeaseHeld: a run is moving the unit.
@@ -128,7 +131,7 @@ def return_unit(
 
 
 def _is_rescue_outdated(stores: Stores, dataset: Dataset, plan: UndoPlan, now: datetime) -> bool:
-    """Return whether a rescue needs an object that is kept only for restores, and that lacks later changes."""
+    """Return whether a rescue would use a lake object that is past its undo window, and lose merges or deletes."""
     if plan.copy is None or plan.copy.store != "lake":
         return False
     if add_span(plan.copy.trashed_at, stores.policies.undo_window) > now:
@@ -260,7 +263,11 @@ class _UnitUndo:
         items: Sequence[TrashRecord],
         open_moves: Sequence[MoveRecord],
     ) -> tuple[UnitRecord | None, int]:
-        """Return the unit of a table or collection. The hot tier is changed first, as readers lock it first."""
+        """Undo the moves of a table's or collection's unit. The hot tier is changed first, as readers lock it first.
+
+        Returns:
+            The unit's new record, or None if it is hot again, and the number of late rows that were given back.
+        """
         context = self.context
         connection = self.connection
         plan = self.plan
@@ -269,7 +276,8 @@ class _UnitUndo:
         if not plan.is_missing:
             effects.require_complete(context, plan)
 
-        # An open move has newer late rows than the trash, and the first version of a key to return is kept.
+        # A row that is given back never overwrites one with the same key, so the newest rows must go first. Those of an
+        # open move are newer than those in the trash.
         for move in open_moves:
             effects.cancel(context.with_record(move), connection)
         late_count = effects.give_back(context, connection, plan)

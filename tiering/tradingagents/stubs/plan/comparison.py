@@ -24,7 +24,10 @@ Document = Mapping[str, Any]
 
 
 class CollectionUuids(NamedTuple):
-    """The UUIDs of a collection, its markers and the stubs; empty if there is none. Restoring a dump changes them."""
+    """The UUIDs of the collections that hold the documents, their markers and the stubs.
+
+    A UUID is empty if its collection does not exist. Restoring a collection from a dump gives it a new UUID.
+    """
 
     documents: str
     markers: str
@@ -32,7 +35,12 @@ class CollectionUuids(NamedTuple):
 
 
 class RecordedIdentity(NamedTuple):
-    """The UUID of the stubs that the ledger has last seen, and that of a copy of the collection that needs none."""
+    """The UUIDs that the ledger has recorded for a trimmed collection.
+
+    Attributes:
+        stubs: the last known UUID of the stubs' collection.
+        complete: the UUID of a copy of the collection that has all its documents, and so needs no stubs.
+    """
 
     stubs: str
     complete: str
@@ -40,10 +48,11 @@ class RecordedIdentity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CollectionEvidence:
-    """What a server says of one collection.
+    """A collection's UUIDs, header, stubs and markers, as read from the server.
 
     Attributes:
-        bound: the UUIDs when the three last belonged together, as stored among the markers.
+        uuids: the current UUIDs.
+        bound: the UUIDs in the header, from when documents, markers and stubs last matched. None without a header.
         rebuilding: the phase of an unfinished rebuild.
     """
 
@@ -65,32 +74,38 @@ class CollectionEvidence:
 
     @property
     def has_own_markers(self) -> bool:
-        """Whether the markers say what the collection lacks: both were restored, or neither."""
+        """Whether the markers describe this copy of the collection: both were restored, or neither."""
         if self.bound is None or self.rebuilding == WRITING_MARKERS:
             return False
         return self.is_replaced == (self.bound.markers != self.uuids.markers)
 
     @property
     def needed_markers(self) -> list[Document]:
-        """The markers that need a stub. One that was recalled during a dump counts where that dump is restored."""
+        """The markers that need a stub. A restored dump may predate a recall, so its recalled markers count too."""
         return [marker for marker in self.markers if self.is_replaced or not marker.get("recalled")]
 
 
 @dataclass(frozen=True, slots=True)
 class StubMismatch:
-    """Why a collection cannot be served. `stub_ids` differ, unless a trim or recall was just changing them."""
+    """The reason why a collection cannot be served.
+
+    `stub_ids` are the stubs that disagree with their markers. A concurrent trim or recall can cause that for a moment,
+    so the caller compares them again.
+    """
 
     cause: str
     stub_ids: Set[Hashable] = field(default_factory=frozenset)
 
 
 def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | None) -> StubMismatch | None:
-    """Compare a collection's stubs with its markers; if it has none, with the stubs' origin and with the ledger."""
+    """Compare a collection's stubs with its markers; without a header, also with their origin and the ledger."""
     if evidence.rebuilding:
         return StubMismatch("a rebuild of its stubs has not finished")
     uuids = evidence.uuids
     bound = evidence.bound
     replaced_alone = StubMismatch(f"it was dropped or restored past the gateway, without the database {STATE_DATABASE}")
+
+    # A stub's `origin` has the UUIDs from when it was written. These stubs are still in their original collection.
     unrestored_stubs = [stub for stub in evidence.trimmed if uuid_text(stub["origin"]["stubs"]) == uuids.stubs]
     if bound is None:
         if any(uuid_text(stub["origin"]["documents"]) != uuids.documents for stub in unrestored_stubs):
@@ -109,8 +124,10 @@ def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | Non
     if orphan_markers:
         documents = plural(sum(orphan_markers.values()), "trimmed document")
         return StubMismatch(f"{STATE_DATABASE}.stubs lacks the stubs of {documents}", orphan_markers.keys())
+
+    # A backup of the whole server reads the stubs first, so it may lack the markers that a later recall removed.
     if bound is None or (evidence.is_replaced and not unrestored_stubs):
-        return None  # a backup of the whole server reads the stubs first, and may lack the markers of a later recall
+        return None
     if evidence.is_replaced and not evidence.has_own_markers:
         return replaced_alone
     if unmarked := {stub["_id"] for stub in evidence.trimmed} - {marker["_id"] for marker in evidence.markers}:
@@ -119,10 +136,10 @@ def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | Non
 
 
 def uuid_text(uuid: bytes | None) -> str:
-    """Return a collection's UUID as `CollectionUuids` has it."""
+    """Return a collection's UUID in hexadecimal, or "" if there is none."""
     return uuid.hex() if uuid else ""
 
 
 def mismatch_error(operation: str, namespace: str, cause: str) -> errors.PermanentError:
-    """Return the error with which everything stops for a collection."""
+    """Build the error that refuses an operation on a collection whose stubs do not match."""
     return errors.PermanentError(operation, namespace, cause, REBUILD_HINT)

@@ -1,4 +1,8 @@
-"""Name the originals of a stub in a few bytes: each by its place and time of saving, and all by one digest."""
+"""Manifests: compact lists of the originals that a stub stands for.
+
+An original is identified by its series key, time, `_id` and the time at which it was saved. One digest covers the
+contents of all of them.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from tiering.tradingagents.plan.originals import VersionReference
 
 FORMAT = 2
 MASK = "\0"
-"""Begins the hash that stands for a text in the ledger. No stored text has this character."""
+"""The prefix of a masked value. No stored text contains this character."""
 MICROSECOND = timedelta(microseconds=1)
 _DIGEST_MODULUS = 1 << 128
 _OBJECT_ID = re.compile("[0-9a-f]{24}")
@@ -42,7 +46,7 @@ class StubMember(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The documents of a stub. `digest` is the sum of their hashes, so that some can be taken out without the rest."""
+    """The documents of a stub. `digest` is the sum of their hashes, so removing a document only subtracts its hash."""
 
     members: Sequence[StubMember]
     digest: int
@@ -53,13 +57,13 @@ class Manifest:
         return f"{self.digest:032x}"
 
     def without(self, refs: Sequence[VersionReference]) -> Manifest:
-        """Return the manifest of the other documents."""
+        """Return a copy without the given documents."""
         ids = {ref.id for ref in refs}
         members = [member for member in self.members if member.id not in ids]
         return Manifest(members, (self.digest - digest_versions(refs)) % _DIGEST_MODULUS)
 
     def masked(self) -> Manifest:
-        """Return it without the texts that could name a person. The rows that it names have them, until an erasure."""
+        """Return a copy for the ledger, with the keys, ids and subjects that could identify a person masked."""
         members = [
             member._replace(
                 key=mask_key(member.key),
@@ -77,7 +81,7 @@ def digest_versions(refs: Iterable[VersionReference]) -> int:
 
 
 def build_manifest(refs: Sequence[VersionReference], saved: Mapping[VersionReference, int]) -> Manifest:
-    """Name versions by their time of saving, or by their hash if that is not given."""
+    """Build a manifest that identifies each version by its time in `saved` or, if it has none, by its hash."""
     members = [
         StubMember(ref.key, ref.at, ref.id, ref.subject, saved.get(ref, 0), "" if ref in saved else ref.version)
         for ref in refs
@@ -86,7 +90,7 @@ def build_manifest(refs: Sequence[VersionReference], saved: Mapping[VersionRefer
 
 
 def mask_key(key: str) -> str:
-    """Hash a series. It only narrows a search, so many may have the same hash."""
+    """Hash a series key. The hash only narrows a search, so collisions are harmless."""
     return MASK + hashlib.blake2b(key.encode(), digest_size=2).hexdigest()
 
 
@@ -96,7 +100,10 @@ def mask_id(identity: str) -> str:
 
 
 def pack_manifest(manifest: Manifest) -> bytes:
-    """Serialise it by columns. Times and ObjectIds become differences, which repeat and so compress well."""
+    """Serialise a manifest as a format byte, the 16-byte digest, and its members as compressed JSON columns.
+
+    Times and ObjectIds are delta-encoded, because their differences repeat and so compress well.
+    """
     keys, times, ids, subjects, saved, versions = zip(*manifest.members, strict=True)
     columns = (
         keys,
@@ -127,7 +134,7 @@ def unpack_manifest(packed: bytes) -> Manifest:
 
 
 def pack_refs(refs: Iterable[VersionReference]) -> bytes:
-    """Serialise whole references, which a stub has until its trim is finished. Those of 0.3.0 have only these."""
+    """Serialise the full references that a stub keeps until its trim ends. Stubs of 0.3.0 have no manifest."""
     columns = zip(*((ref.key, ref.at.isoformat(), *ref[2:]) for ref in refs), strict=True)
     return zlib.compress(json.dumps(list(columns)).encode(), 1)
 

@@ -2,8 +2,10 @@
 
 The collection `tiering_trimmed` of a database has two kinds of documents:
 
-    {_id: a stub's, collection, count, manifest: its name}    from before the trim deletes until the recall
-    {_id: a collection's name, uuids, token}                  the *header*, which binds it to markers and stubs
+- One *marker* per stub: `{_id, collection, count, manifest}`, with the stub's `_id` and the name of its manifest. It is
+  written before the trim deletes any document, and removed after the recall.
+- One *header* per trimmed collection: `{_id, uuids, token, rebuilding}`, with the collection's name as its `_id`. It
+  *binds* the collection to its markers and stubs by recording the UUIDs of all three collections.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from tiering.tradingagents.stubs.plan.manifest import Manifest, manifest_of
 
 STUBS = f"{STATE_DATABASE}.stubs"
 ABSENT = {"state": {"$nin": [PROPOSED, RECALLED]}}
-"""A filter for the stubs whose documents may be absent."""
+"""A filter for the stubs whose documents may have been deleted from their collection."""
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True)
 
 
@@ -56,7 +58,7 @@ def open_stubs(url: SecretStr) -> Iterator[ServerStubs]:
 
 
 def new_stub_id() -> ObjectId:
-    """Return an `_id` that is greater than those before it."""
+    """Return a new `_id` for a stub. ObjectIds sort by their creation time, to the second."""
     return ObjectId()
 
 
@@ -66,7 +68,7 @@ def marker_of(stub_id: ObjectId, manifest: Manifest) -> Document:
 
 
 class ServerStubs:
-    """The stubs and markers of one server. Thread-safe."""
+    """The stubs and markers of one server. Thread-safe. The methods' argument `only` is a MongoDB filter."""
 
     def __init__(self, server: HasClient) -> None:
         self._server = server
@@ -125,18 +127,18 @@ class ServerStubs:
             return list(markers.find({"_id": {"$gte": ""}}))
 
     def count(self, namespace: str) -> int:
-        """Count the stubs or a database's markers, from metadata."""
+        """Estimate the number of documents in `namespace`, which is `STUBS` or a database's collection of markers."""
         with self._open("count", namespace) as collection:
             return collection.estimated_document_count()
 
     def is_bound(self, namespace: str) -> bool:
-        """Return whether the header has the present UUIDs."""
+        """Return whether the header has the current UUIDs, and no rebuild is unfinished."""
         database, name = split_namespace(namespace)
         with self._open("read", f"{database}.{MARKERS}") as markers:
             return bool(markers.find_one({"_id": name, "uuids": list(self.uuids(namespace)), "rebuilding": ""}))
 
     def bind(self, namespace: str, rebuilding: str = "") -> None:
-        """Write the header, which says that the collection belongs with the present markers and stubs."""
+        """Write the current UUIDs to a collection's header. `rebuilding` is the phase of a rebuild in progress."""
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             markers.create_index("_id")  # creates the collection, whose UUID is needed
@@ -162,7 +164,7 @@ class ServerStubs:
             return markers.bulk_write(writes).upserted_count if writes else 0
 
     def set_recalled(self, namespace: str, only: Document, is_recalled: bool) -> None:
-        """Set or clear the flag of markers that are kept only for a running dump."""
+        """Set or clear the markers' `recalled` flag. During a dump, a recall flags markers instead of removing them."""
         database, name = split_namespace(namespace)
         with self._open("write", f"{database}.{MARKERS}") as markers:
             markers.update_many({"collection": name, **only}, {"$set": {"recalled": is_recalled}})
