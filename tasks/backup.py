@@ -219,12 +219,12 @@ def show_retention(results: Sequence[RetentionResult], dry_run: bool) -> None:
     ]
     rows.sort(key=lambda row: row["verdict"] == "kept")
     freed_bytes = sum(result.freed_bytes for result in results)
-    problems = "; ".join(f"{result.plan.store}/{result.plan.source}: {result.plan.refused or result.skipped}"
-                         for result in results if result.plan.refused or result.skipped)  # fmt: skip
+    problems = []
+    for result in results:
+        if reason := result.plan.refused or result.skipped:
+            problems.append(f"{result.plan.store}/{result.plan.source}: {reason}")
     expired = plural(sum(row["verdict"] != "kept" for row in rows), "backup")
-    text = (
-        f"{expired} {'would expire' if dry_run else 'expired'}, {plural(freed_bytes, 'byte')} freed. {problems}".strip()
-    )
+    text = f"{expired} {expiry_label}, {plural(freed_bytes, 'byte')} freed. {'; '.join(problems)}".strip()
     publish_table(rows, artifact_key("backup-retention"), text)
 
 

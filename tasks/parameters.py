@@ -56,7 +56,9 @@ def _complete_run_parameters(flow: Flow[P, R], parameters: dict[str, object]) ->
 
 def _data_class_parameter(deployment: str) -> dict[str, str]:
     """Return the parameter for the data class after which a deployment is named; empty if there is none."""
-    for policy in load_policies(configured_policies()).classes if deployment != ALL else ():
+    if deployment == ALL:
+        return {}
+    for policy in load_policies(configured_policies()).classes:
         if deployment_name(policy.name) == deployment:
             return {"data_class": policy.name}
     return {}

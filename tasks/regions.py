@@ -133,9 +133,8 @@ def reconcile(done: Switch) -> Switch:
 
     settings = load_settings()
     reconciled = reconcile_region(settings, read_region_policy(settings.policies), done.to, done.approved_by, log.info)
-    return failed_if(
-        "" if reconciled else f"run `tiering reconcile` in {done.to}", replace(done, reconciled=reconciled)
-    )
+    problem = "" if reconciled else f"run `tiering reconcile` in {done.to}"
+    return failed_if(problem, replace(done, reconciled=reconciled))
 
 
 def _current_failover() -> FailoverRun:

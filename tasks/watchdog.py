@@ -72,8 +72,8 @@ def _has_own_process() -> bool:
     if context is None or context.flow is None or context.flow_run is None:
         return False
     started_for = Context().run(lambda: runtime.flow_run.id)  # outside any run, Prefect reads the worker's variable
-    is_ours = Path(context.flow.fn.__code__.co_filename).resolve().parent == Path(PROJECT, "flows").resolve()
-    return is_ours and started_for == str(context.flow_run.id)
+    is_shipped_flow = Path(context.flow.fn.__code__.co_filename).resolve().parent == Path(PROJECT, "flows").resolve()
+    return is_shipped_flow and started_for == str(context.flow_run.id)
 
 
 def _keep_waiting(error: NoProgress, _: Mapping[str, str]) -> None:

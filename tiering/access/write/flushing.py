@@ -144,7 +144,10 @@ class JournalFlusher:
             for part in parts:
                 with suppress(errors.NotFound, errors.MissingExtra):
                     affected.append(await self._affected_keys(part))
-            await self._invalidator.forget(None if None in affected else set().union(*filter(None, affected)))
+            if None in affected:
+                await self._invalidator.forget(None)
+            else:
+                await self._invalidator.forget(set().union(*filter(None, affected)))
 
         await with_retries(attempt)
 
@@ -184,7 +187,10 @@ class JournalFlusher:
             if position is not None:
                 source.documents_position = position
                 source.journal.notes.add("documents", position)
-        tables = [lines for part in parts if part.columns and (lines := await self._prepare_lines(source, part))]
+        tables = []
+        for part in parts:
+            if part.columns and (lines := await self._prepare_lines(source, part)):
+                tables.append(lines)
         merge = any(self._merging.get(lines.table, 0) > 0 for lines in tables)
         for lines in tables:
             self._merging[lines.table] = max(0, self._merging.get(lines.table, 0) - 1)
@@ -207,7 +213,7 @@ class JournalFlusher:
         if not places:
             return None
         kept = part.select(places)
-        (schema, table) = dataset.hot_table.split(".")
+        schema, table = dataset.hot_table.split(".")
         lines = CopyLines(schema, table, part.columns, shape.key, kept.body)
         if source.own is None:
             return lines

@@ -81,11 +81,12 @@ def decode_record(number: int, payload: bytes, modified_at: float, position: int
 def first_batch(backlog: Sequence[JournalRecord]) -> list[JournalRecord]:
     """Return the records of the next flush."""
     records: list[JournalRecord] = []
-    rows = size = 0
+    row_count = 0
+    size_bytes = 0
     for record in backlog:
-        rows = rows + record.count
-        size = size + len(record.body)
-        if records and (rows > BATCH_ROWS_MAX or size > BATCH_BYTES_MAX):
+        row_count += record.count
+        size_bytes += len(record.body)
+        if records and (row_count > BATCH_ROWS_MAX or size_bytes > BATCH_BYTES_MAX):
             break
         records.append(record)
     return records

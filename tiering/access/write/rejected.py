@@ -55,7 +55,8 @@ def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
         for item in value:
             yield from _values_at(item, path)
     elif not path:
-        yield from [] if value is None else [value]
+        if value is not None:
+            yield value
     elif isinstance(value, Mapping):
         yield from _values_at(value.get(path[0]), path[1:])
 

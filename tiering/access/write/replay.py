@@ -43,8 +43,9 @@ async def replay_journals(journals: Sequence[WriteJournal], hot: AsyncPostgres, 
         # A restore or failover loses the later flushes, and PostgreSQL gives their IDs to other transactions.
         flushes = [xid for xid in journal.notes.values("flush") if is_xid_before(xid, horizon)]
         own = OwnVersions({*flushes, *journal.notes.values("transaction")}, horizon, replayed)
-        for record in (record for record in (*flushed, *pending) if not record.columns):
-            own.documents |= dict.fromkeys(map(document_version, record.rows()), record.number)
+        for record in (*flushed, *pending):
+            if not record.columns:
+                own.documents |= dict.fromkeys(map(document_version, record.rows()), record.number)
         await _expect_own_rows(flusher.versions, flushed, pending)
         sources.append(FlushSource(journal, own, journals))
         backlogs.append([(sources[-1], record) for record in pending])
@@ -86,10 +87,12 @@ async def _expect_own_rows(
     versions: RowVersions, flushed: Sequence[JournalRecord], pending: Sequence[JournalRecord]
 ) -> None:
     """Mark the rows that were absent only because an earlier record had not been flushed yet."""
+    if not flushed:
+        return
     last_numbers: dict[tuple[str, object], int] = {}
     for record in flushed:
         last_numbers |= dict.fromkeys(await _identify(versions, record), record.number)
-    for record in pending if flushed else ():
+    for record in pending:
         for place, identity in enumerate(await _identify(versions, record)):
             origin = record.origins[place]
             if origin.version in (ABSENT, None) and last_numbers.get(identity, 0) > origin.flushed:

@@ -132,13 +132,8 @@ class WriteThrough:
         except errors.TieringError as exc:
             if is_fenced and not isinstance(exc, errors.StoreUnavailable):
                 # The database rejected the rows, so nothing was written.
-                await self._unfence(
-                    [
-                        self._replacement(cache_key, None, epoch)
-                        for cache_key in dict.fromkeys((*row_keys, *other_keys))
-                    ],
-                    token,
-                )
+                fenced_keys = dict.fromkeys((*row_keys, *other_keys))
+                await self._unfence([self._replacement(cache_key, None, epoch) for cache_key in fenced_keys], token)
             raise
         values: dict[Key, Row | None] = dict.fromkeys((*other_keys, *row_keys))
         if shape is not None:
@@ -229,10 +224,10 @@ class WriteThrough:
         if len(rows) == 1 or _has_arrays(shape, rows) or not (keys := distinct_keys(shape, rows)):
             statement = self._statement(dataset, shape, columns, True)
             return [(statement, *map(row.get, columns)) for row in rows]
-        last = dict(zip(keys, rows, strict=True)).values()  # an upsert cannot hit a key twice
+        last_rows = dict(zip(keys, rows, strict=True)).values()  # an upsert cannot hit a key twice
         arrays = []
         for name in columns:
-            arrays.append([row[name] for row in last])
+            arrays.append([row[name] for row in last_rows])
         return [(self._statement(dataset, shape, columns, False), *arrays)]
 
     def _statement(self, dataset: str, shape: TableShape, columns: tuple[str, ...], is_one: bool) -> str:

@@ -58,9 +58,8 @@ class AnchorAcceptance:
 
     def describe(self, others: Iterable[ChainAnchor]) -> str:
         """Say who accepted which links. They begin after the last earlier anchor of `others`, which still applies."""
-        first_position = (
-            max((other.position for other in others if other.position < self.anchors[0].position), default=0) + 1
-        )
+        earlier_positions = [other.position for other in others if other.position < self.anchors[0].position]
+        first_position = max(earlier_positions, default=0) + 1
         return (
             f"{self.actor} accepted a restore at {format_time(self.at)}: "
             f"links {first_position} to {self.anchors[-1].position} may differ from those of the abandoned history"
@@ -109,7 +108,8 @@ def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> I
             yield ChainBreak(row, f"link {link.position} covers it, but the row is gone")
         elif next_link_hash(previous_hash, link.content) != link.digest:
             yield ChainBreak(row, f"its content or its position does not match the hash of link {link.position}")
-        if anchor_digests.pop(link.position, {link.digest.hex()}) - {link.digest.hex()}:
+        anchored_digests = anchor_digests.pop(link.position, set())
+        if any(digest != link.digest.hex() for digest in anchored_digests):
             yield ChainBreak(
                 row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten"
             )

@@ -74,8 +74,6 @@ def _next_move(residence: Residence) -> Move | None:
     if residence.late_count:
         unit = replace(residence.unit, generation=residence.unit.generation + 1)
         return Move(unit, Transition.MERGE, residence.row_count + residence.late_count, residence.size_bytes)
-    return (
-        Move(residence.unit, Transition.WARM_TO_COLD, residence.row_count, residence.size_bytes)
-        if residence.tier is Tier.WARM
-        else None
-    )
+    if residence.tier is Tier.WARM:
+        return Move(residence.unit, Transition.WARM_TO_COLD, residence.row_count, residence.size_bytes)
+    return None

@@ -123,9 +123,8 @@ def trace_columns(
     live_columns = [c for c in known_columns if c.is_live]
     by_attnum = {c.attnum: c for c in live_columns if is_same_table and c.field_id not in unproven_ids}
     by_name = {c.name: c for c in live_columns if not is_same_table or c.field_id in unproven_ids}
-    _require_columns_present(
-        dataset, {name for attnum, name, _ in table_columns if attnum not in by_attnum}, list(by_name)
-    )
+    unmatched_names = {name for attnum, name, _ in table_columns if attnum not in by_attnum}
+    _require_columns_present(dataset, unmatched_names, list(by_name))
     last_id = max([highest_id, *(c.field_id for c in known_columns)], default=0)
     columns: list[LakeColumn] = []
     problems: list[str] = []
@@ -142,9 +141,8 @@ def trace_columns(
             pg_type = old.pg_type
         default = _widen_value(old.initial_default, old.pg_type, pg_type)
         columns.append(replace(old, name=name, pg_type=pg_type, attnum=attnum, initial_default=default))
-    return ColumnLineage(
-        (*columns, *_list_retired_columns(columns, known_columns, by_attnum.values())), tuple(problems)
-    )
+    retired_columns = _list_retired_columns(columns, known_columns, by_attnum.values())
+    return ColumnLineage((*columns, *retired_columns), tuple(problems))
 
 
 def _widen_value(text: str | None, old_type: str, new_type: str) -> str | None:
@@ -186,8 +184,8 @@ def is_compatible_type(old_type: str, new_type: str) -> bool:
     """
     if old_type == new_type:
         return True
-    (kind, precision, scale) = _choose_kind(old_type)
-    (new_kind, new_precision, new_scale) = _choose_kind(new_type)
+    kind, precision, scale = _choose_kind(old_type)
+    new_kind, new_precision, new_scale = _choose_kind(new_type)
     if kind is Kind.DECIMAL and new_kind is Kind.DECIMAL:
         return scale == new_scale and precision <= new_precision
     if kind is Kind.TEXT and new_kind is Kind.TEXT:

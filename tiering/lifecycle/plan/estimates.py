@@ -206,9 +206,8 @@ class MoveEstimator:
         for dataset, residence in units:
             estimate = by_unit.get((dataset.name, residence.unit.begin))
             place_before = billed_place(dataset, residence)
-            place_after, size = (
-                (estimate.place_after, estimate.size_after) if estimate else (place_before, residence.size_bytes)
-            )
+            place_after = estimate.place_after if estimate else place_before
+            size = estimate.size_after if estimate else residence.size_bytes
             for place, index, bytes_here in ((place_before, 0, residence.size_bytes), (place_after, 1, size)):
                 if place:
                     row = sums.setdefault(place, [0, 0, 0, 0])
@@ -261,8 +260,10 @@ class MoveEstimator:
     def _size_after(self, dataset: Dataset, residence: Residence, move: Move, statistics: MoveStatistics) -> int:
         if move.transition is Transition.MERGE and residence.row_count:
             return residence.size_bytes * move.row_count // residence.row_count
-        if move.transition in (Transition.ARCHIVE, Transition.EXPIRE, Transition.MERGE):
-            return 0 if move.transition is Transition.EXPIRE else residence.size_bytes
+        if move.transition is Transition.EXPIRE:
+            return 0
+        if move.transition in (Transition.ARCHIVE, Transition.MERGE):
+            return residence.size_bytes
         if move.transition is Transition.HOT_TO_WARM and dataset.form is Form.TABLE:
             return residence.size_bytes
         return self.lake_bytes.get(move.unit) or int(residence.size_bytes * statistics.shrink)
@@ -282,11 +283,9 @@ def billed_place(dataset: Dataset, residence: Residence) -> str:
     """Return the tier or storage class that a unit is billed in, or an empty string if it has expired."""
     if residence.tier is Tier.EXPIRED:
         return ""
-    return (
-        str(residence.storage_class)
-        if residence.tier is Tier.COLD or dataset.form is Form.FILES
-        else str(residence.tier)
-    )
+    if residence.tier is Tier.COLD or dataset.form is Form.FILES:
+        return str(residence.storage_class)
+    return str(residence.tier)
 
 
 def _place_after(dataset: Dataset, residence: Residence, move: Move, reference: datetime | None) -> str:

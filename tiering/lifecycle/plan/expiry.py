@@ -69,8 +69,8 @@ def find_excess_expiries(expiries: Sequence[ExpiryRun], unit: Span, window: time
         due_count = 1 + (now - min(before.at, first.at - USUAL_PAUSE)) // length
         if units > due_count and now - first.at < window:
             yield ExpiryRun(first.at, units, rows)
-        units = units - first.units
-        rows = rows - first.row_count
+        units -= first.units
+        rows -= first.row_count
 
 
 def expired_share(expired_part: ExpiryRun, remainder: ExpiryRun) -> float:

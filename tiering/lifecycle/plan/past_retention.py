@@ -81,13 +81,11 @@ def count_past_retention(
     row_count = sum(residence.row_count + residence.late_count for residence in units)
     if not row_count:
         return None
-    left_hot = [
-        (
-            residence.unit,
-            now if residence.tier is Tier.HOT or residence.late_count else arrivals.get(residence.unit.begin),
-        )
-        for residence in units
-    ]
+    left_hot = []
+    for residence in units:
+        has_hot_rows = residence.tier is Tier.HOT or residence.late_count
+        left_at = now if has_hot_rows else arrivals.get(residence.unit.begin)
+        left_hot.append((residence.unit, left_at))
     has_long_trash = count_overdue_arrivals(dataset, left_hot) > 0
     before = max(residence.unit.end for residence in units)
     return PastRetention(dataset.name, row_count, before, str(dataset.policy.retention), has_long_trash)

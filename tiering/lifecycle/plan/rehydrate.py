@@ -50,7 +50,6 @@ def plan_rehydration(
         elif copies.get(unit.begin) == unit.generation:
             actions.append(RequestedUnit(unit, RehydrationAction.EXTEND, "has a copy of this generation"))
         else:
-            actions.append(
-                RequestedUnit(unit, RehydrationAction.COPY, "has an older copy" if unit.begin in copies else "is cold")
-            )
+            reason = "has an older copy" if unit.begin in copies else "is cold"
+            actions.append(RequestedUnit(unit, RehydrationAction.COPY, reason))
     return tuple(actions)

@@ -161,9 +161,11 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
             )
         else:
             moves.append(move)
-            disk_bytes = disk_bytes + cost.extra_bytes
-            wal_bytes = wal_bytes + cost.wal_bytes
-    return Admission(tuple(moves), _oversize_reason(oversized, costs) if oversized else reason, bool(oversized))
+            disk_bytes += cost.extra_bytes
+            wal_bytes += cost.wal_bytes
+    if oversized:
+        reason = _oversize_reason(oversized, costs)
+    return Admission(tuple(moves), reason, bool(oversized))
 
 
 def _oversize_reason(moves: Sequence[Move], costs: Mapping[Move, SpaceCost]) -> str:

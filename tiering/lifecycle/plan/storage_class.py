@@ -39,11 +39,10 @@ def next_class(
     due_steps = [
         (name, span) for name, span in colder_steps if reference is not None and end <= subtract_span(reference, span)
     ]
-    name, span = (
-        max(due_steps, key=lambda step: CLASS_RANKS[step[0]])
-        if due_steps
-        else min(colder_steps, key=lambda s: CLASS_RANKS[s[0]])
-    )
+    if due_steps:
+        name, span = max(due_steps, key=lambda step: CLASS_RANKS[step[0]])
+    else:
+        name, span = min(colder_steps, key=lambda step: CLASS_RANKS[step[0]])
     return name, due_time(end, span)
 
 

@@ -53,7 +53,9 @@ class ColumnComparison:
         groups = defaultdict(list)
         for position, (old, _, _) in enumerate(self.cells):
             groups[old].append(position)
-        return len(changed.difference(groups[None])) > share * self.value_count or any(
+        if len(changed.difference(groups[None])) > share * self.value_count:
+            return True
+        return any(
             len(group) >= GROUP_ROWS_MIN and changed.issuperset(group) and group[0] < len(self.cells) / 2
             for group in groups.values()
         )
@@ -77,7 +79,8 @@ class ColumnComparison:
         count = len(self.cells)
         if len(changed) < BULK_ROWS_MIN or changed[0] > count / 4 or changed[-1] < count * 3 / 4:
             return False
-        return len({self.cells[position][2] for position in changed}) <= len(changed) / 4 and self.is_systematic(0.9)
+        transactions = {self.cells[position][2] for position in changed}
+        return len(transactions) <= len(changed) / 4 and self.is_systematic(0.9)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +130,9 @@ class TableComparison:
 
     def list_newly_required(self) -> Iterator[Column]:
         """Yield the columns that have become NOT NULL, except new ones for which returning rows get a default."""
-        for column in self.stored if self.state.facts.columns else ():
+        if not self.state.facts.columns:
+            return
+        for column in self.stored:
             old = self.state.facts.columns.get(column.field_id)
             new = self.facts.columns.get(column.field_id)
             if new and new.is_not_null and not (old.is_not_null if old else new.has_default):
@@ -272,9 +277,8 @@ def find_predecessor(column: Column, stored: Sequence[Column]) -> Column | None:
 
 def find_text_change(field_id: int, old: TypeFacts, new: TypeFacts) -> ValueChange | None:
     """Compare an enum or composite type with the one whose text the lake files have."""
-    if lost := [
-        label for oid, label in old.labels.items() if oid not in new.labels and label not in new.labels.values()
-    ]:
+    lost = [label for oid, label in old.labels.items() if oid not in new.labels and label not in new.labels.values()]
+    if lost:
         return ValueChange(ChangeKind.TEXT, field_id, f"has lost enum labels ({', '.join(lost)})", is_certain=True)
     if renamed := {label: new.labels[oid] for oid, label in old.labels.items() if new.labels.get(oid, label) != label}:
         cause = f"has renamed enum labels ({', '.join(renamed)})"

@@ -84,9 +84,10 @@ def apply_placement(stores: Stores, outcome: PlacementOutcome, actor: str) -> Ap
     with stores.warm.transaction("record pins of", outcome.dataset) as connection:
         for decision in outcome.changes:
             assert decision.pin is not None
-            (saved_decisions if placement.put_pin(connection, decision.pin, decision.last) else lost_decisions).append(
-                decision
-            )
+            if placement.put_pin(connection, decision.pin, decision.last):
+                saved_decisions.append(decision)
+            else:
+                lost_decisions.append(decision)
         # Last, because appending to the audit chain blocks all other appends until this transaction commits.
         for decision in saved_decisions:
             if decision.verb != "renew":

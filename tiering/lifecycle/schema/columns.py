@@ -107,11 +107,10 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
     if not table_columns:
         return _read_dropped_layout(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
-        ledger_entry = (
-            known_columns(connection, dataset.name)
-            if partitions.relation_exists(connection, "tiering.lake_column")
-            else ("", [])
-        )
+        if partitions.relation_exists(connection, "tiering.lake_column"):
+            ledger_entry = known_columns(connection, dataset.name)
+        else:
+            ledger_entry = ("", [])
     return _build_layout(dataset, table_columns, _trace_lineage(stores, dataset, table_columns, source, *ledger_entry))
 
 
@@ -201,9 +200,9 @@ def _trace_lineage(
         known_source = source
     highest_id = max(field_ids.values(), default=0)
     is_same_table = without_timeline(known_source) == without_timeline(source)
-    unproven_ids = (
-        _unproven_field_ids(stores, dataset, lake_columns) if is_same_table and known_source != source else set()
-    )
+    unproven_ids: set[int] = set()
+    if is_same_table and known_source != source:
+        unproven_ids = _unproven_field_ids(stores, dataset, lake_columns)
     lineage = trace_columns(
         dataset.name,
         column_types,
@@ -224,9 +223,8 @@ def _unproven_field_ids(stores: Stores, dataset: Dataset, lake_columns: Sequence
     if stores.is_one_database:
         return set()
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        return {c.field_id for c in lake_columns} - tagged_columns(
-            connection, partitions.sealed_parent(dataset.name)
-        ).keys()
+        sealed_ids = tagged_columns(connection, partitions.sealed_parent(dataset.name)).keys()
+        return {column.field_id for column in lake_columns} - sealed_ids
 
 
 def _build_layout(
@@ -243,12 +241,12 @@ def _build_layout(
 
 def _with_history(columns: Sequence[Column], lineage: ColumnLineage) -> tuple[Column, ...]:
     live = {c.field_id: c for c in lineage.columns if c.is_live}
-    return tuple(
-        replace(c, initial_default=lake_column.initial_default, unknown_until=lake_column.unknown_until)
-        if (lake_column := live.get(c.field_id))
-        else c
-        for c in columns
-    )
+    completed_columns = []
+    for column in columns:
+        if recorded := live.get(column.field_id):
+            column = replace(column, initial_default=recorded.initial_default, unknown_until=recorded.unknown_until)
+        completed_columns.append(column)
+    return tuple(completed_columns)
 
 
 def wanted_columns(columns: Sequence[Column]) -> list[WantedColumn]:
@@ -286,9 +284,8 @@ def column_aligner(
     """
     names_by_id = tagged_columns(connection, parent)
     types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, parent)}
-    if not names_by_id or all(
-        types.get(c.name) == c.pg_type and names_by_id.get(c.field_id) == c.name for c in columns
-    ):
+    is_aligned = all(types.get(c.name) == c.pg_type and names_by_id.get(c.field_id) == c.name for c in columns)
+    if not names_by_id or is_aligned:
         return lambda relation: relation
     select_list = sql.SQL(", ").join(
         sql.SQL("{}::{} AS {}").format(

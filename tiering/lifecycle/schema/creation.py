@@ -30,21 +30,20 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
         NotFound: a hot table is missing, and was not dropped; the hint has the statement to start from.
     """
     scripted_names = {dataset.name for dataset in stores.policies.datasets if read_schema(stores.policies, dataset)}
-    if not stores.hot_documents.is_configured and (
-        names := [dataset.name for dataset in datasets if dataset.form is Form.DOCUMENTS]
-    ):
-        raise missing_url_error(", ".join(names))
+    document_datasets = [dataset.name for dataset in datasets if dataset.form is Form.DOCUMENTS]
+    if not stores.hot_documents.is_configured and document_datasets:
+        raise missing_url_error(", ".join(document_datasets))
     unscripted_tables = [
         dataset
         for dataset in datasets
         if dataset.form is Form.TABLE and dataset.name not in scripted_names and not find_dropped(stores, [dataset])
     ]
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
-        if missing := [
-            dataset
-            for dataset in unscripted_tables
-            if not partitions.relation_exists(connection, partitions.hot_parent(dataset))
-        ]:
+        missing = []
+        for dataset in unscripted_tables:
+            if not partitions.relation_exists(connection, partitions.hot_parent(dataset)):
+                missing.append(dataset)
+        if missing:
             subject = ", ".join(partitions.hot_parent(dataset) for dataset in missing)
             raise errors.NotFound("install", subject, "no such table", missing_tables_remedy(connection, missing))
 
@@ -71,9 +70,8 @@ def create_hot_tables(stores: Stores) -> None:
         SchemaMismatch: a script does not create its table.
     """
     scripts = [(dataset, read_schema(stores.policies, dataset)) for dataset in stores.policies.datasets]
-    subject = (
-        ", ".join(dict.fromkeys(dataset.schema for dataset, _ in scripts if dataset.schema)) or "application tables"
-    )
+    script_names = dict.fromkeys(dataset.schema for dataset, _ in scripts if dataset.schema)
+    subject = ", ".join(script_names) or "application tables"
     with stores.hot.transaction("install", subject) as connection:
         take_advisory_lock(connection, "tiering.install")
         for dataset, script in scripts:

@@ -59,11 +59,9 @@ def resolve_initial_defaults(
             value = values.get(column.attnum)
             is_new = column.field_id not in known_ids
             is_lost = column.attnum not in values or (value is not None and not is_new)
-            until = (
-                moved_without_column_until(connection, dataset.name, column.field_id, is_new=is_new)
-                if is_lost and known_columns
-                else None
-            )
+            until = None
+            if is_lost and known_columns:
+                until = moved_without_column_until(connection, dataset.name, column.field_id, is_new=is_new)
             resolved_columns[column.field_id] = replace(
                 column, initial_default=value, unknown_until=until, is_examined=True
             )

@@ -38,9 +38,9 @@ def guard_ledger_units(stores: Stores, dataset: Dataset, *, has_unseen_rows: boo
 def unguard_emptied_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
     """Tell the triggers that a unit which has left the ledger has no older rows, unless it is moving again."""
     with stores.warm.transaction("unguard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if block_moves(connection, unit, "unguard") or read_units(
-            connection, unit.dataset, unit.begin, fingerprints=False
-        ):
+        if block_moves(connection, unit, "unguard"):
+            return
+        if read_units(connection, unit.dataset, unit.begin, fingerprints=False):
             return
         with stores.hot.transaction("unguard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
             if not partitions.find_partition(hot, dataset, partitions.sealed_parent(unit.dataset), unit):

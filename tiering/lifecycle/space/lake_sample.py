@@ -51,7 +51,6 @@ def _measure_file(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: 
         return 0.0, 0
     names = [column.name for column in columns]  # a child's table lacks the time that it inherits
     order = [name for name in dataset.sort or dataset.key if name in names] or names[:1]
-    all_bytes, first_bytes = (
-        write_parquet(rows, columns, order, io.BytesIO()).size_bytes for rows in (sample, [sample[0].take([0])])
-    )
+    all_bytes = write_parquet(sample, columns, order, io.BytesIO()).size_bytes
+    first_bytes = write_parquet([sample[0].take([0])], columns, order, io.BytesIO()).size_bytes
     return max(1, all_bytes - first_bytes) / (row_count - 1), first_bytes

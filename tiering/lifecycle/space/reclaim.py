@@ -42,10 +42,8 @@ def read_usage(stores: Stores, dataset: Dataset, *, is_routine: bool = False) ->
 def _estimate_reusable(stores: Stores, dataset: Dataset) -> int | None:
     """Use the statistics of a large ordinary table: an open page would sample it twice a minute."""
     with stores.hot.transaction("measure", dataset.name, read_only=True, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if (
-            catalog.moves_by_rows(connection, dataset)
-            and catalog.count_pages(connection, dataset.table) > SMALL_PAGES_MAX
-        ):
+        is_by_rows = catalog.moves_by_rows(connection, dataset)
+        if is_by_rows and catalog.count_pages(connection, dataset.table) > SMALL_PAGES_MAX:
             return catalog.estimate_reusable_bytes(connection, dataset.table)
     return None
 

@@ -78,9 +78,8 @@ class ClassedBucket(VersionedBucket):
         """
         head = self._head_with_lock(key)
         current_stat = stat_from_head(key, head)
-        if current_stat.storage_class == storage_class and (
-            COPIED_FROM in head["Metadata"] or current_stat.etag == if_etag
-        ):
+        is_expected_object = COPIED_FROM in head["Metadata"] or current_stat.etag == if_etag
+        if current_stat.storage_class == storage_class and is_expected_object:
             if not keep_source:
                 self._delete_source_version(key, head.get("VersionId", ""), head["Metadata"].get(COPIED_FROM, ""))
             return current_stat
@@ -209,8 +208,10 @@ class ClassedBucket(VersionedBucket):
                 raise IncompleteReadError(actual_bytes=0, expected_bytes=1)
             owner = response["Owner"].get("ID")
             foreign_grants = [grant for grant in response["Grants"] if grant["Grantee"].get("ID") != owner]
+            if not foreign_grants:
+                return {}
             grantees: dict[str, list[str]] = {}
-            for grant in response["Grants"] if foreign_grants else ():
+            for grant in response["Grants"]:
                 grantee = grant["Grantee"]
                 grantee_id = f'id="{grantee["ID"]}"' if "ID" in grantee else f'uri="{grantee.get("URI", "")}"'
                 grantees.setdefault(_GRANTS[grant["Permission"]], []).append(grantee_id)

@@ -237,9 +237,8 @@ class S3Bucket:
     def _put(self, key: str, body: Any, sha256: str, **options: Any) -> None:
         """Upload an object and its checksum in one request. A bucket with default retention requires a checksum."""
         if self.endpoint.checksum == "md5":
-            options["ContentMD5"] = self._verified_md5(
-                key, io.BytesIO(body) if isinstance(body, bytes) else body, sha256
-            )
+            file = io.BytesIO(body) if isinstance(body, bytes) else body
+            options["ContentMD5"] = self._verified_md5(key, file, sha256)
         else:
             options |= {
                 "ChecksumAlgorithm": "SHA256",

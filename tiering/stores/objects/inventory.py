@@ -52,7 +52,8 @@ def pair_listings(source: Iterable[ObjectStat], target: Iterable[ObjectStat]) ->
     heads = [next(side, None) for side in sides]
     unmatched: tuple[dict[str, ObjectStat], dict[str, ObjectStat]] = {}, {}
     while heads[0] or heads[1]:
-        index = int(heads[0] is None or (heads[1] is not None and _sort_key(heads[1]) < _sort_key(heads[0])))
+        is_target_next = heads[0] is None or (heads[1] is not None and _sort_key(heads[1]) < _sort_key(heads[0]))
+        index = 1 if is_target_next else 0
         stat = heads[index]
         heads[index] = next(sides[index], None)
         assert stat is not None
@@ -97,19 +98,15 @@ def compare_objects(
                 and not object_exists(target, original.key)
                 and object_exists(source, original.key)
             )
+            if not is_missing:
+                return None
             is_archived = original.storage_class in ("GLACIER", "DEEP_ARCHIVE")
-            return (
-                MirrorDifference(original.key, DifferenceKind.MISSING, original.size, is_archived)
-                if is_missing
-                else None
-            )
+            return MirrorDifference(original.key, DifferenceKind.MISSING, original.size, is_archived)
         if original.size == copy.size and (original.etag == copy.etag) and not read:
             return None
-        return (
-            None
-            if original.size == copy.size and has_same_content(original.key)
-            else MirrorDifference(original.key, DifferenceKind.DIFFERS, original.size)
-        )
+        if original.size == copy.size and has_same_content(original.key):
+            return None
+        return MirrorDifference(original.key, DifferenceKind.DIFFERS, original.size)
 
     def has_same_content(key: str) -> bool:
         sha256 = source.stat(key).sha256

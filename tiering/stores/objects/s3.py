@@ -184,9 +184,8 @@ class S3Objects(ClassedBucket):
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None
     ) -> None:
         """Write the bytes that a key is known to stand for, over a damaged object if there is one."""
-        self._put_with_attributes(
-            attributes or {}, has_lock(attributes) and self.is_lockable(), key, file, size, sha256, {}
-        )
+        may_lock = has_lock(attributes) and self.is_lockable()
+        self._put_with_attributes(attributes or {}, may_lock, key, file, size, sha256, {})
 
     def _put_with_attributes(
         self, attributes: Mapping[str, str], may_lock: bool, key: str, file: IO[bytes], size: int, sha256: str,
@@ -196,7 +195,9 @@ class S3Objects(ClassedBucket):
             name.removeprefix(_METADATA): value for name, value in attributes.items() if name.startswith(_METADATA)
         }
         headers: dict[str, Any] = {name: attributes[name] for name in HEADERS if name in attributes}
-        headers |= {"Metadata": metadata | {"sha256": sha256}} | (_lock_parameters(attributes) if may_lock else {})
+        headers["Metadata"] = metadata | {"sha256": sha256}
+        if may_lock:
+            headers |= _lock_parameters(attributes)
         self._put_in_class(attributes.get("StorageClass"), key, file, size, sha256, headers, condition)
 
     def _put_in_class(

@@ -141,7 +141,8 @@ class VersionedBucket(S3Bucket, ObjectStore):
         with_versions: bool | None = None
         refusals: list[tuple[str, str]] = []
         while batch := list(itertools.islice(pending_keys, _DELETE_BATCH)):
-            with_versions = self.is_versioned() if with_versions is None else with_versions
+            if with_versions is None:
+                with_versions = self.is_versioned()
             versions = self._find_versions(batch) if with_versions else [(key, "") for key in batch]
             refusals += self._try_delete_versions(versions)
         if refusals:
@@ -190,16 +191,19 @@ class VersionedBucket(S3Bucket, ObjectStore):
             return
         newest = versions[0]
         is_expired = newest.is_delete_marker or stat_from_head(key, self._head(key, newest.version_id)).etag == etag
-        obsolete = versions if is_expired else [v for v in versions[1:] if v.etag == etag or v.modified_at < before]
+        if is_expired:
+            obsolete = versions
+        else:
+            obsolete = [version for version in versions[1:] if version.etag == etag or version.modified_at < before]
         self.delete_versions((key, version.version_id) for version in obsolete)
 
     def _try_delete_versions(self, versions: list[tuple[str, str]]) -> list[tuple[str, str]]:
         """Delete the versions and return those that the server refused to delete."""
         refusals: list[tuple[str, str]] = []
         for start in range(0, len(versions), _DELETE_BATCH):
-            batch = [
-                {"Key": k, "VersionId": v} if v else {"Key": k} for k, v in versions[start : start + _DELETE_BATCH]
-            ]
+            batch = []
+            for key, version_id in versions[start : start + _DELETE_BATCH]:
+                batch.append({"Key": key, "VersionId": version_id} if version_id else {"Key": key})
             try:
                 refusals += self._delete_batch(batch)
             except Unsupported:

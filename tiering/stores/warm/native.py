@@ -119,9 +119,10 @@ class NativeWarm:
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
         """Detach the unit's partition and rename it into the trash schema."""
-        parent = (
-            partitions.compressed_parent(dataset.name) if record.is_compressed else partitions.warm_parent(dataset.name)
-        )
+        if record.is_compressed:
+            parent = partitions.compressed_parent(dataset.name)
+        else:
+            parent = partitions.warm_parent(dataset.name)
         partitions.detach(connection, parent, record.location)
         partitions.rename_table(connection, record.location, trash)
         return trash

@@ -94,7 +94,7 @@ class WriteJournal:
             raise errors.StoreUnavailable("journal", self.name, "it is closed")
         self._loop = self._loop or asyncio.get_running_loop()
         first = self._next
-        self._next = self._next + len(payloads)
+        self._next += len(payloads)
         if self._thread is None:
             self._thread = threading.Thread(target=self._write_loop, name="journal", daemon=True)
             self._thread.start()
