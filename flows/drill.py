@@ -73,6 +73,7 @@ def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) 
         tasks.drill.verify_restore.submit(point, source, wait_for=after_stages(restore), return_state=False)
         for source, restore in zip(plan.sources, restored, strict=True)
     ]
+    # This waits for every source, and raises a task's exception before the stores are compared.
     results_of([*restored, *verified])
     compared = reraise_task_error(
         tasks.drill.compare_stores(point, wait_for=after_stages(*verified), return_state=True)
@@ -137,6 +138,7 @@ def recover(
     """
     if problem := _describe_conflict(incident, to, check):
         return failed(None, problem)
+
     run_dir = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     choice = tasks.drill.choose_destinations(incident, stores or [], into or {}, run_dir, return_state=True)
     destinations = result_of(choice)
@@ -149,12 +151,14 @@ def recover(
             return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
         to = target
         previous = after_stages(searched)
+
     planned = tasks.drill.plan_recovery(
         to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True
     )
     plan = result_of(planned)
     if not (approved_by := tasks.drill.request_approval(plan, APPROVAL_SECONDS)):
         return cast(None, cancel_unapproved())
+
     with resource_scope():
         begin_state = tasks.drill.begin_recovery(
             quote(destinations.into),
@@ -173,6 +177,7 @@ def recover(
         finished = tasks.drill.finish_recovery(
             quote(plan.at), approved_by, wait_for=after_stages(*restored), return_state=True
         )
+
     outcome = result_of(finished)
     tasks.drill.show_recovery(plan, outcome.recovered, outcome.remarks)
     problems = "; ".join(outcome.failures) or outcome.loss

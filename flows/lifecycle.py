@@ -56,7 +56,9 @@ def fan_out(groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) ->
             running.remove(future)
             on_end(group_of(future.result(raise_on_failure=False)))
     except Exception:
-        wait(running)  # leave no group sealed; a cancellation or Ctrl-C is not an Exception, and does not wait
+        # Running groups finish, so that none is left sealed. A cancellation or Ctrl-C is not an Exception, and does not
+        # wait.
+        wait(running)
         raise
 
 

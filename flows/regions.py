@@ -99,6 +99,7 @@ def _switch_region(to: str | None) -> Switch | None:
     approved_by = plan.approved_by or request_approval(plan, APPROVAL_SECONDS)
     if not approved_by:
         return cast(None, cancel_unapproved())
+
     with resource_scope():
         announced = _promote_region(plan, approved_by, planned)
         result = result_of(
@@ -115,9 +116,11 @@ def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPla
     )
     fenced = reraise_task_error(tasks.regions.fence(quote(plan.old), wait_for=after_stages(start), return_state=True))
     drained = reraise_task_error(tasks.regions.drain(wait_for=after_stages(fenced), return_state=True))
+
     previous = after_stages(drained)
     for stores in result_of(start):
-        if len(stores) == 1:  # it may wait for a person, and only the flow's own thread can be cancelled
+        # A lone promotion may wait for an operator, so it runs in the flow's thread, which alone can be cancelled.
+        if len(stores) == 1:
             previous = after_stages(
                 reraise_task_error(tasks.regions.promote(quote(stores[0]), wait_for=previous, return_state=True))
             )
@@ -127,6 +130,7 @@ def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPla
             ]
             results_of(promoted)
             previous = after_stages(*promoted)
+
     verified = [
         reraise_task_error(tasks.regions.verify(quote(store), wait_for=previous, return_state=True))
         for store in result_of(drained)

@@ -105,6 +105,7 @@ def conclude_run(result: Result, name: str = "Completed") -> Result:
     """End a flow's run with the result's summary, or as Failed with its first problems. The artifacts list all."""
     if not result.problems:
         return completed(result, result.summary, name)
+    # Subjects are grouped by message, so that one outage does not crowd out the other problems.
     subjects: dict[str, list[str]] = {}
     for subject, text in result.problems.items():
         subjects.setdefault(text[:PROBLEM_CHARACTERS_MAX], []).append(subject)

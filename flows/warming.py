@@ -54,12 +54,15 @@ def warm_cache(
     markets = [exchange for exchange, reason in reasons.items() if not reason]
     if not markets:
         return conclude_run(FlowResult("; ".join(closures)), "Skipped")
+
+    # Predictions are optional: without them, keys are still ranked by heat, watchlists and positions.
     prediction = tasks.warming.predict_keys(now, return_state=True)
     if not prediction.is_completed():
         log.warning("no predictions: %s", prediction.message)
     predicted = prediction.result() if prediction.is_completed() else ()
     after: list[Any] = [allow_failure(prediction)]
     futures = tasks.warming.warm_market.map(markets, mode, now, unmapped(predicted), dry_run, wait_for=after)
+
     summaries = []
     problems = {}
     for exchange, state in zip(markets, states_of(futures), strict=True):

@@ -16,7 +16,7 @@ def can_hand_over() -> bool:
 
 @task(name="continue backlog", **BOUNDED)
 def continue_backlog() -> str:
-    """Queue a run with this run's parameters, unless one is waiting or a person has paused them. Say which it was."""
+    """Queue a run with the same parameters, unless one is waiting or the deployment is paused. Return a message."""
     with get_client(sync_client=True) as client:
         run = client.read_flow_run(runtime.flow_run.id)
         path_params = {"id": run.deployment_id}
@@ -24,7 +24,7 @@ def continue_backlog() -> str:
         schedules = deployment["schedules"]
         if deployment["paused"] or (schedules and not any(schedule["active"] for schedule in schedules)):
             return "no run follows while the deployment or its schedule is paused"
-        # Otherwise each scheduled run would start a chain of its own.
+        # A run that is already waiting takes over. Otherwise each scheduled run would start a chain of its own.
         filters = {
             "deployment_id": {"any_": [deployment["id"]]},
             "state": {"type": {"any_": ["SCHEDULED"]}},

@@ -64,7 +64,8 @@ def take_backup(
     """
     logging.getLogger("tiering").setLevel(logging.INFO)
     is_first = FIRST_BACKUP_TAG in runtime.flow_run.tags
-    steps = _open_steps(now, awaits_expiry=not is_first)  # or the lease of a dead machine would cost a whole backup
+    # Waiting for a dead machine's lease to expire avoids skipping a whole backup.
+    steps = _open_steps(now, awaits_expiry=not is_first)
     try:
         if is_first:
             backup = steps.take_first(store, source)
@@ -217,6 +218,7 @@ def show_retention(results: Sequence[RetentionResult], dry_run: bool) -> None:
         for result in results
         for verdict in result.plan.backups
     ]
+    # Expired backups come first, because the artifact shows only its first rows.
     rows.sort(key=lambda row: row["verdict"] == "kept")
     freed_bytes = sum(result.freed_bytes for result in results)
     problems = []

@@ -1,4 +1,4 @@
-"""Log each of our errors once, and without a traceback: it already says what failed, on what, and what to do.
+"""Log each TieringError once, and without a traceback: it already says what failed, on what, and what to do.
 
 Prefect logs a task's error with its traceback, again with the task's final state, and again if it ends the flow.
 Other exceptions are defects, and keep their tracebacks.

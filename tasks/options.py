@@ -17,7 +17,8 @@ from tasks.logs import shorten_errors
 from tiering.errors import LeaseHeld, TransientError
 from tiering.lifecycle.plan.steps import StepFailed
 
-shorten_errors()  # here, because every process that runs one of our tasks imports its options
+# Every process that runs a task imports this module.
+shorten_errors()
 
 
 def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> bool:
@@ -56,4 +57,4 @@ A test restore or a drill that needs a second attempt has failed, and a repeated
 """
 
 BOUNDED: dict[str, Any] = ONCE | {"timeout_seconds": 300}
-"""For tasks that send a few HTTP requests. Work that grows with the data has no timeout, but `tasks/watchdog.py`."""
+"""For tasks that send a few HTTP requests. Work that grows with the data relies on `tasks/watchdog.py` instead."""

@@ -59,6 +59,6 @@ def result_of(state: State[T]) -> T:
 
 
 def error_of(state: State[T]) -> str:
-    """Describe why a task did not complete. One of our errors speaks for itself, without Prefect's preamble."""
+    """Describe why a task did not complete. A TieringError is given without Prefect's preamble."""
     error = state.result(raise_on_failure=False) if state.is_failed() else None
     return str(error if isinstance(error, TieringError) else state.message)

@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 def flow_result(state: State[T]) -> T:
-    """Return the result of one of our flows that was called with `return_state=True`, also if its run has failed.
+    """Return the result of a Tiering flow that was called with `return_state=True`, also if its run has failed.
 
     Raises:
         Exception: the run ended before it had a result, for example because of a wrong parameter.

@@ -90,6 +90,7 @@ def show_receipts(
         for receipt in receipts
     ]
     rows.sort(key=lambda row: not row["problem"])
+
     times = ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items())
     row_total = plural(sum(receipt.row_count for receipt in receipts), "row")
     text = f"{plural(len(rows), 'unit')}{_truncation_note(len(rows))}, {row_total}; {times}."

@@ -24,7 +24,7 @@ _resources: ContextVar[tuple[ExitStack, list[object]]] = ContextVar("resources o
 
 @contextmanager
 def resource_scope() -> Iterator[None]:
-    """Close what the block's tasks `hold_resource` when it ends, also after a failure or a cancellation."""
+    """Close the resources from `hold_resource` when the block ends, also after a failure or a cancellation."""
     # Prefect attaches its handler to the extra loggers, but leaves their level at the root's WARNING.
     logging.getLogger("tiering").setLevel(logging.INFO)
     with ExitStack() as stack:
@@ -68,4 +68,5 @@ def reraise_task_error(state: State[T]) -> State[T]:
 
 def results_of(futures: Iterable[PrefectFuture[T]]) -> list[T]:
     """Wait for all submitted tasks, and return their results as `result_of` does."""
+    # All tasks end before an error is raised, or `resource_scope` would close resources that some still use.
     return [result_of(state) for state in list(states_of(futures))]

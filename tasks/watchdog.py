@@ -2,7 +2,7 @@
 
 A run that makes no progress is stopped: the waiting task and all later ones fail with NoProgress, and the flow ends as
 it does after any failure. If a task does not end even then, the process exits, but only if a worker started it for one
-of our flows.
+of Tiering's flows.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ def watch_progress() -> Iterator[None]:
         yield
         return
     run = context.task_run
+    # `lru_cache` alone would let concurrent tasks each create a watchdog for the same run.
     with _creating:
         watchdog = _watchdog_of(run.flow_run_id or run.id, run.flow_run_run_count)
     with watchdog.step(str(run.id), run.name) if watchdog else nullcontext():
@@ -67,7 +68,7 @@ def _watchdog_of(run_id: UUID, attempt: int) -> ProgressWatchdog | None:
 
 
 def _has_own_process() -> bool:
-    """Return whether a worker started this process for the current flow run, and the flow is one of ours."""
+    """Return whether a worker started this process for the current flow run, and the flow is in `flows/`."""
     context = FlowRunContext.get()
     if context is None or context.flow is None or context.flow_run is None:
         return False
@@ -97,8 +98,10 @@ def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
                 client.set_task_run_state(UUID(task_run), state(), force=True)
         APILogWorker.drain_all(timeout=10)
     finally:
-        try:  # last, or a test restore would have time to blame its backup for the scratch server's death
+        # Child processes are killed last, or a test restore could blame its backup for the scratch server's death.
+        try:
             for process in find_descendants(os.getpid()):
                 send_signal(process, signal.SIGKILL)
         finally:
+            # `sys.exit` would end only the watchdog's thread.
             os._exit(1)

@@ -60,6 +60,9 @@ class ArchivalWriter:
         await self._directory.require_complete_rows(dataset, rows, seconds)
         if missing := [name for name in shape.key if name not in columns]:
             raise missing_key_error(dataset, missing)
+
+        # The shield lets the task outlive a timeout: its thread cannot be stopped, and the cache must still be
+        # invalidated when the rows arrive.
         task = asyncio.ensure_future(self._write_and_invalidate(dataset, shape, columns, rows))
         try:
             async with asyncio.timeout(seconds):

@@ -29,12 +29,12 @@ class WriteBatch:
     """The index of each caller's first row, and its future."""
 
     is_complete: bool = False
-    """The columns are all that the table has, so its unit's tier does not matter to a row."""
+    """Whether the rows name every column. They then need no check of their unit's tier."""
 
     created_at: float = field(default_factory=time.monotonic)
 
     def lookup_seconds(self, now: float) -> float:
-        """Return how long to wait for the rows' versions. The wait for the lookups of earlier batches counts."""
+        """Return the timeout for looking up the rows' versions, less the time spent behind earlier batches."""
         seconds = min(self.budget / 2, LOOKUP_SECONDS_MAX)
         return max(self.created_at + seconds - now, seconds / 10)
 

@@ -109,7 +109,7 @@ class WriteBehind:
             StoreFull: the journal's disk is full.
         """
         if len(rows) == 1 and self._is_open and self._has_capacity.is_set():
-            # One more row like those of this iteration needs no checks and no coroutine, which cost a third of a call.
+            # A row that joins an open batch needs no checks and no coroutine, which cost a third of a call.
             batch = self._turns.get((dataset.name, tuple(rows[0])))
             if batch is not None and batch.is_complete:
                 return batch.join([tuple(rows[0].values())], self._loop.create_future())
@@ -142,6 +142,9 @@ class WriteBehind:
                 batches.append((batch, record))
                 payloads.append(payload)
                 await asyncio.sleep(0)
+
+        # Nothing is appended until every record is encoded, so one invalid value rejects the whole call. The records of
+        # one append share their outcome, so the caller waits only for the last.
         batches[-1][0].callers.append((0, caller))
         acknowledged = iter(batches)
         assert self._source is not None
@@ -168,11 +171,12 @@ class WriteBehind:
             ) from None
 
     async def _begin_batch(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> WriteBatch:
-        """Start collecting rows. They become one record after this event loop iteration and the records before."""
+        """Open a batch. It collects rows until the next loop iteration, or until earlier batches are appended."""
         types = await self._types_of(dataset, columns, seconds)
         is_complete = bool(types) and len(columns) == len((await self._directory.shape(dataset, seconds)).names)
         if self._appending is None or self._appending.done():
             self._appending = self._loop.create_task(self._append_batches())
+        # Another caller may have opened the same batch during the awaits above.
         return self._turns.setdefault(
             (dataset.name, columns), WriteBatch(dataset, columns, types, seconds, is_complete=is_complete)
         )
@@ -234,6 +238,8 @@ class WriteBehind:
     # -- flushing ------------------------------------------------------------------------------------------
 
     async def _flush_all(self, journals: list[WriteJournal]) -> None:
+        # A journal is reused only after a complete replay. Otherwise new flushes would advance its position past
+        # records that were never written.
         if await self._replay(journals):
             journal = journals.pop(0)
         else:
@@ -245,6 +251,7 @@ class WriteBehind:
         await self._learn_shapes()
         self._is_open = not self._is_closing
         self._ready.set()
+
         while True:
             while not self._waiting:
                 self._wake.clear()
@@ -280,10 +287,13 @@ class WriteBehind:
             self._waiting_bytes -= len(record.body)
         self._flushed = records[-1].number
         self._progress.set()
+        # Writers resume at half of the limits, so that the next write does not block them again.
         if self._waiting_rows <= WAITING_ROWS_MAX // 2 and self._waiting_bytes <= WAITING_BYTES_MAX // 2:
             self._has_capacity.set()
         self._update_metrics()
-        if source.journal.is_long:  # a replay needs the records that later ones did not find in the database
+        # Keep the records that were still unflushed when this one was accepted. A replay needs them to distinguish the
+        # journal's own writes from later changes.
+        if source.journal.is_long:
             await asyncio.to_thread(source.journal.release, records[-1].origins[0].flushed)
 
     def _update_metrics(self) -> None:
@@ -333,6 +343,7 @@ class WriteBehind:
             TimedOut: those were not flushed within `seconds`. Nothing was written.
         """
         last_number = self._waiting[-1].number if self._waiting else 0
+        # A buffered write of the same key would otherwise be flushed later, and overwrite this newer one.
         if last_number and (number := await self._last_record_of(dataset, rows, seconds)):
             await self._require_flushed(dataset, number, seconds)
         was_flushed = self._flushed >= last_number
@@ -341,7 +352,8 @@ class WriteBehind:
         except errors.PermanentError as exc:
             if was_flushed or not is_constraint_violation(exc):
                 raise
-        await self._require_flushed(dataset, last_number, seconds)  # such as the parent of a foreign key
+        # The violated constraint may depend on a buffered row, such as the parent of a foreign key.
+        await self._require_flushed(dataset, last_number, seconds)
         return await write(dataset, rows, seconds)
 
     async def _last_record_of(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
@@ -399,6 +411,7 @@ class WriteBehind:
             await self._replay(journals)
             self._release(journals)
 
+        # A replay that is already running does not cover the processes that have died since it began.
         while self._replaying is not None and not self._replaying.done():
             await asyncio.wait([self._replaying])
         self._replaying = self._loop.create_task(take_over())
@@ -430,6 +443,7 @@ class WriteBehind:
         self._is_closing = True
         if self._appending is not None:
             await asyncio.wait([self._appending], timeout=seconds)
+        # A record that is acknowledged after this line has a higher number, so the journal is then not cleared.
         last_number = self._waiting[-1].number if self._waiting else self._flushed
         if not (is_drained := await self.drain(seconds)):
             log.warning("the journal keeps %s until a client opens it again", plural(self._waiting_rows, "row"))

@@ -25,11 +25,11 @@ LOOKUP_SECONDS = 30.0
 
 @dataclass(slots=True)
 class OwnVersions:
-    """The versions that are no later changes for one journal's records.
+    """The row versions that journaled writes produced, and that therefore are not conflicts.
 
     Attributes:
-        transactions: those of the journal's own flushes.
-        horizon: the last transaction of the process that wrote it; 0 if there was none.
+        transactions: the transaction IDs of the journal's own flushes.
+        horizon: the last transaction of the process that wrote the journal; 0 if there was none.
         replayed: the versions that this replay has written, from any journal.
         documents: the last record that has each version of a document.
     """
@@ -58,7 +58,7 @@ class ConflictFinder:
     async def find(
         self, dataset: Dataset, record: JournalRecord, versions: Sequence[int], own: OwnVersions
     ) -> dict[int, str]:
-        """Return the problem of each row that must be held back, by its place. `versions` are the present ones."""
+        """Return the problem of each conflicting row, by its index. `versions` are the rows' current versions."""
         problems = {}
         for place, (origin, version) in enumerate(zip(record.origins, versions, strict=True)):
             is_own = version in own.transactions or own.documents.get(version, 0) > origin.flushed
@@ -76,7 +76,10 @@ class ConflictFinder:
     async def _accept_successors(
         self, record: JournalRecord, versions: Sequence[int], problems: dict[int, str]
     ) -> None:
-        """Accept the writes that follow an accepted one of a stored row. They may have seen a flush that is lost."""
+        """Remove the conflicts of writes that follow an accepted write of the same stored row.
+
+        Such a write may have recorded the version of a flush that the database has since lost.
+        """
         accepted: set[object] = set()
         for place, identity in enumerate(await self._versions.identify(record, LOOKUP_SECONDS)):
             if (identity, versions[place]) in accepted:
@@ -85,7 +88,10 @@ class ConflictFinder:
                 accepted.add((identity, versions[place]))
 
     async def _find_removed(self, dataset: Dataset, record: JournalRecord) -> dict[int, str]:
-        """Check rows that the hot tier lacked and lacks: they may have been in another tier, or come and gone."""
+        """Find conflicts of rows that are absent from the hot tier, both now and when they were written.
+
+        Their versions prove nothing: a newer row may have been written meanwhile, and then moved or deleted.
+        """
         since = min(origin.written_at for origin in record.origins)
         times = list(_row_times(dataset, record))
         problems: dict[int, str] = {}
@@ -94,6 +100,7 @@ class ConflictFinder:
             for place, (origin, at) in enumerate(zip(record.origins, times, strict=True)):
                 if origin.written_at > removal.at:
                     continue
+                # The trash shows exactly which keys were deleted. Without it, every row of the unit is in doubt.
                 if in_trash and in_trash[place]:
                     problems[place] = DELETED
                 elif not in_trash and (at is None or removal.begin <= at < removal.end):

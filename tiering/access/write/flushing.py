@@ -68,6 +68,8 @@ class FlushSource:
 
     def note_transaction(self, xid: int, *, is_partial: bool) -> None:
         """Remember that the rows of a transaction come from this journal."""
+        # Journals that are replayed together all get the note. After an interrupted replay, one journal's rows would
+        # otherwise be conflicts for the others.
         for journal in self.peers or [self.journal]:
             journal.notes.add("flush" if self.own is None and not is_partial else "transaction", xid)
         if self.own is not None:
@@ -119,6 +121,7 @@ class JournalFlusher:
         Cache invalidation overlaps with the next batch. `wait_for_cache` waits for it.
         """
         await self._store_or_split(source, records, records[-1].number)
+        # Waiting for the previous invalidation bounds how many flushed records a replay must invalidate again.
         await self.wait_for_cache()
         task = asyncio.create_task(self.invalidate(merge_records(records), list(source.outdated)))
         self._forgetting.add(task)
@@ -132,18 +135,19 @@ class JournalFlusher:
             await asyncio.wait(self._forgetting)
 
     def close(self) -> None:
-        """Stop invalidating. The replay of the journal finishes that."""
+        """Cancel pending invalidations. The journal's replay repeats them."""
         for task in self._forgetting:
             task.cancel()
 
     async def invalidate(self, parts: Sequence[JournalRecord], outdated: Sequence[str] = ()) -> None:
-        """Return once no client serves what these rows have replaced."""
+        """Invalidate the cache keys that these rows affect, and the `outdated` keys. Outages are retried."""
 
         async def attempt() -> None:
             affected: list[set[str] | None] = [set(outdated)]
             for part in parts:
                 with suppress(errors.NotFound, errors.MissingExtra):
                     affected.append(await self._affected_keys(part))
+            # None means that a record's keys are unknown, so the whole cache is invalidated.
             if None in affected:
                 await self._invalidator.forget(None)
             else:
@@ -166,6 +170,7 @@ class JournalFlusher:
             return await with_retries(lambda: self._store(source, records, position))
         except errors.TieringError as exc:
             problem = exc
+
         record = records[0]
         if middle := len(records) // 2:
             await self._store_or_split(source, records[:middle], records[middle - 1].number)
@@ -175,18 +180,21 @@ class JournalFlusher:
             await self._store_or_split(source, [record.select(range(middle))], None)
             await self._store_or_split(source, [record.select(range(middle, record.count))], position)
         else:
+            # The rows are listed before the position passes them, so that a crash in between cannot lose them.
             await with_retries(lambda: self._sift(source, record, dict.fromkeys(range(record.count), problem.cause)))
             await with_retries(lambda: self._store(source, [], position))
         return None
 
     async def _store(self, source: FlushSource, records: Sequence[JournalRecord], position: int | None) -> None:
         parts = merge_records([r for r in records if r.columns or r.number > source.documents_position])
+        # MongoDB is not part of the transaction that advances the position, so documents are written first.
         if document_parts := [part for part in parts if not part.columns]:
             for part in document_parts:
                 await self._store_documents(source, self._directory.dataset(part.dataset), part)
             if position is not None:
                 source.documents_position = position
                 source.journal.notes.add("documents", position)
+
         tables = []
         for part in parts:
             if part.columns and (lines := await self._prepare_lines(source, part)):
@@ -217,6 +225,7 @@ class JournalFlusher:
         lines = CopyLines(schema, table, part.columns, shape.key, kept.body)
         if source.own is None:
             return lines
+        # A row can change after the check above, so the writing transaction compares the versions again under lock.
         lookup = await self.versions.key_lookup(kept, FLUSH_SECONDS)
         return replace(lines, expected=(lookup, [versions[place] for place in places]))
 
@@ -228,6 +237,8 @@ class JournalFlusher:
             if kept := [documents[place] for place in await self._sift(source, part, {})]:
                 await self._documents.put(collection, kept, seconds=FLUSH_SECONDS, may_exist=False)
             return
+
+        # A replay is a compare-and-swap on the stored document, so only the last write of each `_id` is sent.
         stored = await self.versions.stored_documents(part, FLUSH_SECONDS)
         problems = await self.conflicts.find(dataset, part, list(map(document_version, stored)), source.own)
         last_places = {document_identity(documents[place]): place for place in await self._sift(source, part, problems)}
@@ -236,13 +247,14 @@ class JournalFlusher:
             await self._documents.swap(collection, swaps, seconds=FLUSH_SECONDS)
 
     async def _sift(self, source: FlushSource, part: JournalRecord, problems: dict[int, str]) -> Sequence[int]:
-        """List the rows that have a problem or belong to an erased person, and return the places of the others."""
+        """Record rows with a problem or of an erased person as rejected, and return the indexes of the others."""
         erased = ErasedPeople([])
         if part.dataset in self._personal:
             since = min(origin.written_at for origin in part.origins)
             erased = await self.rejected.erased_since(since)
         if not problems and erased.last_at < 0:
             return range(part.count)
+
         unlisted = {}
         identities = set()
         for place, (row, origin) in enumerate(zip(part.rows(), part.origins, strict=True)):
@@ -252,6 +264,7 @@ class JournalFlusher:
             if place in problems and (identity := (origin.written_at, repr(row))) not in source.listed:
                 unlisted[place] = problems[place]
                 identities.add(identity)
+
         if unlisted:
             await self.rejected.keep(source.journal.directory, part, unlisted, erased)
             source.listed |= identities

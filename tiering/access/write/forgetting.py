@@ -14,7 +14,7 @@ from tiering.access.stores.cache.trust import TRUST_SECONDS, CacheTrust
 log = logging.getLogger(__name__)
 
 ATTEMPTS = 3
-"""A new epoch empties the whole cache, so one slow reply does not start it."""
+"""Attempts before a new epoch is started. That empties the whole cache, which one slow reply should not cause."""
 
 
 class CacheInvalidator:

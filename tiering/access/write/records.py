@@ -25,7 +25,7 @@ class JournalRecord:
         body: COPY text, or BSON for documents.
         origins: one for each row.
         arrived_at: a monotonic time.
-        identities: see `RowVersions.identify`; filled when a later write asks.
+        identities: see `RowVersions.identify`; computed on first use.
     """
 
     dataset: str
@@ -71,7 +71,7 @@ def encode_record(record: JournalRecord, versions: list[int] | None) -> bytes:
 
 
 def decode_record(number: int, payload: bytes, modified_at: float, position: int) -> JournalRecord:
-    """Decode a record. One of format 2 has no origin, and gets the journal's modification time and position."""
+    """Decode a record. Format 2 has no origin, so the journal's modification time and position are used."""
     dataset, columns, count, body, *origin = decode(payload)
     written_at, flushed, versions = origin or (modified_at, position, None)
     origins = [WriteOrigin(written_at, flushed, version) for version in versions or [None] * count]

@@ -44,6 +44,7 @@ def subject_names(dataset: Dataset, row: Mapping[str, Any]) -> set[str]:
     path = subject_path(dataset)
     names = set()
     for value in _values_at(row, [path] if path in row else path.split(".")):
+        # An erasure is matched by a hash of the ID's text, so 42.0 and a UUID need their canonical spelling.
         names.add(value if isinstance(value, str) else str(value).removesuffix(".0"))
         with suppress(ValueError):
             names.add(str(UUID(str(value))))
@@ -80,7 +81,8 @@ def _scrub_entry(policies: Policies, erased: ErasedPeople, entry: Entry) -> Entr
         return entry
     if erased.covers(subject_names(dataset, row), written_at):
         return entry | {"problem": ERASED, "row": None}
-    if "_id" not in row and dataset.subject not in row:  # an update of some columns of anybody's row
+    # A partial update without the subject column may belong to the erased person.
+    if "_id" not in row and dataset.subject not in row:
         return entry | {"problem": MAYBE_ERASED, "row": {name: row[name] for name in dataset.key if name in row}}
     return entry
 
@@ -95,7 +97,7 @@ class RejectedRows:
         self._has_warned = False
 
     async def erased_since(self, since: float) -> ErasedPeople:
-        """Return the people who were erased after a time. A role that may not know gets one error in the log."""
+        """Return the people erased after a time. Without the privilege, log an error once and return nobody."""
         try:
             return await erased_since(self._ledger, since, LEDGER_SECONDS)
         except errors.AccessDenied as exc:
@@ -107,7 +109,7 @@ class RejectedRows:
     async def keep(
         self, directory: Path, record: JournalRecord, problems: Mapping[int, str], erased: ErasedPeople
     ) -> None:
-        """List the rows at some places of a record, each with its problem. Raises StoreUnavailable."""
+        """Record rows as rejected. `problems` is keyed by their index in the record. Raises StoreUnavailable."""
         rows = record.rows()
         entries = []
         for place, problem in problems.items():

@@ -13,7 +13,7 @@ from tiering.model import Dataset
 from tiering.model.document_time import time_field
 
 WARM_SECONDS = 0.5
-"""A write does not wait longer for the warm database, which it does not need otherwise."""
+"""The timeout for the warm database. It is short because a write needs that database only for this lookup."""
 
 
 class ReplacedDocuments:

@@ -33,11 +33,13 @@ async def replay_journals(journals: Sequence[WriteJournal], hot: AsyncPostgres, 
     for journal in journals:
         position, last_xid = await with_retries(partial(position_of, hot, journal.name, FLUSH_SECONDS))
         flushed, pending = await asyncio.to_thread(_read_records, journal, position)
-        await flusher.invalidate(merge_records(flushed))  # its process may have died right after a commit
+        # The process may have died between a commit and the invalidation of its keys.
+        await flusher.invalidate(merge_records(flushed))
         if not pending:
             continue
         await with_retries(flusher.conflicts.require_ledger)
-        if not journal.notes.values("horizon"):  # else an earlier replay has advanced the position
+        # Only the first replay records the horizon. Afterwards, `last_xid` may be a transaction of that replay.
+        if not journal.notes.values("horizon"):
             journal.notes.add("horizon", last_xid)
         horizon = journal.notes.values("horizon")[0]
         # A restore or failover loses the later flushes, and PostgreSQL gives their IDs to other transactions.
@@ -49,11 +51,14 @@ async def replay_journals(journals: Sequence[WriteJournal], hot: AsyncPostgres, 
         await _expect_own_rows(flusher.versions, flushed, pending)
         sources.append(FlushSource(journal, own, journals))
         backlogs.append([(sources[-1], record) for record in pending])
+
     in_order = heapq.merge(*backlogs, key=lambda pair: pair[1].origins[0].written_at)
     for source, pairs in groupby(in_order, key=lambda pair: pair[0]):
         backlog = deque(record for _, record in pairs)
         while backlog:
             await flusher.put(source, [backlog.popleft() for _ in first_batch(backlog)])
+
+    # The journals are the only record of which keys are stale, so they are cleared after the invalidation.
     await flusher.wait_for_cache()
     for journal in journals:
         await asyncio.to_thread(journal.clear)

@@ -13,7 +13,7 @@ from tiering.model import Dataset
 
 
 def distinct_keys(shape: TableShape, rows: Sequence[Row]) -> list[Key] | None:
-    """Return keys that are equal exactly for the rows with one primary key; None if only PostgreSQL can tell."""
+    """Return a comparable key for each row; None if only PostgreSQL can compare their primary keys."""
     keys = [key for row in rows if shape.row_keys.exact_key(row) and (key := shape.row_keys.written_key(row))]
     return keys if len(keys) == len(rows) else None
 

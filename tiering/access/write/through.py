@@ -115,26 +115,31 @@ class WriteThrough:
             row_keys = list(filter(None, map(shape.row_keys.written_key, rows)))
         else:
             row_keys = [row_key(dataset.name, key, row) for row in rows]
+
         other_keys = dict.fromkeys(k for row in rows for k in affected_keys(dataset, row))
         if len(row_keys) + len(other_keys) > FENCED_MAX:
             hint = "Write smaller batches, or use mode='analytical'."
             raise errors.PermanentError("write", dataset.name, f"more than {FENCED_MAX} keys at once", hint)
         if shape is None:
             other_keys |= dict.fromkeys(await self._replaced.keys_of(dataset, rows, seconds))
+
         token = new_token()
         epoch = self._trust.epoch
         began = time.monotonic()
         # The statement may wait the whole budget for a connection, and only then run.
         fence_seconds = max(FENCE_SECONDS, seconds + STATEMENT_SECONDS + 1)
         is_fenced = await self._fence([k.text for k in (*row_keys, *other_keys)], token, fence_seconds)
+
         try:
             stored_rows = await self._store(dataset, shape, rows, seconds)
         except errors.TieringError as exc:
+            # After a timeout or a lost connection the statement may still commit, so the fences stay.
             if is_fenced and not isinstance(exc, errors.StoreUnavailable):
                 # The database rejected the rows, so nothing was written.
                 fenced_keys = dict.fromkeys((*row_keys, *other_keys))
                 await self._unfence([self._replacement(cache_key, None, epoch) for cache_key in fenced_keys], token)
             raise
+
         values: dict[Key, Row | None] = dict.fromkeys((*other_keys, *row_keys))
         if shape is not None:
             await self._invalidator.forget(_place_rows(shape, stored_rows, values))
@@ -239,7 +244,7 @@ class WriteThrough:
 
 
 def _place_rows(shape: TableShape, stored_rows: Sequence[Row], values: dict[Key, Row | None]) -> list[str]:
-    """Give each fenced key its row. Return the keys without a fence, such as one that a trigger has changed."""
+    """Put the stored rows into `values`. Return the keys without a fence, such as one that a trigger changed."""
     unfenced = []
     for row in stored_rows:
         exact_key = shape.row_keys.exact_key(row)
@@ -259,6 +264,7 @@ def upsert_statement(table: str, shape: TableShape, columns: Sequence[str], is_o
         source = f"VALUES ({', '.join(parameters)})"
     else:
         source = f"SELECT * FROM unnest({', '.join(f'{parameter}[]' for parameter in parameters)})"
+    # DO NOTHING would not return the existing row, so a row with only key columns assigns one to itself.
     updated_columns = [name for name in columns if name not in shape.key] or list(shape.key[:1])
     assignments = ", ".join(f"{quote_name(name)} = EXCLUDED.{quote_name(name)}" for name in updated_columns)
     conflict = ", ".join(map(quote_name, shape.key))
@@ -276,7 +282,7 @@ def _has_arrays(shape: TableShape, rows: Sequence[Row]) -> bool:
 
 
 def _widest_type(pg_type: str) -> str:
-    """Return the widest type of a kind, and so leave every limit to the assignment to the column.
+    """Return the widest related type, so that the column enforces its limits instead of the parameter's cast.
 
     A cast would truncate a string in silence, or round a number for a column that has been widened since.
     """

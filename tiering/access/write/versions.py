@@ -34,6 +34,7 @@ def document_version(document: Row | None) -> int:
     """Return the version of a decoded document: an odd hash of its BSON."""
     if document is None:
         return ABSENT
+    # The lowest bit is set so that no hash equals ABSENT.
     return int.from_bytes(hashlib.sha256(pack_documents([document])).digest()[:7]) | 1
 
 
@@ -83,7 +84,7 @@ class RowVersions:
     async def stored_documents(
         self, record: JournalRecord, seconds: float, trash: str = ""
     ) -> list[dict[str, Any] | None]:
-        """Return the stored document for each of a record's."""
+        """Return the stored version of each document of a record, or None where there is none."""
         documents = record.rows()
         collection = trash or self._directory.dataset(record.dataset).hot_collection
         where = {"_id": {"$in": [document["_id"] for document in documents]}}

@@ -113,6 +113,7 @@ def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> I
             yield ChainBreak(
                 row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten"
             )
+        # Continuing from the stored hash reports an edited row once, instead of at every later link.
         previous_hash = link.digest
         last_position = link.position
     if anchor_digests:

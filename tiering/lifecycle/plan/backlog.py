@@ -10,7 +10,10 @@ from tiering.model import Move, Transition
 PASS_UNITS_MAX = 1000
 
 _UNCOUNTED = (Transition.MERGE, Transition.EXPIRE)
-"""Late rows may never stop arriving, and would use up every pass. An expiry copies nothing, and is reviewed whole."""
+"""Transitions that use no budget.
+
+Late rows may never stop arriving, and would use up every pass. An expiry copies nothing, and is reviewed whole.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,13 +24,13 @@ class PassBudget:
     unit_count: int = PASS_UNITS_MAX
 
     def after(self, move: Move) -> PassBudget:
-        """Return what a move leaves."""
+        """Return the budget that remains after a move."""
         if self.size_bytes is None or move.transition in _UNCOUNTED:
             return self
         return PassBudget(self.size_bytes - move.size_bytes, self.unit_count - 1)
 
     def take(self, moves: Sequence[Move]) -> tuple[Move, ...]:
-        """Return the first moves, up to the one that uses the budget up. So no unit is too large for a pass."""
+        """Return the first moves, including the one that exhausts the budget, so that no unit is too large."""
         budget = self
         for count, move in enumerate(moves):
             if budget.size_bytes is not None and min(budget.size_bytes, budget.unit_count) <= 0:

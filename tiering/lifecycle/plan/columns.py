@@ -115,7 +115,7 @@ def trace_columns(
         is_same_table: whether the known attnums belong to this table.
         highest_id: the highest field id ever assigned, if the ledger does not have it.
         unproven_ids: the field ids whose attnums the same table may have given to other columns since a recovery.
-        identifying: the columns that moved rows cannot do without. One that replaces such a column continues it.
+        identifying: the key, time and subject columns. A new column that replaces one of them keeps its field id.
 
     Raises:
         SchemaMismatch: the table was recreated and lacks columns.
@@ -125,6 +125,8 @@ def trace_columns(
     by_name = {c.name: c for c in live_columns if not is_same_table or c.field_id in unproven_ids}
     unmatched_names = {name for attnum, name, _ in table_columns if attnum not in by_attnum}
     _require_columns_present(dataset, unmatched_names, list(by_name))
+
+    # Retired columns count too: a reused field id would read their values from old lake files.
     last_id = max([highest_id, *(c.field_id for c in known_columns)], default=0)
     columns: list[LakeColumn] = []
     problems: list[str] = []
@@ -141,6 +143,8 @@ def trace_columns(
             pg_type = old.pg_type
         default = _widen_value(old.initial_default, old.pg_type, pg_type)
         columns.append(replace(old, name=name, pg_type=pg_type, attnum=attnum, initial_default=default))
+
+    # Matched columns were removed from `by_attnum`, so the remaining ones have been dropped.
     retired_columns = _list_retired_columns(columns, known_columns, by_attnum.values())
     return ColumnLineage((*columns, *retired_columns), tuple(problems))
 
@@ -170,6 +174,7 @@ def _list_retired_columns(
     """List the columns that were dropped from the hot table. One whose name has been reused gets a suffix."""
     names = {c.name for c in live_columns}
     retired_columns = [c for c in known_columns if not c.is_live] + [replace(c, is_live=False) for c in dropped_columns]
+    # The name is shortened for the suffix. `value_changes.find_predecessor` relies on this exact format.
     return [
         replace(c, name=f"{c.name[:50]}_f{c.field_id}") if c.name in names else c
         for c in sorted(retired_columns, key=lambda c: c.field_id)

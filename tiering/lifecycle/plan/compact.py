@@ -87,7 +87,9 @@ def plan_groups(
         open_group.append(part)
         size_bytes += part.size_bytes
     groups.append(open_group)
+
     existing_groups = {frozenset(locations) for locations in compacted_parts}
+    # A large file forms a group of its own, which is due only if the file is stale.
     groups += [[part] for part in parts if part.size_bytes >= small_bytes]
     due_groups = []
     for group in groups:

@@ -202,6 +202,7 @@ class MoveEstimator:
     def total(self, units: Iterable[tuple[Dataset, Residence]], estimates: Sequence[MoveEstimate]) -> PlanTotals:
         """Sum a plan's moves, and all units (including those that stay) by tier or class before and after it."""
         by_unit = {(e.move.unit.dataset, e.move.unit.begin): e for e in estimates}
+        # Each value has the units before and after the plan, and then the bytes before and after it.
         sums: dict[str, list[int]] = {}
         for dataset, residence in units:
             estimate = by_unit.get((dataset.name, residence.unit.begin))

@@ -18,7 +18,7 @@ SHARE_MAX = 0.1
 """An expiry of more units than came due is unusual if it takes more than this share of the units or rows."""
 
 USUAL_PAUSE = timedelta(days=1)
-"""The shortest time between two runs that is assumed, which is the shipped schedule's."""
+"""The minimum assumed interval between two runs, which is that of the shipped schedule."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,11 @@ class ExpiryRun:
 def update_retention(
     record: RecordedRetention | None, current: Span | None, accepted_before: datetime
 ) -> RecordedRetention:
-    """Update the record with the policy's retention. A longer one counts at once, a shorter one after it was in use."""
+    """Update the record with the policy's retention.
+
+    A longer retention becomes the usual one at once, and a shorter one only if it has been in use since
+    `accepted_before`.
+    """
     if record and record.shortened_at and record.shortened_at <= accepted_before:
         record = RecordedRetention(record.shorter)
     if record is None or current is None or (record.usual is not None and is_never_longer(record.usual, current)):
@@ -61,6 +65,7 @@ def find_excess_expiries(expiries: Sequence[ExpiryRun], unit: Span, window: time
         unit: the length of the dataset's units.
         window: how far back a sum may start.
     """
+    # The shortest month gives the most units that can have come due, so a regular expiry is never an excess.
     length = timedelta(days=28 * unit.months + unit.days, hours=unit.hours)
     now = expiries[-1].at
     units = sum(run.units for run in expiries)

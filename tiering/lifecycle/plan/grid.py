@@ -24,9 +24,9 @@ class UnitGrid:
     length: Span
     known: tuple[Bounds, ...] = ()
     taken: tuple[Bounds, ...] = ()
-    """The time that units or partitions cover, as `joined` returns it."""
+    """The time that units or partitions cover, as `merge_ranges` returns it."""
     fills_gaps: bool = False
-    """Whether a new unit ends early, where a known one begins. It can if it needs no partition in the hot table."""
+    """Whether a new unit may end early, where a known one begins. That requires that it needs no hot partition."""
 
     @classmethod
     def of(cls, length: Span, moved_ranges: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> UnitGrid:
@@ -56,7 +56,7 @@ class UnitGrid:
 
 
 def find_overlaps(ranges: Iterable[Bounds]) -> Iterator[tuple[Bounds, Bounds]]:
-    """Yield each range that overlaps an earlier one with other bounds, after that earlier one."""
+    """Yield (earlier range, range) for each range that overlaps an earlier one. Equal ranges count as one."""
     longest: Bounds | None = None
     for bounds in sorted(set(ranges)):
         if longest and bounds[0] < longest[1]:

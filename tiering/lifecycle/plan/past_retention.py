@@ -59,6 +59,7 @@ def units_past_retention(
         return []
     if dataset.policy.hot_age is None and dataset.form is not Form.FILES:  # rows expire only outside the hot tier
         return []
+    # As in the planner, ages count from the newest row if that is older than the clock.
     cutoff = subtract_span(min(on_clock(dataset, now), max(times)), dataset.policy.retention)
     kept_begins = {residence.unit.begin for residence in residences if residence.hold or residence.is_kept}
     new_residences = [

@@ -400,6 +400,7 @@ class _Scorer:
             return PlacementDecision(score, None, "none", f"the policy has no {step}")
         if residence.move_state in _MOVING_STATES:
             return PlacementDecision(score, step, "none", f"its move is {residence.move_state}")
+        # Outside these bounds, no pin could change whether the unit is due.
         earliest, latest = age_bounds(age, self.placement)
         if subtract_span(self.reference, earliest) < residence.unit.end:
             return PlacementDecision(
@@ -436,6 +437,7 @@ class _Scorer:
         if shift == current_shift:
             if not (last_pin and shift):
                 return PlacementDecision(score, step, "none", reason or "as the policy says")
+            # A pin is renewed only after half of PIN_LIFETIME, so that frequent runs do not each write it.
             if until - last_pin.until < timedelta(hours=12):
                 return PlacementDecision(
                     score, step, "keep", f"{describe_shift(shift)}, pinned until {format_time(last_pin.until)}"

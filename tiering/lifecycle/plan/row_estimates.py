@@ -33,6 +33,7 @@ def spread_histogram(
             for unit, overlap in _split_by_unit(begin, end, grid):
                 rows[unit] += bucket_rows * (overlap / (end - begin))
         else:
+            # Spreading the rows across a gap would invent units. Only the bucket's bounds are known to have rows.
             rows[grid.unit_at(begin)] += bucket_rows / 2
             rows[grid.unit_at(end)] += bucket_rows / 2
     if newest - bounds[-1] <= GROWTH_SHARE_MAX * len(widths) * usual_width:

@@ -12,7 +12,7 @@ from tiering.model.space import SpaceBudget, SpaceCost
 from tiering.model.text import format_bytes
 
 WAL_RECORD_BYTES = 82
-"""The record of a row's DELETE, and what that of its INSERT has besides the row."""
+"""The WAL overhead of moving one row: its DELETE record, and its INSERT record without the row's data."""
 
 COMPRESSED_IMAGE_SHARE = 0.3
 """What `wal_compression` typically leaves of a full-page image."""
@@ -37,7 +37,7 @@ class RowSizes:
 
 @dataclass(frozen=True, slots=True)
 class CopyProfile:
-    """How a dataset's rows travel.
+    """How a dataset's moves copy and delete rows.
 
     Attributes:
         hot_copies, export_copies: how often a row is written to a database when it leaves the hot and the warm tier.
@@ -76,7 +76,7 @@ def estimate_loaded_bytes(lake_bytes: int) -> int:
 
 
 def is_export(dataset: Dataset, move: Move) -> bool:
-    """Return whether the run that makes a move also takes its unit to the lake."""
+    """Return whether a move takes its unit to the lake, directly or later in the same run."""
     is_passing = move.transition is Transition.HOT_TO_WARM and dataset.policy.skips_warm
     return is_passing or move.transition is Transition.WARM_TO_COLD
 
@@ -86,8 +86,8 @@ def estimate_move(
 ) -> SpaceCost:
     """Estimate one move. `cold_count` of its rows are in the lake, from where a merge does not load them.
 
-    The first move of rows that are bound for another also bears that one's cost. The second then never waits for
-    space that only it could free.
+    If a second move must follow, as for child rows or a policy without a warm tier, the first is charged for both. The
+    second then never waits for space that only its own completion could free.
     """
     rows = estimate_rows(profile, sizes, move.row_count, move.size_bytes)
     extra_bytes = wal_bytes = 0
@@ -126,7 +126,7 @@ class BudgetUse:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The moves that may begin now, and why others wait. With `is_oversized`, no sweep can make room for one."""
+    """The moves that may begin now, and why others wait. `is_oversized`: one move alone exceeds the disk budget."""
 
     moves: tuple[Move, ...]
     reason: str = ""
@@ -146,6 +146,7 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
         elif budget.disk_bytes is not None and cost.extra_bytes > budget.disk_bytes:
             oversized.append(move)
         elif reason:
+            # An older move is waiting, and smaller ones must not keep taking the space that it needs.
             continue
         elif budget.disk_bytes is not None and disk_bytes + cost.extra_bytes > budget.disk_bytes:
             reason = (

@@ -23,7 +23,7 @@ from tiering.model.table_time import time_axis
 
 GROUP_ROWS_MIN = 3
 BULK_ROWS_MIN = 8
-"""Fewer changed rows are no evidence: with a change in the catalog, and without one."""
+"""The fewest changed rows that indicate a migration: with a catalog change (GROUP), and without one (BULK)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,11 @@ class ColumnComparison:
         return len({new for _, new, _ in self.cells}) > 0.9 * len({old for old, _, _ in self.cells})
 
     def is_systematic(self, share: float) -> bool:
-        """Return whether more than a share of the values changed, or all rows with one value, older ones among them."""
+        """Return whether the changes follow a pattern.
+
+        Either more than `share` of the non-NULL values changed, or all rows with one value did, including a row in the
+        older half of the sample.
+        """
         changed = set(self.changed)
         groups = defaultdict(list)
         for position, (old, _, _) in enumerate(self.cells):
@@ -64,6 +68,7 @@ class ColumnComparison:
         """Return the positions of the values that became NULL or the default; none if the whole column was cleared."""
         replaced = [position for position in self.changed if self.cells[position][0] is not None]
         empty_hashes: set[int | None] = {None}
+        # The default's hash is not known here, so the most common new value stands for it.
         if has_default and replaced:
             empty_hashes.add(mode(self.cells[position][1] for position in replaced))
         cleared = [position for position in replaced if self.cells[position][1] in empty_hashes]
@@ -77,6 +82,7 @@ class ColumnComparison:
         """Whether a few transactions changed rows systematically, and regardless of their age."""
         changed = self.changed
         count = len(self.cells)
+        # Applications mostly update recent rows. A migration reaches both the oldest and the newest quarter.
         if len(changed) < BULK_ROWS_MIN or changed[0] > count / 4 or changed[-1] < count * 3 / 4:
             return False
         transactions = {self.cells[position][2] for position in changed}
@@ -141,7 +147,7 @@ class TableComparison:
     def _is_replaced(self) -> bool:
         """Return whether another table has the name, and the sample does not show that it is a copy.
 
-        pg_repack keeps a table's identity. A restore from a dump and pg_upgrade change that of our tables too.
+        pg_repack keeps a table's identity. A restore from a dump and pg_upgrade change that of companion tables too.
         """
         before = self.state.facts
         if before.identity in ("", self.facts.identity) or self._has_sampled_rows():
@@ -151,7 +157,10 @@ class TableComparison:
         return before.sealed_identity == self.facts.sealed_identity
 
     def _has_sampled_rows(self) -> bool:
-        """Return whether most sampled rows exist with their values. Two tenants' daily totals have the same keys."""
+        """Return whether most sampled rows still exist with their values.
+
+        Keys alone do not identify a table: two tenants' daily totals have the same keys.
+        """
         if len(self.pairs) <= self.sample_size / 2:
             return False
         field_ids = self.state.facts.columns.keys() & self.facts.columns.keys()
@@ -168,6 +177,7 @@ class TableComparison:
         if before.file_number == self.facts.file_number:
             return False
         if not self.pairs:
+            # A rewrite of the key also makes every sampled row impossible to find.
             return not any(self._is_rewritten(column.field_id) for column in self.stored if column.name in self.key)
         are_all_new = all(old.xmin != new.xmin for old, new in self.pairs)
         return are_all_new and len(self.pairs) <= self.sample_size / 2 and before.columns == self.facts.columns
@@ -210,16 +220,19 @@ class TableComparison:
         before = self.state.facts
         old = before.columns.get(field_id)
         values = self._compare(field_id)
+
         predecessor = find_predecessor(column, self.stored)
         has_taken_name = old.name != column.name if old else bool(values.changed or not self.pairs)
         settled_ids = {*self.state.discarded, self.state.copied_from.get(field_id)}
         if predecessor and predecessor.field_id not in settled_ids and has_taken_name:
             cause = f"has replaced the column that is now {predecessor.name}"
             return cause if self._is_copy(field_id, predecessor.field_id) else f"{cause}, possibly with other values"
+
         if old is None:
             is_filled = len(values.changed) >= max(GROUP_ROWS_MIN, len(self.pairs) / 2) or values.is_bulk_update
             is_known = column.unknown_until and self.facts.columns[field_id].has_default
             return "was added and filled" if is_filled and not is_known else ""
+
         if self._is_relabelled(field_id) and values.keeps_distinctions:
             return ""
         if self._is_rewritten(field_id):
@@ -227,6 +240,7 @@ class TableComparison:
             if not self.pairs and (has_lost_keys or (self._has_new_type(field_id) and field_id not in self.retyped)):
                 return "was rewritten, and no sampled row shows how"
             return "was rewritten with other values" if values.is_systematic(0.5) else ""
+
         is_watched = self.watches_updates and field_id not in self.state.ignored
         # A value whose text changed although its row was not written has only been relabelled.
         is_written = all(self.pairs[position][0].xmin != self.pairs[position][1].xmin for position in values.changed)
@@ -284,7 +298,8 @@ def find_text_change(field_id: int, old: TypeFacts, new: TypeFacts) -> ValueChan
         cause = f"has renamed enum labels ({', '.join(renamed)})"
         return ValueChange(ChangeKind.TEXT, field_id, cause, is_certain=True, renamed_labels=renamed)
     if old.attributes in ([], new.attributes) or new.attributes == list(range(1, len(old.attributes) + 1)):
-        return None  # a restore from a dump numbers them anew
+        # A restore from a dump renumbers the attributes without changing the type's text.
+        return None
     is_extended = new.attributes[: len(old.attributes)] == old.attributes and not new.is_array
     added = len(new.attributes) - len(old.attributes)
     return ValueChange(ChangeKind.TEXT, field_id, "has other attributes", is_extended, added_attributes=added)

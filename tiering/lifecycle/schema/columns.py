@@ -6,8 +6,8 @@ whatever its columns were called when it was written. plan/columns.py classifies
 `tiering.lake_column` records every column that a dataset has had, and matches it by `attnum`. In a restored or
 recreated table it matches by name, and stops if one is missing, which could be a rename or a drop.
 
-Our tables carry the ID in each column's comment, so a crash or swapped names need no special case, and `ALTER TABLE`
-never destroys tiered data.
+Companion tables carry the ID in each column's comment, so a crash or swapped names need no special case, and
+`ALTER TABLE` never destroys tiered data.
 
 Rejected alternatives:
 
@@ -124,8 +124,10 @@ def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> C
     lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
     if ledger_entry[0] == source and _has_same_columns(lineage, ledger_entry[1]):
         return _build_layout(dataset, table_columns, lineage)
+
     with stores.warm.transaction("record columns of", dataset.name) as connection:
         take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
+        # Another process may have assigned field ids since the read above, so the ledger is read again under the lock.
         ledger_entry = known_columns(connection, dataset.name)
         lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
         if any(column.field_id > COLUMNS_MAX for column in lineage.columns):
@@ -165,10 +167,13 @@ def _read_dropped_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         sealed_columns = partitions.described_columns(connection, partitions.sealed_parent(dataset.name))
         lost_types = find_missing_types(connection, [column.pg_type for column in columns])
+
     untyped = tuple(column.name for column in columns if column.pg_type in lost_types)
     for position, column in enumerate(columns):
-        if column.name in untyped:  # a default would pass for the values that the warm rows have lost
+        # The default is removed, or it would be mistaken for the values that the warm rows have lost.
+        if column.name in untyped:
             columns[position] = replace(column, pg_type="text", initial_default=None)
+
     live = sorted((column for column in columns if column.is_live), key=lambda column: column.attnum)
     retired = [column for column in columns if not column.is_live]
     not_null = {name for name, _, is_not_null in sealed_columns if is_not_null}
@@ -200,6 +205,7 @@ def _trace_lineage(
         known_source = source
     highest_id = max(field_ids.values(), default=0)
     is_same_table = without_timeline(known_source) == without_timeline(source)
+    # On a new timeline, an ADD COLUMN may have been rolled back, and its attnum given to another column.
     unproven_ids: set[int] = set()
     if is_same_table and known_source != source:
         unproven_ids = _unproven_field_ids(stores, dataset, lake_columns)
@@ -218,7 +224,8 @@ def _trace_lineage(
 def _unproven_field_ids(stores: Stores, dataset: Dataset, lake_columns: Sequence[LakeColumn]) -> set[int]:
     """Return the field ids of the columns that the hot database may never have had on its new timeline.
 
-    A ledger in the same database went wherever the table went. Otherwise the sealed parent, which did, is the proof.
+    A ledger in the same database was restored together with the table. Otherwise the sealed parent, which is in the
+    hot database, shows which columns survived.
     """
     if stores.is_one_database:
         return set()

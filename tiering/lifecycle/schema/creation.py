@@ -33,6 +33,7 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
     document_datasets = [dataset.name for dataset in datasets if dataset.form is Form.DOCUMENTS]
     if not stores.hot_documents.is_configured and document_datasets:
         raise missing_url_error(", ".join(document_datasets))
+
     unscripted_tables = [
         dataset
         for dataset in datasets
@@ -99,7 +100,7 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
     Both are versioned, and the lake's has Object Lock if a dataset needs it. An existing one gets it only with
     `enables_lock`, because that cannot be undone; a failure to enable it is raised.
 
-    A bucket that the ledger has units in is lost, not new. An empty one in its place would hide that.
+    A missing bucket for which the ledger has units is not created, because an empty one would hide the loss.
     """
     locked_names = locked_datasets(stores.policies)
     for bucket, is_lake in ((stores.objects, True), (stores.files, False)):
@@ -118,6 +119,7 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
                 log.warning(text, bucket.bucket, ", ".join(locked_names))
         except errors.TieringError as exc:  # the hot and warm tiers work without it
             log.warning("bucket %s was not checked or created: %s", bucket.bucket, exc)
+            # Both buckets are at one endpoint, so the next would only wait for the same outage.
             if isinstance(exc, errors.TransientError):
                 break
     if enables_lock and not stores.objects.is_lockable():

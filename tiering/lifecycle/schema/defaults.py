@@ -45,7 +45,7 @@ def resolve_initial_defaults(
 ) -> tuple[LakeColumn, ...]:
     """Complete the columns whose initial default is not yet recorded: new ones, and those of a ledger before version 3.
 
-    The latter have been NULL in the warm tables since they were added, so even a known value heals only some rows.
+    The latter have been NULL in the warm tables since they were added, so even a known value corrects only some rows.
     """
     pending_columns = [column for column in columns if column.is_live and not column.is_examined]
     if not pending_columns:

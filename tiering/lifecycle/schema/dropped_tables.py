@@ -1,7 +1,7 @@
 """Notice that the table of an installed dataset was dropped. Read-only.
 
-Nothing is recorded or destroyed for it, because the table may be on its way back from a dump. Its family stops moving,
-and its moved rows keep the columns that the ledger has. maintenance/discard.py ends them on request.
+Nothing is recorded or destroyed, because the table may be about to be restored from a dump. Its family stops moving,
+and its moved rows keep the columns that the ledger has. maintenance/discard.py deletes them on request.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ def _is_created_by_owner(dataset: Dataset) -> bool:
 
 
 def _was_dropped(stores: Stores, dataset: Dataset) -> bool:
-    """Tell a dropped table from one that is renamed, misspelled in the policy, not installed or in another database."""
+    """Return whether a missing table was dropped.
+
+    It may instead be renamed, misspelled in the policy, not installed, or in another database.
+    """
     with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
         definitions, unpinned = read_definitions(connection)
         definition = definitions.get(dataset.name)
@@ -67,12 +70,13 @@ def _was_dropped(stores: Stores, dataset: Dataset) -> bool:
             return False
         identity, _ = known_columns(connection, dataset.name)
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        # The sealed parent shows that this is the right database. A renamed table keeps its identity.
         is_installed_here = partitions.relation_exists(connection, partitions.sealed_parent(dataset.name))
         return is_installed_here and not find_table_by_identity(connection, identity)
 
 
 def find_lost_columns(hot: Connection, dataset: Dataset, field_ids: Collection[int]) -> set[int]:
-    """Return those of the field ids that were dropped, with their types, from a table of ours that has rows."""
+    """Return the field ids whose columns were dropped, with their types, from a companion table that has rows."""
     name = dataset.name
     tables = [partitions.sealed_parent(name), partitions.warm_parent(name), partitions.compressed_parent(name)]
     if dataset.parent:

@@ -36,8 +36,9 @@ def guard_ledger_units(stores: Stores, dataset: Dataset, *, has_unseen_rows: boo
 
 
 def unguard_emptied_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
-    """Tell the triggers that a unit which has left the ledger has no older rows, unless it is moving again."""
+    """Stop guarding writes to a unit that has left the ledger, unless it is moving again."""
     with stores.warm.transaction("unguard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        # Moves stay blocked until the guard's record is removed, or this could remove the record of a new seal.
         if block_moves(connection, unit, "unguard"):
             return
         if read_units(connection, unit.dataset, unit.begin, fingerprints=False):
@@ -48,6 +49,7 @@ def unguard_emptied_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
 
 
 def _read_moved_ranges(stores: Stores, dataset: Dataset) -> list[late_guard.Bounds]:
+    # Sealed partitions are read before the ledger, so that a unit which commits in between is not missed.
     with stores.hot.transaction("survey", dataset.name) as connection:
         sealed = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
     return stores.ledger.unit_bounds(dataset.name) + [(p.begin, p.end) for p in sealed if p.begin and p.end]

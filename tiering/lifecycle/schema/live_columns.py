@@ -28,6 +28,7 @@ def unaltered_condition(connection: Connection, dataset: Dataset, columns: Seque
     tests = [_has_columns(connection, dataset, [c.name for c in columns if c.name not in dataset.inherited])]
     if dataset.parent:
         tests.append(_has_columns(connection, dataset.root, list(dataset.inherited.values())))
+    # This check follows the digests, so that they cannot describe a newer table than `columns` does.
     present_columns = {(name, pg_type) for _, name, pg_type, _ in hot_columns(connection, dataset)}
     if not present_columns >= {(column.name, column.pg_type) for column in columns}:
         raise errors.CommitConflict("install", dataset.hot_table, "it was altered meanwhile", "Run it again.")

@@ -65,7 +65,7 @@ def column_definitions(columns: Sequence[Column]) -> sql.Composed:
 
 
 def hot_rows_query(helpers: ViewFunctions, columns: Sequence[Column], *, as_reader: bool) -> sql.Composable:
-    """Return the SELECT of the hot table. `as_reader`, it calls a function, which the planner inlines.
+    """Return the SELECT of the hot table. With `as_reader`, it calls a function that the planner inlines.
 
     The function runs as the reader, which is necessary if policies limit the view's owner. And it has no dependencies,
     whereas a view of the owner's table would make their DROP COLUMN and ALTER COLUMN … TYPE fail.
@@ -114,7 +114,7 @@ def find_refused_policies(
 def require_applicable_policies(stores: Stores, datasets: Sequence[Dataset]) -> None:
     """Raise SchemaMismatch if a new history view would refuse some of the roles that may read its table.
 
-    Of an existing one, `install_dataset` only warns. An erasure or `untier` must work in spite of such a policy, and
+    For an existing view, `install_dataset` only warns. An erasure or `untier` must work in spite of such a policy, and
     containers start the workers and archivers only after `tiering install` has succeeded.
     """
     causes: list[str] = []
@@ -141,6 +141,8 @@ def visibility_condition(
     for policy, cause in refused.items():
         check = sql.SQL("CASE WHEN row_security_active({}) AND {} THEN live.deny({}, {}) ELSE true END")
         checks.append(check.format(table, _role_condition(policy), sql.Literal(cause), sql.Literal(POLICY_REMEDY)))
+
+    # As in PostgreSQL, a row must pass at least one permissive policy and every restrictive one.
     policies = [policy for policy in security.policies if policy not in refused]
     permissive = [_policy_condition(helpers, p, columns) for p in policies if p.is_permissive]
     restrictive = [_policy_condition(helpers, p, columns) for p in policies if not p.is_permissive]
@@ -152,6 +154,7 @@ def visibility_condition(
 
 def _policy_condition(helpers: ViewFunctions, policy: RowSecurityPolicy, columns: Sequence[Column]) -> sql.Composable:
     condition: sql.Composable = sql.SQL(f"({policy.condition})")  # written by the server itself
+    # In the view itself, the policy's subquery would run with the owner's privileges. A function uses the reader's.
     if policy.reads_tables:
         used_columns = [c for c in columns if policy.columns is None or c.name in policy.columns]
         types = sql.SQL(", ").join(sql.SQL(c.pg_type) for c in used_columns)
@@ -165,6 +168,7 @@ def _policy_condition(helpers: ViewFunctions, policy: RowSecurityPolicy, columns
         condition = sql.SQL("{}({})").format(name, sql.SQL(", ").join(sql.Identifier(c.name) for c in used_columns))
     if not policy.roles:
         return condition
+    # For other roles the policy must be neutral: false among those joined by OR, and true among those joined by AND.
     otherwise = sql.Literal(not policy.is_permissive)
     return sql.SQL("CASE WHEN {} THEN {} ELSE {} END").format(_role_condition(policy), condition, otherwise)
 

@@ -1,7 +1,7 @@
-"""The three layouts of a hot table: our own partitions, the owner's partitions, and ordinary rows.
+"""The three layouts of a hot table: partitions that Tiering manages, the owner's partitions, and ordinary rows.
 
-A layout knows what its table must fulfil, what is installed beside it and how it is locked. tables/seal.py has the way
-in which a unit leaves each of them.
+A layout defines its table's requirements, companion tables and locks. tables/seal.py implements how a unit leaves each
+layout.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class TableLayout:
         """Change the table itself, before its companions are created."""
 
     def create_companions(self, connection: Connection, columns: tuple[Column, ...]) -> list[str]:
-        """Create our tables in the hot database. Return those that do not inherit column changes."""
+        """Create the companion tables in the hot database. Return those that do not inherit column changes."""
         return create_companions(connection, self.dataset, columns)
 
     def install_late_guard(self, stores: Stores, columns: Sequence[Column]) -> None:
@@ -122,7 +122,7 @@ class TableLayout:
         late_writes.install_guard(stores, self.dataset, columns)
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
-        """Tell those triggers about the units of a reconciled ledger."""
+        """Register the units of a reconciled ledger with the late-write triggers."""
         late_writes.guard_ledger_units(stores, self.dataset, has_unseen_rows=has_unseen_rows)
 
     def block_seals(self, connection: Connection) -> None:
@@ -139,7 +139,7 @@ class TableLayout:
 
 
 class ManagedPartitions(TableLayout):
-    """`hot.<dataset>`, whose partitions we create and name."""
+    """The table `hot.<dataset>`, whose partitions Tiering creates and names."""
 
     def create_companions(self, connection: Connection, columns: tuple[Column, ...]) -> list[str]:
         """Create the late partition and the sealed parent."""
@@ -180,6 +180,7 @@ class OwnerPartitions(TableLayout):
         with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             take_advisory_lock(connection, "tiering.install")
             if not partitions.relation_exists(connection, late := partitions.late_partition(connection, dataset)):
+                # The new partition inherits the foreign keys, which also locks the tables that they reference.
                 lock_briefly(connection, dataset.table, *owner_partitions.referenced_tables(connection, dataset.table))
                 owner_partitions.create_default_partition(connection, late, dataset.table)
 
@@ -208,7 +209,7 @@ class OrdinaryRows(TableLayout):
         """Do nothing: the table gets no triggers."""
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
-        """Do nothing: the table has no triggers of ours."""
+        """Do nothing: the table has no late-write triggers."""
 
     def block_seals(self, connection: Connection) -> None:
         """Also block the batches, each of which locks the sealed parent as a writer."""
@@ -217,12 +218,12 @@ class OrdinaryRows(TableLayout):
             execute_format(connection, "LOCK TABLE ONLY {} IN SHARE MODE", sealed)
 
     def lock_for_detach(self, connection: Connection, parent: str) -> None:
-        """Lock only `parent`, which is ours."""
+        """Lock only `parent`, which is a companion table."""
         lock_exclusively(connection, parent)
 
 
 def find_family_obstacles(connection: Connection, dataset: Dataset) -> list[Obstacle]:
-    """List what hinders every move of a dataset's table and its children. A dropped table has nothing."""
+    """List the obstacles to every move of a dataset's table and its children; none if the table was dropped."""
     if dataset.form is not Form.TABLE or not partitions.relation_exists(connection, dataset.hot_table):
         return []
     obstacles = table_layout_of(connection, dataset).find_obstacles(connection)
@@ -240,7 +241,7 @@ def require_admissible(stores: Stores, dataset: Dataset) -> None:
         if inventory.is_installed(connection, dataset):
             return
         obstacles = [obstacle for obstacle in find_family_obstacles(connection, dataset) if obstacle.is_blocking]
-    # After a restore without our tables, or without the ledger, a dataset with moved rows only looks new.
+    # After a restore without the companion tables or the ledger, a dataset with moved rows only appears new.
     if obstacles and not stores.ledger.units(dataset.name, fingerprints=False) and not marks.find_divergences(stores):
         reject_blocking("install", dataset.name, obstacles)
 
@@ -255,7 +256,10 @@ def require_movable(stores: Stores, dataset: Dataset) -> None:
 
 
 def _require_same_key_order(connection: Connection, dataset: Dataset) -> None:
-    """A partition keeps its primary key when it is attached to the warm table, which has the policy's."""
+    """Raise SchemaMismatch if the primary key has the columns of the policy's `key` in another order.
+
+    A partition keeps its primary key when it is attached to the warm table, whose key has the policy's order.
+    """
     key = read_primary_key(connection, dataset.hot_table)
     is_reordered = tuple(key) != dataset.key and set(key) == set(dataset.key)
     if is_reordered and partitions.partition_column(connection, partitions.warm_parent(dataset.name)):

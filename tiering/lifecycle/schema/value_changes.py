@@ -77,7 +77,9 @@ def inspect_table(
             return TableEvidence(version, state, sample or [])
         horizon = ledger.read_horizon(connection, dataset.root.name)
         tiers = ledger.list_stored_tiers(connection, dataset.name)
+
     with stores.hot.transaction("sample", dataset.name, read_only=True, lock_timeout_ms=lock_timeout_ms) as connection:
+        # The lock keeps a migration from altering the table between the catalog reads and the sample.
         execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", dataset.hot_table)
         if [column[1:3] for column in hot_columns(connection, dataset)] != [(c.name, c.pg_type) for c in layout.live]:
             raise errors.CommitConflict("sample", dataset.hot_table, "it was altered meanwhile", "Run it again.")
@@ -92,6 +94,7 @@ def inspect_table(
         uses_time = all(column.name != dataset.time_column for column in layout.retyped)
         sampler = table_facts.RowSampler(connection, dataset, columns, uses_time)
         has_moved_rows = bool(tiers or list_waiting_tables(connection, dataset))
+
         new_sample = []
         pairs = []
         if not sampler.is_allowed():
@@ -107,10 +110,13 @@ def inspect_table(
             new_sample = [row for _, row in pairs]
             if not (is_routine and horizon == state.horizon and _is_representative(dataset, new_sample)):
                 new_sample = sampler.draw(horizon)
+
+        # Without moved rows there is nothing to convert, so the present table becomes the baseline.
         if not has_moved_rows:
             discarded = frozenset(column.field_id for column in layout.retired)
             state = replace(state, facts=facts, horizon=horizon, changes=(), discarded=discarded)
             return TableEvidence(version, state, new_sample)
+
         new_columns = [column for column in columns if sample and column.field_id not in state.facts.columns]
         comparison = TableComparison(
             state,
@@ -139,6 +145,7 @@ def record_lost_columns(stores: Stores, dataset: Dataset) -> None:
     field_ids = read_state(stores, dataset).facts.columns
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         lost_ids = find_lost_columns(connection, dataset, field_ids)
+    # `put_state` is a compare-and-swap, which fails if another process has recorded a state meanwhile.
     while lost_ids:
         with stores.warm.transaction("record evidence of", dataset.name) as connection:
             version, state = ledger.read_state(connection, dataset.name)
@@ -164,7 +171,8 @@ def _next_state(
         has_text = has_lake_files or old.is_array  # compressed units store arrays as text
         if has_text and field_id in types and (change := find_text_change(field_id, old, types[field_id])):
             changes.append(change)
-            types[field_id] = old  # as in the lake files, so that a second change adds to the first
+            # The state keeps the type that the stored text has, so that a second change is compared with that too.
+            types[field_id] = old
     return replace(comparison.state, facts=replace(comparison.facts, types=types), changes=tuple(changes))
 
 
@@ -187,6 +195,7 @@ def _has_moved_nulls(stores: Stores, dataset: Dataset, column: Column) -> bool:
     for record in stores.ledger.units(dataset.name):
         if record.tier is Tier.COLD:
             counts = {c.name: c.value_count for c in record.fingerprint.columns} if record.fingerprint else {}
+            # A file without the column is read with the initial default in every row.
             if counts.get(column.name, 0 if column.initial_default is None else record.row_count) < record.row_count:
                 return True
         elif record.tier is Tier.WARM:
@@ -209,8 +218,11 @@ def record_changes(
         if not evidence.state.conversion.is_finished:
             return layout, evidence
         with stores.warm.transaction("record evidence of", dataset.name) as connection:
+            # If another process has recorded evidence meanwhile, this comparison is outdated and is repeated.
             if not ledger.put_state(connection, dataset.name, evidence.version, evidence.state, evidence.sample):
                 continue
+
+            # An initial default is stored as text, so it does not follow a renamed enum label by itself.
             is_relabelled = False
             for field_id in old_state.facts.types:
                 old = _present_labels(old_state, field_id)
@@ -253,7 +265,7 @@ def require_converted(
 
 
 def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> None:
-    """Raise IncompatibleColumns if a run has found a new table, and the owner has not said whose the moved rows are."""
+    """Raise IncompatibleColumns if the table was replaced, until its owner keeps or discards the moved rows."""
     state = read_state(stores, dataset)
     if state.is_replaced:
         cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)

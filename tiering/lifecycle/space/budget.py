@@ -1,6 +1,6 @@
 """Keep a backlog within the policy's budgets of disk space and WAL.
 
-A run begins the moves that fit, runs them, and asks again: each such wave is measured before the next begins. When
+A run begins the moves that fit, runs them, and checks again: each such wave is measured before the next begins. When
 none fits, the run ends and says why. The next scheduled run continues. Within a move, lifecycle/pacer.py keeps the
 budget of WAL.
 """
@@ -26,7 +26,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import take_advisory_lock
 
 STALLED_AFTER = timedelta(days=3)
-"""Beyond the undo window. A daily sweep and a daily run take up to two days to continue."""
+"""How long a wait may outlast the undo window. A daily sweep and a daily run take up to two days to continue."""
 
 
 def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
@@ -37,11 +37,13 @@ def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
         return _open_moves(stores, plan)
     with stores.warm.transaction("reserve space for", plan.dataset) as connection:
         if budget.disk_bytes:
-            take_advisory_lock(connection, "tiering.disk_budget")  # the runs of all datasets share it
+            # All datasets share the budget. Without the lock, two runs could both reserve the same free space.
+            take_advisory_lock(connection, "tiering.disk_budget")
         use = _read_use(stores, plan)
         wave = _open_moves(stores, replace(plan, moves=admit_moves(costs, budget, use).moves))
         if budget.disk_bytes:
             ledger.reserve_bytes(connection, {move_id: costs[move].extra_bytes for move, move_id in wave.items()})
+        # Only a new move ends the wait. A move that every run resumes must not hide a stalled backlog.
         ledger.end_wait(connection, plan.dataset, [move for move in wave if move.unit.begin not in use.begun])
     return wave
 

@@ -47,7 +47,7 @@ class DatasetSpace:
     dataset: Dataset
 
     def copies_hot_rows(self) -> bool:
-        """Return whether a unit is copied on leaving the hot tier. It asks no server but the ledger's."""
+        """Return whether a unit is copied on leaving the hot tier. Only the ledger's server is queried."""
         return False
 
     def read_profile(self, moves: Sequence[Move]) -> CopyProfile:
@@ -59,7 +59,7 @@ class DatasetSpace:
         return RowSizes()
 
     def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
-        """Return the largest lag in bytes on the servers that these moves write to, and who has it."""
+        """Return the largest WAL lag in bytes on the servers of these moves, and the archive or replica behind it."""
         return 0, ""
 
     def count_waiting_bytes(self) -> int:
@@ -67,7 +67,7 @@ class DatasetSpace:
         return 0
 
     def measure_reusable(self) -> int | None:
-        """Estimate the free space inside its files. None if units take their files with them."""
+        """Estimate the free space inside the dataset's files; None if a move frees whole files."""
         return None
 
     def vacuum(self) -> None:
@@ -174,7 +174,8 @@ class _TableSpace(DatasetSpace):
             if not partitions.relation_exists(connection, table):
                 return 0
             size_bytes, free_bytes = table_space.measure_table(connection, table)
-            return 2 * (size_bytes - free_bytes) if partitions.has_rows(connection, table) else 0  # and their copy
+            # The rows count twice, because their own move will copy them.
+            return 2 * (size_bytes - free_bytes) if partitions.has_rows(connection, table) else 0
 
     def measure_reusable(self) -> int | None:
         if not self._is_by_rows():
@@ -193,6 +194,7 @@ class _TableSpace(DatasetSpace):
             row_count = table_space.read_row_estimate(connection, self.dataset.table)
             late_table = partitions.late_partition(connection, self.dataset)
         if moved_count >= VACUUM_SHARE_MIN * row_count:
+            # Truncating empty pages takes an ACCESS EXCLUSIVE lock, which would block the owner's queries.
             table_rewrite.vacuum_table(self.stores.hot, self.dataset.table, truncates=False)
         if self.dataset.parent:
             table_rewrite.vacuum_table(self.stores.hot, late_table, truncates=True)

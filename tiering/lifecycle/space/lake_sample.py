@@ -41,7 +41,7 @@ def size_documents(server: MongoDatabase, collection: str, dataset: Dataset) -> 
 
 
 def _measure_file(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: Sequence[Column]) -> tuple[float, int]:
-    """Return a file's bytes per row, and those that it has with any number of rows."""
+    """Return a Parquet file's bytes per row, and its fixed overhead, which is measured on a file of one row."""
     sample: list[pa.RecordBatch] = []
     for batch in batches:
         sample.append(batch)

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 def read_usage(stores: Stores, dataset: Dataset, *, is_routine: bool = False) -> SpaceUsage | None:
-    """Measure a dataset's space. None if a store does not answer, which must not fail the report that it is part of."""
+    """Measure a dataset's space. Return None if a store fails, so that the caller's report still succeeds."""
     try:
         reusable_bytes = _estimate_reusable(stores, dataset) if is_routine and dataset.table else None
         if reusable_bytes is None:
@@ -40,7 +40,10 @@ def read_usage(stores: Stores, dataset: Dataset, *, is_routine: bool = False) ->
 
 
 def _estimate_reusable(stores: Stores, dataset: Dataset) -> int | None:
-    """Use the statistics of a large ordinary table: an open page would sample it twice a minute."""
+    """Estimate a large ordinary table's reusable space from statistics; None for other tables.
+
+    An open monitor page would otherwise sample the table twice a minute.
+    """
     with stores.hot.transaction("measure", dataset.name, read_only=True, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         is_by_rows = catalog.moves_by_rows(connection, dataset)
         if is_by_rows and catalog.count_pages(connection, dataset.table) > SMALL_PAGES_MAX:
@@ -88,5 +91,6 @@ def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep]
                 ledger.add_shrunk_bytes(connection, dataset.name, returned_bytes)
                 details = {"location": step.location, "method": step.method, "bytes": returned_bytes}
                 append_audit(connection, actor, "shrink", dataset.name, None, details)
-        install_dataset(stores, dataset)  # or the new file, with later deletes, could be taken for a TRUNCATE
+        # Record the table's new file now. After later deletes, it could be mistaken for a TRUNCATE.
+        install_dataset(stores, dataset)
     return new_sizes

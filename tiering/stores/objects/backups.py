@@ -42,7 +42,10 @@ def open_backup_location(
 
 
 def require_backup_capability(location: BackupObjects) -> None:
-    """Raise Unsupported unless one of two writers wins there. Backups hold their leases while the ledger is down."""
+    """Raise Unsupported unless the location has create-only writes.
+
+    Backups keep their leases there, because they must work while the ledger is down.
+    """
     if isinstance(location, Bucket) and not location.has_create_only():
         cause = "backups need create-only writes, which this store lacks"
         hint = f"Keep the backups elsewhere, with TIERING_BACKUP_DIR or TIERING_BACKUP_S3_URL ({REFERENCE})."

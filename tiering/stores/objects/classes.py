@@ -78,6 +78,7 @@ class ClassedBucket(VersionedBucket):
         """
         head = self._head_with_lock(key)
         current_stat = stat_from_head(key, head)
+        # A copy can have another ETag than its source, so a repeated call recognizes it by its metadata.
         is_expected_object = COPIED_FROM in head["Metadata"] or current_stat.etag == if_etag
         if current_stat.storage_class == storage_class and is_expected_object:
             if not keep_source:
@@ -85,6 +86,7 @@ class ClassedBucket(VersionedBucket):
             return current_stat
         if current_stat.etag != if_etag:
             raise self._abandon_copies(key)
+
         source = head.get("VersionId", "")
         factor = _COPY_TIMEOUT_FACTOR if current_stat.size > _QUICK_COPY_BYTES_MAX else 1
         slow_bucket = replace(self, timeout_seconds=factor * self.timeout_seconds)
@@ -223,10 +225,10 @@ class ClassedBucket(VersionedBucket):
         return {"Bucket": self.bucket, "Key": key} | ({"VersionId": version} if version else {})
 
     def _delete_source_version(self, key: str, new_version: str, source: str) -> None:
-        """Delete the source version of our copy, or the copy itself if it hides another writer's newer version.
+        """Delete the source version of a copy, or the copy itself if it hides another writer's newer version.
 
         SeaweedFS 4.48 checks a copy's conditions without a lock and orders versions by when their write started: of 150
-        concurrent overwrites, 60 ended up below our copy. Also, a request that is retried after a lost response leaves
+        concurrent overwrites, 60 ended up below the copy. Also, a request that is retried after a lost response leaves
         two copies.
         """
         if not new_version or not source:
@@ -234,6 +236,7 @@ class ClassedBucket(VersionedBucket):
         names = self._version_ids(key)
         if new_version not in names or source not in names:
             return  # finished by another run, or overwritten and cleaned up by another writer
+        # Every version above the source must be a copy of it. Any other is a concurrent write.
         other_versions = [name for name in names[: names.index(source)] if name != new_version]
         if any(self.source_version(key, version) != source for version in other_versions):
             raise self._abandon_copies(key)
@@ -241,7 +244,7 @@ class ClassedBucket(VersionedBucket):
             self.delete_versions((key, name) for name in (*other_versions, source))
 
     def _abandon_copies(self, key: str) -> CommitConflict:
-        """Delete our copies of versions that still exist, so that the other writer's object is current."""
+        """Delete the copies whose source version still exists, so that the other writer's object is current."""
         names = self._version_ids(key)
         copies = [name for name in names if self.source_version(key, name) in names] if len(names) > 1 else []
         with suppress(ObjectLocked):
@@ -281,6 +284,7 @@ def _preserved_attributes(head: Any, storage_class: str) -> dict[str, Any]:
     attributes |= {"StorageClass": storage_class, "Metadata": {**head["Metadata"], **source}}
     if lock_expiry(head) and head.get("ObjectLockMode"):
         until = head["ObjectLockRetainUntilDate"]
+        # S3 rejects a retention date in the past.
         if until > datetime.now(UTC):
             attributes |= {"ObjectLockMode": head["ObjectLockMode"], "ObjectLockRetainUntilDate": until}
             attributes |= {"ChecksumAlgorithm": "SHA256"}  # S3 requires a checksum with a lock

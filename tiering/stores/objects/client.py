@@ -30,7 +30,7 @@ from tiering.stores.ports import BeforeWrite, ObjectStat, S3Credentials
 TIMEOUT_SECONDS = 30
 
 TEMPORARY = ".tiering-temporary-"
-"""The start of keys that exist for a moment. Only a listing of that prefix shows them, so nothing copies them."""
+"""The prefix of short-lived keys. Other listings omit them, so they are never backed up or mirrored."""
 
 _client_lock = threading.Lock()
 
@@ -89,7 +89,7 @@ class S3Bucket:
 
     @property
     def is_shared(self) -> bool:
-        """Whether only a prefix of the bucket is ours, so that its configuration is not."""
+        """Whether Tiering owns only a prefix of the bucket, and so must not change the bucket's configuration."""
         return "/" in self.bucket
 
     @property
@@ -102,6 +102,7 @@ class S3Bucket:
 
         endpoint = self.endpoint, self.access_key, self.secret_key, self.region
         attempts = 3 if self.timeout_seconds >= TIMEOUT_SECONDS else 1
+        # `lru_cache` alone would let concurrent threads each create a client.
         with _client_lock:
             client = make_client(*endpoint, self.timeout_seconds, attempts, self.owner)
         return _GuardedClient(client, self.guard) if self.guard else client
@@ -204,6 +205,7 @@ class S3Bucket:
             rules = self._client.get_bucket_lifecycle_configuration(Bucket=self.bucket).get("Rules", [])
         paths = [split_location(self.bucket)[1] + prefix for prefix in prefixes]
         for rule in rules:
+            # The prefix is in `Filter.And`, in `Filter`, or, in the legacy format, in the rule itself.
             scope = rule.get("Filter", {}).get("And") or rule.get("Filter") or rule
             expiration = rule.get("Expiration", {})
             rule_path = scope.get("Prefix", "")
@@ -219,7 +221,7 @@ class S3Bucket:
         return ""
 
     def _create_bucket(self, lockable: bool) -> bool:
-        """Return False if somebody else was first."""
+        """Create the bucket, without Object Lock if the store lacks it. Return False if it already exists."""
         options: dict[str, Any] = {"ObjectLockEnabledForBucket": True} if lockable else {}
         if self.region != "us-east-1":
             options["CreateBucketConfiguration"] = {"LocationConstraint": self.region}

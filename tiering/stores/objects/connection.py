@@ -107,7 +107,7 @@ def make_client(
                 retries={"mode": "standard", "total_max_attempts": attempts},
                 max_pool_connections=32,
                 user_agent=f"tiering Botocore/{botocore.__version__}",  # otherwise rebuilt for every request
-                # We send and verify SHA-256 ourselves; botocore's CRC would be a second pass over every byte.
+                # Objects are already verified by SHA-256; botocore's CRC would be a second pass over every byte.
                 request_checksum_calculation="when_required",
                 response_checksum_validation="when_required",
                 s3={"addressing_style": endpoint.addressing},

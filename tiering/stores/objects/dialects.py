@@ -47,14 +47,15 @@ def parse_retry_after(text: str, now: datetime) -> float | None:
 
 
 def _replace_crc_with_md5(params: dict[str, Any], **_: Any) -> None:
-    """Every store accepts Content-MD5 here. Some require it, and some refuse a second checksum."""
+    """Send only Content-MD5 with DeleteObjects. Some stores require it, and some refuse a second checksum."""
     params["context"].get("checksum", {}).pop("request_algorithm", None)
     params["headers"]["Content-MD5"] = content_md5(params["body"])
 
 
 def _remove_conditions(params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:
     context[_CREATE_ONLY] = params.pop("IfNoneMatch", None)
-    params.pop("IfMatch", None)  # a change of class also finds a concurrent write among the versions
+    # A change of storage class can do without If-Match, because it also checks the versions for a concurrent write.
+    params.pop("IfMatch", None)
 
 
 def _add_create_only_header(header: str, params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:

@@ -1,7 +1,7 @@
 """The object store in a mounted directory, for backups: one plain file for each object.
 
 A file is written and synced under a temporary name, and then linked to its key. A hard link is atomic and fails if the
-name exists, also on NFS. A marker file tells the store from the empty mount point that an absent disk leaves behind.
+name exists, also on NFS. A marker file distinguishes the store from the empty mount point of an absent disk.
 No hash is stored beside a file: the vault authenticates everything that it reads.
 """
 
@@ -56,7 +56,7 @@ class BackupDirectory(ObjectStore):
             _fsync_directory(self.root)
 
     def require_bucket(self) -> None:
-        """Raise StoreUnavailable if the directory is missing or unmounted. The name is that of `Bucket`."""
+        """Raise StoreUnavailable if the directory is missing or unmounted, like `Bucket.require_bucket`."""
         with self._map_errors("inspect", ""):
             return
 
@@ -117,10 +117,12 @@ class BackupDirectory(ObjectStore):
         """Only the folders that can hold a matching key are read."""
         folder = prefix.rpartition("/")[0]
         if folder:
+            # This only validates the prefix, which must not lead out of the directory.
             self._path(folder)
         with self._map_errors("list", prefix):
             yield from self._walk(folder and f"{folder}/", prefix, after)
-        self._require_marker("list")  # unmounted meanwhile, so the listing is short
+        # A disk that was unmounted during the walk would otherwise yield an incomplete listing without an error.
+        self._require_marker("list")
 
     @override
     def delete(self, keys: Iterable[str]) -> None:
@@ -145,6 +147,7 @@ class BackupDirectory(ObjectStore):
 
     @override
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
+        # A file has no lock, but a missing object must raise NotFound, as in S3.
         self.open(key).close()
         return None
 
@@ -225,6 +228,7 @@ class BackupDirectory(ObjectStore):
                 if not attempts_left:
                     cause = "its folder or its temporary file was removed"
                     raise errors.StoreUnavailable("put", str(target), cause, "It will be retried.") from exc
+        # Any folder up to the root may be new, and a power loss could drop its entry together with the object.
         for folder in folders:
             _fsync_directory(folder)
 
@@ -256,6 +260,7 @@ class BackupDirectory(ObjectStore):
                 self._require_marker(operation)
             yield
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as exc:
+            # The disk may have been unmounted since the first check. That is an outage, not a missing object.
             self._require_marker(operation)
             raise errors.NotFound(operation, self.location(key), "no such object") from exc
         except OSError as exc:

@@ -134,6 +134,7 @@ def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError],
         cause += f" {details}"
     if retry_after := exc.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("retry-after"):
         cause += f" (Retry-After: {retry_after})"
+    # The message is checked first, because a store may report a full disk under a generic code.
     if any(word in message.lower() for word in _FULL_WORDS):
         return errors.StoreFull, cause
     if code in _BY_CODE:

@@ -48,6 +48,7 @@ def pair_listings(source: Iterable[ObjectStat], target: Iterable[ObjectStat]) ->
     An unmatched entry is paired with None, and the caller must check it again. Servers list in different orders
     (SeaweedFS by directory, S3 by the bytes of the whole key), so its match may come much later.
     """
+    # In each of these pairs, index 0 is the source and index 1 the target.
     sides = iter(source), iter(target)
     heads = [next(side, None) for side in sides]
     unmatched: tuple[dict[str, ObjectStat], dict[str, ObjectStat]] = {}, {}
@@ -93,6 +94,7 @@ def compare_objects(
         if original is None:
             return None
         if copy is None:
+            # Listings are not snapshots: the object may have been copied or deleted since, or listed out of order.
             is_missing = (
                 original.modified_at < settled_before
                 and not object_exists(target, original.key)
@@ -104,6 +106,7 @@ def compare_objects(
             return MirrorDifference(original.key, DifferenceKind.MISSING, original.size, is_archived)
         if original.size == copy.size and (original.etag == copy.etag) and not read:
             return None
+        # Equal bytes can have different ETags, for example after a multipart upload or a change of class.
         if original.size == copy.size and has_same_content(original.key):
             return None
         return MirrorDifference(original.key, DifferenceKind.DIFFERS, original.size)

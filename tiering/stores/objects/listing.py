@@ -59,6 +59,7 @@ def _parse_page(response_dict: _Response, customized_response_dict: _Response, *
     if token := page_fields.get("NextContinuationToken"):
         customized_response_dict["NextContinuationToken"] = token
     customized_response_dict["IsTruncated"] = page_fields.get("IsTruncated") == "true"
+    # botocore still parses the body after this handler, so it gets an empty page.
     response_dict["body"] = b"<ListBucketResult/>"
 
 

@@ -1,4 +1,4 @@
-"""Decide whether a bucket in another region is the one that its file means, before data is sent there.
+"""Check the owner of a bucket in another region before data is sent there.
 
 Cloud providers share bucket names between accounts, so a default name such as `tiering-lake` may be a stranger's.
 """
@@ -13,7 +13,7 @@ UNKNOWN_OWNER = "it has a default name and an unknown owner"
 
 
 def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
-    """Check that a bucket exists and may receive our data; return a warning if its owner could not be checked.
+    """Check that a bucket exists and may receive data; return a warning if its owner could not be checked.
 
     Args:
         bucket: the bucket.

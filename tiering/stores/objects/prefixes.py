@@ -58,5 +58,6 @@ def _remove_prefix(parsed: dict[str, Any], context: dict[str, Any], **_: Any) ->
     if STATS in parsed:
         parsed[STATS] = [replace(stat, key=stat.key[len(prefix) :]) for stat in parsed[STATS] if is_inside(stat.key)]
     for name in parsed.keys() & _ENTRY_LISTS:
+        # Errors are never filtered out, or a failed deletion would pass for a success.
         entries = [entry for entry in parsed[name] if name == "Errors" or is_inside(entry["Key"])]
         parsed[name] = [entry | {"Key": entry.get("Key", "").removeprefix(prefix)} for entry in entries]

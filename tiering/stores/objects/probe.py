@@ -1,4 +1,4 @@
-"""Try the requests that our guarantees rest on, because "S3-compatible" stores refuse or silently ignore some."""
+"""Probe the S3 features that Tiering relies on, which compatible stores may refuse or silently ignore."""
 
 from __future__ import annotations
 
@@ -40,17 +40,20 @@ def probe_bucket(bucket: Bucket, engine_read: EngineRead | None = None) -> None:
     bucket = bucket.with_guard(None)
     key = _PREFIX + secrets.token_hex(8)
     cutoff = datetime.now(UTC) - _ABANDONED_AFTER
-    with _capability(bucket, "listings"):  # first, so that credentials that cannot delete pile nothing up
+    # Old probes are deleted first, so that credentials that cannot delete fail before they add another.
+    with _capability(bucket, "listings"):
         bucket.delete([stat.key for stat in bucket.list(_PREFIX) if stat.modified_at < cutoff])
     try:
         with _capability(bucket, "uploads"):
             try:
                 _create(bucket, key, _DATA)
-            except errors.Unsupported as exc:  # find out whether the condition is at fault
+            # If an unconditional upload succeeds, the store lacks only the create-only condition.
+            except errors.Unsupported as exc:
                 bucket.put_intact(key, io.BytesIO(_DATA), len(_DATA), hashlib.sha256(_DATA).hexdigest(), None)
                 raise _missing(bucket, "create-only writes", exc.cause, _CREATE_ONLY_HINT) from exc
         _probe_object(bucket, key, _DATA, engine_read)
     except errors.TieringError as exc:
+        # An unreachable store would only time out again. A later probe deletes the object.
         if not (isinstance(exc, errors.StoreUnavailable) and exc.store):
             with suppress(errors.TieringError):
                 bucket.delete([key])
@@ -62,7 +65,7 @@ def probe_bucket(bucket: Bucket, engine_read: EngineRead | None = None) -> None:
 
 
 def probe_existing_object(bucket: Bucket, key: str, engine_read: EngineRead | None = None) -> None:
-    """Like `probe_bucket`, but nothing is added or deleted: the object is offered its own bytes again."""
+    """Like `probe_bucket`, but add and delete nothing: try to overwrite an object with its own bytes."""
     _probe_object(bucket.with_guard(None), key, fetch_bytes(bucket, key, _BYTES_MAX), engine_read)
 
 
@@ -100,6 +103,7 @@ def _capability(bucket: Bucket, name: str, hint: str = _HINT) -> Iterator[None]:
     try:
         yield
     except errors.PermanentError as exc:
+        # The types are compared exactly: a subclass such as AccessDenied has its own cause and remedy.
         if exc.operation == "probe" or type(exc) not in (errors.PermanentError, errors.Unsupported):
             raise
         raise _missing(bucket, name, exc.cause, hint) from exc

@@ -183,7 +183,7 @@ class S3Objects(ClassedBucket):
     def put_intact(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None
     ) -> None:
-        """Write the bytes that a key is known to stand for, over a damaged object if there is one."""
+        """Write an object's known-good bytes unconditionally, replacing a damaged object if there is one."""
         may_lock = has_lock(attributes) and self.is_lockable()
         self._put_with_attributes(attributes or {}, may_lock, key, file, size, sha256, {})
 
@@ -231,6 +231,7 @@ class S3Objects(ClassedBucket):
     def _put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: dict[str, Any], condition: dict[str, str]
     ) -> None:
+        # This check is not atomic. `put_new` says when that is acceptable.
         if condition and not self.has_create_only():
             with suppress(NotFound):
                 self._head(key)
@@ -262,6 +263,7 @@ class S3Objects(ClassedBucket):
         digest = hashlib.sha256()
         bytes_read = 0
         for attempt in itertools.count(1):
+            # botocore retries a request, but not a body that breaks off while it is being read.
             try:
                 with self._map_read_errors("fetch", key):
                     response = self._get_range(key, bytes_read, version_id=version_id)
@@ -274,6 +276,7 @@ class S3Objects(ClassedBucket):
                 if attempt == _READ_ATTEMPTS:
                     raise
                 time.sleep(0.1 * attempt)
+        # Objects that other programs wrote have no recorded hash.
         expected = response["Metadata"].get("sha256", "")
         if must_match and expected and digest.hexdigest() != expected:
             raise CorruptCopy("fetch", self.location(key), f"sha256 is {digest.hexdigest()}, not {expected}")
@@ -338,6 +341,7 @@ class S3Objects(ClassedBucket):
         try:
             with map_errors("put", self.location(key)):
                 parts, read_sha256, read_size = self._send_parts(address | {"UploadId": upload}, file, size)
+            # The server verifies only single parts, so the whole file is checked before it becomes visible.
             if (read_sha256, read_size) != (sha256, size):
                 raise CorruptCopy("put", self.location(key), "the file does not have the given hash and size")
             with map_errors("put", self.location(key)):

@@ -34,7 +34,7 @@ _FOREVER = datetime.max.replace(tzinfo=UTC)
 _DENIED = ("AccessDenied", "403")
 
 _lock_readers: set[VersionedBucket] = set()
-"""Buckets whose locks we are known to have permission to read."""
+"""The buckets for which the permission to read locks has already been checked."""
 
 
 class VersionedBucket(S3Bucket, ObjectStore):
@@ -47,6 +47,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     def has_create_only(self) -> bool:
         """Return whether the store itself refuses a write to an existing key, so that one of two writers wins."""
+        # OSS and COS ignore their create-only header in a versioned bucket.
         if self.endpoint.has_own_header:
             return not self.is_versioned()
         return self.endpoint.create_only == IF_NONE_MATCH
@@ -65,7 +66,8 @@ class VersionedBucket(S3Bucket, ObjectStore):
     @override
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
         """Where the store has no versions, each object is its only one, with an empty ID."""
-        # Google Cloud Storage answers in a format of its own instead of refusing, so a dialect is asked first.
+        # Google Cloud Storage lists versions in its own format instead of refusing the request. So a store with a
+        # dialect gets that request only if its bucket is versioned.
         if self.endpoint.create_only == IF_NONE_MATCH or self.is_versioned():
             try:
                 yield from (version for version in self._list_versions(prefix) if is_listed(version.key, prefix))
@@ -143,8 +145,10 @@ class VersionedBucket(S3Bucket, ObjectStore):
         while batch := list(itertools.islice(pending_keys, _DELETE_BATCH)):
             if with_versions is None:
                 with_versions = self.is_versioned()
+            # In a versioned bucket, deleting by key would only add a delete marker and keep the data.
             versions = self._find_versions(batch) if with_versions else [(key, "") for key in batch]
             refusals += self._try_delete_versions(versions)
+        # Refusals are raised last, so that one locked object does not keep the others from being deleted.
         if refusals:
             raise self._refusal_error("delete", *refusals[0])
 
@@ -159,6 +163,8 @@ class VersionedBucket(S3Bucket, ObjectStore):
             listed = list(itertools.islice(self.versions(prefix), _PAGE))
             if len(listed) < _PAGE:
                 return [(version.key, version.version_id) for version in listed if version.key in wanted]
+
+        # One page may not cover these keys, so they are split by the first character in which they differ.
         versions = []
         for _, neighbors in itertools.groupby(sorted(wanted), key=lambda key: key[: len(prefix) + 1]):
             versions += self._find_versions(list(neighbors))
@@ -190,6 +196,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
         if not versions:
             return
         newest = versions[0]
+        # The ETag comes from HEAD, like the caller's: a listing may report another one for the same object.
         is_expired = newest.is_delete_marker or stat_from_head(key, self._head(key, newest.version_id)).etag == etag
         if is_expired:
             obsolete = versions

@@ -132,7 +132,9 @@ class NativeWarm:
     ) -> str:
         """Write the unit's segments to a table in the staging schema."""
         stage = partitions.stage_table(unit, "packed")
+        # An interrupted attempt may have left its table behind.
         partitions.drop(connection, stage)
+        # With the CHECK constraint, the commit can attach the table without scanning it.
         create = "CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK ({}))"
         bounds = partitions.unit_condition(unit, "unit_begin")
         execute_format(connection, create, stage, partitions.compressed_parent(dataset.name), bounds)

@@ -71,6 +71,7 @@ class Segments(sql.Composable):
         """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
         series = series_columns(self._dataset)
         wanted_names = {column.name for column in columns}
+        # A segment that was written before a column was added has no array for it.
         template = sql.SQL("COALESCE({0}, array_fill({1}, ARRAY[row_count])) AS {0}")
         arrays = [
             template.format(sql.Identifier(c.name), typed_literal(c.initial_default, c.pg_type))
@@ -93,7 +94,7 @@ class Segments(sql.Composable):
 
 
 def series_columns(dataset: Dataset) -> list[str]:
-    """Return the columns that identify a series. A key without the time identifies one row, so there is none."""
+    """Return the columns that identify a series; none if the table's key identifies a row without its time."""
     return [] if dataset.table_key else [name for name in dataset.key if name != dataset.time_column]
 
 
@@ -194,7 +195,7 @@ def append_segments(
 
 
 def analyze_segments(connection: Connection, dataset: Dataset, stage: str, columns: Sequence[Column]) -> None:
-    """Gather the statistics of a table of segments, and exclude its arrays from them for good."""
+    """Analyze a table of segments, and permanently disable statistics for its arrays."""
     arrays = [column for column in columns if column.name not in series_columns(dataset)]
     # Statistics of the arrays would take as long as building them, and no query filters on an array.
     alterations = sql.SQL(", ").join(
@@ -226,6 +227,7 @@ def _select_segments(
     limit = SEGMENT_ROWS if array_columns(dataset, columns) is None else SLICED_ROWS_MAX
     group, rows_max = _survey_series(connection, dataset, source, columns, limit) if series else ([], limit + 1)
     order = column_list(list(dict.fromkeys([*group, dataset.time_column, *dataset.key])))
+    # A series column outside `group` has one value in each group, which min() returns.
     forms = {name: "{0}" if name in group else 'min({0} COLLATE "C") AS {0}' for name in series}
     forms |= {c.name: "array_agg({0}::text) AS {0}" if _is_array(c) else "array_agg({0}) AS {0}" for c in arrays}
     parts = {
@@ -234,6 +236,7 @@ def _select_segments(
         "order": order,
         "size": sql.Literal(SEGMENT_ROWS),
     }
+
     is_wide = measure_largest_row(connection, source, arrays) * SEGMENT_ROWS > SEGMENT_BYTES
     if rows_max > limit or is_wide:
         # A new segment begins wherever the count or the bytes of the rows so far pass a multiple of their limit.
@@ -245,6 +248,8 @@ def _select_segments(
                      WINDOW w AS (PARTITION BY {series} ORDER BY {order} ROWS UNBOUNDED PRECEDING)
                      ORDER BY {order}) rows GROUP BY {group}"""
         ).format(series=column_list(group) if group else sql.SQL("1"), group=column_list([*group, "segment"]), **parts)
+
+    # Short series of narrow rows need no window function: each is aggregated whole, and sliced if necessary.
     series_query = sql.SQL(
         """(SELECT count(*)::int AS row_count, {values}
             FROM (SELECT * FROM {source} ORDER BY {order}) rows GROUP BY {}) whole"""
@@ -265,7 +270,7 @@ def _select_list(forms: Mapping[str, str]) -> sql.Composed:
 def _survey_series(
     connection: Connection, dataset: Dataset, source: sql.Composable, columns: Sequence[Column], limit: int
 ) -> tuple[list[str], int]:
-    """Return the columns that tell a table's series apart, and an upper bound of their length.
+    """Return the columns that distinguish a table's series, and an upper bound of the rows in one series.
 
     Key columns after the time, such as `source`, are left out if the first column determines them. The primary key
     then yields the rows in order, without a sort.

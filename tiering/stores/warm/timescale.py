@@ -85,6 +85,7 @@ class TimescaleWarm:
         partitions.block_writes(connection, location)
         partitions.align_columns(connection, partitions.warm_parent(dataset.name), location)
         _attach_chunk(connection, dataset, unit, location)
+        # If a chunk already covers the range, `attach_chunk` can return without having attached the table.
         if partitions.parent_table(connection, location) != partitions.warm_parent(dataset.name):
             cause = f"{partitions.warm_parent(dataset.name)} has another chunk in its place"
             hint = "Rows were written directly to the warm table. Move them to the hot table and drop the chunk."
@@ -100,6 +101,7 @@ class TimescaleWarm:
         """
         location = record.location
         _unfreeze_chunk(connection, location)
+        # This function (see `_protect_columnstore`) would make the DROP below fail.
         execute_format(connection, "DROP FUNCTION IF EXISTS warm.keep_chunk({})", location)
         if _is_columnstore(connection, location):
             execute_format(connection, "CREATE TABLE {} AS TABLE {}", trash, location)
@@ -291,7 +293,10 @@ def _limit_batch_rows(connection: Connection, location: str, columns: Sequence[C
 
 
 def _protect_columnstore(connection: Connection, location: str) -> None:
-    """Unfreeze a chunk. A function that depends on it makes `drop_chunks` and retention policies fail instead."""
+    """Protect a compressed chunk with triggers instead of freezing it, so that pg_dump can read it.
+
+    An empty function that depends on the chunk's row type makes `drop_chunks` and retention policies fail.
+    """
     if not fetch_value(connection, "SELECT to_regprocedure(%s)", (f"warm.keep_chunk({regclass(location)})",)):
         execute_format(connection, "CREATE FUNCTION warm.keep_chunk({}) RETURNS void LANGUAGE sql AS ''", location)
         _unfreeze_chunk(connection, location)

@@ -102,6 +102,7 @@ class WriteJournal:
 
     def _write_loop(self) -> None:
         while True:
+            # Group commit: the appends that arrived during the last write share the next one. None means close.
             group = [self._queue.get()]
             with contextlib.suppress(queue.Empty):
                 while len(group) < GROUP_MAX:
@@ -137,6 +138,7 @@ class WriteJournal:
             if self._file is not None:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._file, begin)  # or recovery would replay a rejected write
+                # The truncation may have failed too, so later records go to a new segment.
                 self._close_segment()
             raise
 
@@ -153,6 +155,7 @@ class WriteJournal:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_DSYNC, 0o600)
         self._file_bytes = 0
         self.is_long = len(self._segments()) > 1
+        # O_DSYNC makes the file's data durable, but not its directory entry.
         _sync_directory(self.directory)
 
     def _translate_error(self, exc: OSError) -> errors.TieringError:
@@ -179,11 +182,13 @@ class WriteJournal:
                     self.name, ", ".join(map(str, segment.damaged)), path.name, backup_path.name,
                 )  # fmt: skip
             elif segment.torn_at is not None:
+                # The modification time dates the records of format 2, so the truncation must preserve it.
                 modified_at = path.stat().st_mtime
                 with path.open("r+b") as file:
                     file.truncate(segment.torn_at)
                     os.utime(path, (modified_at, modified_at))
                     os.fsync(file.fileno())
+            # After `clear`, only the name of an empty segment has the next number.
             self._next = max(self._next, int(path.stem))
             for number, payload in segment.records:
                 self._next = number + 1
@@ -196,6 +201,7 @@ class WriteJournal:
     def release(self, position: int) -> None:
         """Delete the segments whose records are all in their database."""
         segments = self._segments()
+        # A segment ends where the next begins. The last one is never deleted, because it may be open for appends.
         for path, next_path in zip(segments, segments[1:], strict=False):
             if int(next_path.stem) <= position + 1:
                 path.unlink(missing_ok=True)
@@ -213,6 +219,8 @@ class WriteJournal:
     def clear(self) -> None:
         """Delete the records, all of which must be flushed. An empty segment keeps the numbering."""
         if segments := self._segments():
+            # The empty segment is created first, so that a kill cannot restart the numbering. The database ignores
+            # records at or below its position.
             next_path = self.directory / f"{self._next:020d}.log"
             os.close(os.open(next_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
             for path in set(segments) - {next_path}:
@@ -328,7 +336,7 @@ def _journal_directories(root: Path) -> list[Path]:
 
 @contextlib.contextmanager
 def _lock_root(root: Path) -> Iterator[None]:
-    """Let one process at a time take over journals. It gets them all, and can replay their writes in order."""
+    """Lock the root, so that one process takes over all abandoned journals and can replay them in order."""
     try:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         with _opening, lock_directory(root):

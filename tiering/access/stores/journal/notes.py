@@ -1,4 +1,4 @@
-"""What a replay needs to know of a journal's flushes, in the file `notes` of its directory.
+"""The file `notes` in a journal's directory, which records its flushes for a later replay.
 
 The file is not synced, and a failure to write it is ignored, so that a full disk does not stop the flush. Without a
 transaction's note, a replay takes its rows for another program's, and holds later writes of them back.
@@ -31,6 +31,7 @@ class FlushNotes:
         self._lines: deque[str] = deque(maxlen=NOTES_MAX)
         self._added_count = 0
         with suppress(OSError):
+            # Requiring the newline skips a torn last note, whose number may be incomplete.
             self._lines += re.findall(r"[a-z]+ [0-9]{1,20}\n", path.read_text("latin-1"))
 
     def values(self, kind: NoteKind) -> list[int]:
@@ -38,7 +39,7 @@ class FlushNotes:
         return [int(line.split()[1]) for line in self._lines if line.startswith(kind)]
 
     def add(self, kind: NoteKind, value: int) -> None:
-        """Append a note, and now and then drop the old ones."""
+        """Append a note. After every NOTES_MAX notes, rewrite the file without the older ones."""
         self._lines.append(f"{kind} {value}\n")
         self._added_count += 1
         with suppress(OSError):

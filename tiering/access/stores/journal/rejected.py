@@ -69,6 +69,7 @@ def _lock_directory(directory: Path) -> Iterator[None]:
     try:
         with lock_directory(directory) as descriptor:
             yield
+            # A new or renamed file is durable only once its directory is synced.
             os.fsync(descriptor)
     except OSError as exc:
         hint = "Check the free space and the permissions of TIERING_JOURNAL_DIR."

@@ -70,6 +70,7 @@ def read_segment(data: bytes) -> JournalSegment:
         record = _record_at(data, offset)
         if record is None:
             next_offset = search.next_record(offset + 1)
+            # A crash can tear only the last record. If an intact one follows, this is damage.
             if next_offset is None and _is_torn(data, offset):
                 return JournalSegment(records, offset, damaged)
             damaged.append(offset)
