@@ -183,7 +183,7 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
     with opened_documents(settings_of(values)) as (stores, dataset):
         from tiering.model import Unit
 
-        source = collections.hot_collection(stores, dataset)
+        source = collections.hot_collection_of(stores, dataset)
         unit = Unit(dataset.name, *unit_bounds(NOW + timedelta(days=days), dataset.unit))
         began = time.perf_counter()
         tally = collections.DocumentTally()
@@ -231,7 +231,7 @@ def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
     catalogue = catalogue_of(store, key)
     catalogue.entries()  # the bucket's client is made once in a process, as other code is loaded once
     began = time.perf_counter()
-    found = backup_postgres.take_backup(catalogue, SecretStr(url), "main", BackupKind(kind), datetime.now(UTC))
+    found = backup_postgres.take_postgres_backup(catalogue, SecretStr(url), "main", BackupKind(kind), datetime.now(UTC))
     return {"seconds": time.perf_counter() - began, "backup_id": found.backup_id}
 
 

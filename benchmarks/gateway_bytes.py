@@ -16,7 +16,7 @@ from tests.tradingagents.gateway.shapes import UNIQUE, symbol_of
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch
@@ -63,7 +63,7 @@ def settle_datasets(stores: Stores, at: datetime) -> None:
             carry_out(stores, lifecycle.begin_moves(stores, plan), at)
         compact_dataset(stores, dataset, OWNER)
     policies = replace(stores.policies, undo_window=Span(), grace=Span(), backup_window=timedelta())
-    sweep(replace(stores, policies=policies), datetime.now(UTC), OWNER)
+    run_sweep(replace(stores, policies=policies), datetime.now(UTC), OWNER)
 
 
 def return_disk_space(world: GatewayWithTwin) -> None:

@@ -35,7 +35,7 @@ def survey() -> list[ConversionCounts]:
     from tiering.tradingagents.adoption import reading
 
     with _open_platform() as platform:
-        return reading.survey(platform, _ignore_progress)[1]
+        return reading.survey_platform(platform, _ignore_progress)[1]
 
 
 @task(name="copy from platform", **EFFECT)
@@ -68,7 +68,7 @@ def verify() -> Result:
 
     with open_task_stores() as stores, _open_platform() as platform:
         results, counts = api.verify(stores, platform, _ignore_progress)
-        findings = checks.check(stores, platform, _ignore_progress)
+        findings = checks.check_adoption(stores, platform, _ignore_progress)
     problems = [
         f"{result.dataset}: {result.missing:,} missing, {result.different:,} different"
         for result in results

@@ -165,7 +165,7 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
     """Return the report's title and a short summary."""
     from tiering.recovery.plan import report as drill_report
 
-    return drill_report.title_of(report), drill_report.summary_of(report)
+    return drill_report.title_of(report), drill_report.summarize_drill(report)
 
 
 def failure_codes(report: DrillReport) -> tuple[str, ...]:

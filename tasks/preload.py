@@ -22,7 +22,7 @@ def train(now: datetime, market: str) -> TrainingResult:
     from tiering.access.preload import model as preload_model
 
     with open_task_stores() as stores:
-        return preload_model.train(stores, now, market=market)
+        return preload_model.train_model(stores, now, market=market)
 
 
 @task(name="collect reads", **EFFECT)
@@ -31,7 +31,7 @@ def collect_reads() -> int:
     from tiering.access.preload import reads
 
     with open_task_stores() as stores:
-        return reads.collect(stores)
+        return reads.collect_reads(stores)
 
 
 def show_training(training: TrainingResult) -> None:

@@ -111,7 +111,9 @@ def show_quarantine(report: CheckpointReport) -> None:
         "",
         f"Checkpoint at {report.stage}, nothing was moved.",
         "",
-        f"{Link('Open the result in Data Docs', url)}. {hint}" if url else f"{hint} {validation_results.NO_LINK}",
+        f"{Link('Open the result in Data Docs', url)}. {hint}"
+        if url
+        else f"{hint} {validation_results.NO_DATA_DOCS_LINK}",
         "",
     ]
     for failure in report.failures:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 @task(name="sweep copies", **EFFECT)
 def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[SweepResult]:
     """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
-    from tiering.lifecycle.sweep import sweep
+    from tiering.lifecycle.sweep import run_sweep
 
     with open_task_stores() as stores:
-        return sweep(stores, now, owner, dry_run=dry_run)
+        return run_sweep(stores, now, owner, dry_run=dry_run)

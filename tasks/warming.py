@@ -37,7 +37,7 @@ def predict_keys(now: datetime) -> tuple[KeyPrediction, ...]:
     from tiering.access.preload import model as preload_model
 
     with open_task_stores() as stores:
-        return preload_model.predict(stores, now)
+        return preload_model.predict_reads(stores, now)
 
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)

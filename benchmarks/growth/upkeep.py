@@ -18,14 +18,14 @@ from benchmarks.world import DATASET, DAY, OWNER, begin, carry_out, opened
 from tiering.ingest.files.api import load_file
 from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.plan.compact import SMALL_BYTES
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, Transition
 
 JOINED_DAYS = 90
 JOINED_MONTHS = 3
 
 
-def run_sweep(ground: BenchmarkContext) -> Iterator[Row]:
+def measure_sweep(ground: BenchmarkContext) -> Iterator[Row]:
     """Sweep lakes in which all objects but one are needed."""
     counts = ground.size((30, 300), (1_000, 10_000, 100_000))
     yield in_step("growth.sweep_cpu_s", {count: measure_sweep(ground, count) for count in counts}, "lake objects")
@@ -47,14 +47,14 @@ def measure_sweep(ground: BenchmarkContext, count: int) -> float:
             keys = [*map(stores.key, locations), f"lake/{DATASET}/left-over.parquet"]
             list(pool.map(lambda key: client.put_object(Bucket=settings.lake_bucket, Key=key, Body=b"x"), keys))
         at_once = replace(stores, policies=replace(stores.policies, grace=Span()))
-        seconds = cost(ground, lambda: sweep(at_once, datetime.now(UTC) + timedelta(days=3), OWNER))
+        seconds = cost(ground, lambda: run_sweep(at_once, datetime.now(UTC) + timedelta(days=3), OWNER))
         left = sum(1 for _ in stores.objects.list(f"lake/{DATASET}/"))
         assert left == count + 1, f"{left:,} objects are left of {count + 1:,} that are needed"
     ground.drop(name)
     return seconds
 
 
-def run_compact(ground: BenchmarkContext) -> Iterator[Row]:
+def measure_compaction(ground: BenchmarkContext) -> Iterator[Row]:
     """Compact the same months in a short lake and in a long one."""
     seconds = {days: measure_compact(ground, days) for days in unit_counts(ground)}
     yield level("growth.compact_cpu_s", seconds, "units in the lake")
@@ -77,4 +77,4 @@ def measure_compact(ground: BenchmarkContext, days: int) -> float:
 
 SWEEP = ("growth.sweep_cpu_s",)
 COMPACT = ("growth.compact_cpu_s",)
-GROUPS = (Group(SWEEP, run_sweep, full_only=SWEEP), Group(COMPACT, run_compact, full_only=COMPACT))
+GROUPS = (Group(SWEEP, measure_sweep, full_only=SWEEP), Group(COMPACT, measure_compaction, full_only=COMPACT))

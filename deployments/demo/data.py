@@ -13,7 +13,7 @@ from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
 from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
 from tiering.model import Form, Receipt, Tier, Unit
 from tiering.model.text import plural
@@ -195,7 +195,7 @@ def require_nothing_lost(stores: Stores, before: RowInventory, expected: RowInve
 
 def require_clean_fsck(stores: Stores, now: datetime) -> str:
     """Check that `tiering fsck --deep` finds no differences, and that every superseded object has been deleted."""
-    report = fsck(stores, now, deep=True)
+    report = run_fsck(stores, now, deep=True)
     if not report.is_clean:
         problems = "; ".join(f"{f.code} {f.subject}: {f.text}" for f in report.findings if not f.is_note)
         raise DemoFailed(f"fsck: {problems}")

@@ -46,7 +46,7 @@ def open_restored_database(catalogue: Catalogue, settings: Settings, target: dat
 
 def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]:
     """Verify the signed report of the drill; print and return what it measured for each component."""
-    reports = evidence.read_history(catalogue.vault, [signer.public_key for signer in signers_of(settings)])
+    reports = evidence.read_evidence_history(catalogue.vault, [signer.public_key for signer in signers_of(settings)])
     if not reports or not all(document["passed"] for _, document in reports):
         raise DemoFailed("the backup bucket has no signed report of a drill that passed")
     components: list[dict[str, Any]] = reports[-1][1]["measured"]
@@ -126,11 +126,13 @@ def back_up(archive: ArchivingPlatform) -> None:
     assert settings.redis_url is not None
     say(
         _describe_backup(
-            backup_postgres.take_backup(archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now())
+            backup_postgres.take_postgres_backup(
+                archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now()
+            )
         )
     )
-    say(_describe_backup(backup_mongo.take_backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
-    say(_describe_backup(backup_redis.take_backup(archive.catalogue, settings.redis_url, "main", _now())))
+    say(_describe_backup(backup_mongo.take_mongo_backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
+    say(_describe_backup(backup_redis.take_redis_backup(archive.catalogue, settings.redis_url, "main", _now())))
 
 
 def _now() -> datetime:

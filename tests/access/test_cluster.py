@@ -158,7 +158,7 @@ def test_keys_of_a_migrating_slot_stay_usable(settings: Settings, url: SecretStr
             assert await access.get_many([*tokens, *prefs]) == expected
             # The next rebalance finishes the interrupted migration.
             assert [found[0] for found in unfinished_migrations(url, read_topology(url))] == [slot]
-            done = await asyncio.to_thread(sessions.rebalance, url, lambda: None, tolerance=100.0)
+            done = await asyncio.to_thread(sessions.rebalance_cache, url, lambda: None, tolerance=100.0)
             assert (done.finished, done.shifts) == ((slot,), ())
             assert master_of(url, user).port == target.port
             assert await access.get_many([*tokens, *prefs]) == expected
@@ -211,13 +211,13 @@ def test_ranges_are_rebalanced_while_sessions_are_used(settings: Settings, url: 
             ]  # fmt: skip
             wanted = len(noted) + 300
             planned = await asyncio.to_thread(
-                sessions.rebalance, url, lambda: wait_until(lambda: len(noted) > wanted), dry_run=True
+                sessions.rebalance_cache, url, lambda: wait_until(lambda: len(noted) > wanted), dry_run=True
             )
             assert planned.shifts
             assert planned.keys == 0
             assert users_of(url, busy, 12) == users
             done = await asyncio.to_thread(
-                sessions.rebalance, url, lambda: wait_until(lambda: len(noted) > wanted + 300)
+                sessions.rebalance_cache, url, lambda: wait_until(lambda: len(noted) > wanted + 300)
             )
             assert done.measure == "microseconds"
             assert done.keys > 0
@@ -392,7 +392,7 @@ def replace(url: SecretStr, old: ClusterMaster, port: int) -> None:
             lambda: port in [one.port for one in read_topology(url, with_empty=True).masters], "it is in the topology"
         )
         key = SESSION.key(users_of(url, old, 1)[0]).text
-        planned = sessions.rebalance(url, lambda: [leaving.get(key) for _ in range(500)], dry_run=True)
+        planned = sessions.rebalance_cache(url, lambda: [leaving.get(key) for _ in range(500)], dry_run=True)
         assert f"127.0.0.1:{port}" in {shift.target for shift in planned.shifts}, "a master without slots gets some"
         new.execute_command("CLUSTER REPLICATE", old.node_id)
         wait_until(lambda: new.info("replication").get("master_link_status") == "up", "it replicates")

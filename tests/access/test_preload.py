@@ -70,7 +70,7 @@ def trained(world: Stores) -> preload.TrainingResult:
     desk = SimulatedTraders(3, **DESK)  # type: ignore[arg-type]
     for day in desk.days(FIRST, DAYS):
         ship(world, desk, day)
-    return preload.train(world, NOW)
+    return preload.train_model(world, NOW)
 
 
 def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.TrainingResult) -> None:
@@ -82,22 +82,22 @@ def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.T
 
 
 def test_predicts_todays_keys_from_earlier_reads(world: Stores, trained: preload.TrainingResult) -> None:
-    found = preload.predict(world, NOW)
+    found = preload.predict_reads(world, NOW)
     assert found
     assert all(0.7 < one.probability <= 1 for one in found)
     assert [one.probability for one in found] == sorted((one.probability for one in found), reverse=True)
     dated = {one.key.rsplit(":", 1)[1] for one in found if one.key.startswith(("news", "ohlcv"))}
     assert dated <= {"2026-03-20", "2026-03-19"}
     # At night the predictions differ.
-    assert len(preload.predict(world, NOW - timedelta(hours=6))) < len(found)
+    assert len(preload.predict_reads(world, NOW - timedelta(hours=6))) < len(found)
 
 
 def test_recent_reads_affect_the_prediction(world: Stores, trained: preload.TrainingResult) -> None:
-    before = preload.predict(world, NOW, least=0.0)
+    before = preload.predict_reads(world, NOW, least=0.0)
     last = before[-1].key
     pairs = {(last, reader): 5 for reader in range(1, 16)}
     world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: reads.encode_entry(int(NOW.timestamp()) - 300, pairs)})
-    after = {one.key: one.probability for one in preload.predict(world, NOW, least=0.0)}
+    after = {one.key: one.probability for one in preload.predict_reads(world, NOW, least=0.0)}
     assert after[last] > before[-1].probability
 
 
@@ -110,14 +110,14 @@ def test_collecting_twice_stores_each_minute_once(world: Stores, trained: preloa
     minutes = [reads.decode_entry(*entry) for entry in entries[:2]]
     # Another run stored the first two entries, and died before it trimmed the stream.
     preload_log._store_entries(world, entries[0][0], entries[1][0], minutes)
-    assert preload_log.collect(world) >= 1
+    assert preload_log.collect_reads(world) >= 1
     (day,) = preload_log.load(world, "CN", datetime.fromtimestamp(at, UTC))
     assert len(day.key) == 3
 
 
 def test_malformed_log_entries_are_skipped(world: Stores, trained: preload.TrainingResult) -> None:
     world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: b"cos\nsystem\n(S'true'\ntR."})
-    assert preload_log.collect(world) == 0
+    assert preload_log.collect_reads(world) == 0
     assert reads.pending_entries(world.heat) == []
 
 
@@ -129,9 +129,9 @@ def test_damaged_model_is_rejected(world: Stores, trained: preload.TrainingResul
     client: Any = world.objects._client
     client.put_object(Bucket=world.objects.bucket, Key=trained.model, Body=bytes(data))
     with pytest.raises(errors.CorruptCopy):
-        preload.predict(world, NOW)
+        preload.predict_reads(world, NOW)
     client.put_object(Bucket=world.objects.bucket, Key=trained.model, Body=file.getvalue())
-    assert preload.predict(world, NOW)
+    assert preload.predict_reads(world, NOW)
 
 
 def test_pickled_model_is_rejected(world: Stores) -> None:
@@ -160,12 +160,12 @@ def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, t
             found = {(names[key], 1): 1 for key in dice.integers(100, size=10).tolist()}
             at = int(midnight.timestamp()) + slot * 600
             world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: reads.encode_entry(at, found)})
-    later = preload.train(world, datetime(2026, 4, 22, 2, tzinfo=ZONES["CN"]))
+    later = preload.train_model(world, datetime(2026, 4, 22, 2, tzinfo=ZONES["CN"]))
     assert later.refusal
     assert str(later).startswith("not deployed: ")
     assert later.model == trained.model
     assert later.habits != trained.habits
-    preload.predict(world, datetime(2026, 4, 22, 9, tzinfo=ZONES["CN"]))
+    preload.predict_reads(world, datetime(2026, 4, 22, 9, tzinfo=ZONES["CN"]))
 
 
 def test_deploy_is_idempotent(world: Stores) -> None:
@@ -208,7 +208,7 @@ def test_exported_model_matches_scikit_learn() -> None:
 
 
 def test_too_few_days_is_not_an_error(world: Stores) -> None:
-    told = preload.train(world, datetime(2020, 1, 1, tzinfo=UTC))
+    told = preload.train_model(world, datetime(2020, 1, 1, tzinfo=UTC))
     assert "0 trading days" in told.refusal
 
 
@@ -218,7 +218,7 @@ def test_reads_of_only_quotes_train_no_model(world: Stores) -> None:
         for slot in (54, 60):
             entry = reads.encode_entry(int(midnight.timestamp()) + slot * 600, {("quote:600519:CN", 1): 1})
             world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: entry})
-    preload_log.collect(world)
+    preload_log.collect_reads(world)
     days = preload_log.load(world, "CN", datetime(2025, 4, 7, tzinfo=ZONES["CN"]))[:14]
     index = preload_log.make_index("CN", days, 10, 10)
     told = [preload_log.index_reads("CN", day, index) for day in days]

@@ -15,7 +15,7 @@ from tests.support.setups.postgres_backup import KEY
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.postgres.backups import PostgresBackups
-from tiering.backup.postgres.take import take_backup
+from tiering.backup.postgres.take import take_postgres_backup
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind
 from tiering.stores.postgres.restore_settings import configure_recovery
@@ -36,7 +36,7 @@ def catalogue(tmp_path):
 
 
 def back_up(catalogue, server, role):
-    return take_backup(catalogue, SecretStr(server.url(role)), "main", BackupKind.FULL, datetime.now(UTC))
+    return take_postgres_backup(catalogue, SecretStr(server.url(role)), "main", BackupKind.FULL, datetime.now(UTC))
 
 
 def lose_and_restore(catalogue, server):

@@ -33,10 +33,10 @@ from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.backup.vault.transfer import Transfer
 from tiering.erasure.api import reapply_erasures
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.model import Transition
 from tiering.model.backup import Backup, BackupState
-from tiering.recovery.reconcile import reconcile
+from tiering.recovery.reconcile import run_reconciliation
 from tiering.settings import Settings
 from tiering.stores.ledger.lake_catalog import read_table_pointers
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
@@ -107,9 +107,9 @@ def data_keys(world: InstalledTable) -> list[str]:
 
 def is_sound(world: InstalledTable) -> bool:
     """Return whether a restored lake needs no repair, and passes `fsck` once the restore has been acknowledged."""
-    done = reconcile(world.stores, world.now, "test", reapply_erasures)
+    done = run_reconciliation(world.stores, world.now, "test", reapply_erasures)
     assert (done.repairs, done.losses) == ((), ())
-    return not [one for one in fsck(world.stores, world.now, deep=True).findings if not one.is_note]
+    return not [one for one in run_fsck(world.stores, world.now, deep=True).findings if not one.is_note]
 
 
 @pytest.mark.slow

@@ -52,11 +52,14 @@ def test_the_chain_of_evidence_continues(vault):
     signer = evidence.EvidenceSigner.from_secret(bytes(32))
     for name, key in (("1", OLD), ("2", OLD), ("3", NEW), ("4", NEW)):
         evidence.store_record(vault(key), signer, name, {"passed": False}, None)
-    assert [len(evidence.read_history(vault(*keys), [signer.public_key])) for keys in ([NEW], [NEW, OLD])] == [2, 4]
+    assert [len(evidence.read_evidence_history(vault(*keys), [signer.public_key])) for keys in ([NEW], [NEW, OLD])] == [
+        2,
+        4,
+    ]
     assert evidence.last_passed_at(vault(NEW), [signer.public_key]) is None
     vault(NEW).discard(["evidence/2.json"])
     with pytest.raises(errors.CorruptCopy, match="was removed"):
-        evidence.read_history(vault(NEW, OLD), [signer.public_key])
+        evidence.read_evidence_history(vault(NEW, OLD), [signer.public_key])
 
 
 def test_a_history_file_is_stored_again_and_still_guards_its_timeline(vault):

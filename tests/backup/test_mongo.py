@@ -87,7 +87,7 @@ def test_backup_is_proven_only_with_its_key(source: SecretStr, catalogue: Catalo
     client["trading"]["a/b %"].insert_many([{"_id": i, "x": "y" * 50} for i in range(500)])
     client["trading"]["a/b %"].create_index([("x", 1)], unique=False, sparse=True)
     client["trading"].create_collection("seen", viewOn="a/b %", pipeline=[{"$match": {"_id": 1}}])
-    backup = backup_mongo.take_backup(catalogue, source, "main", now())
+    backup = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     assert backup.facts["collections"][0]["count"] == 500  # type: ignore[index]
     MongoBackups(catalogue).verify(backup, now())
     assert MongoBackups(catalogue).prove(backup, now())["documents"] == 500
@@ -104,7 +104,7 @@ def test_inexact_restore_is_refused(source: SecretStr, into: SecretStr, catalogu
     client: Client = MongoClient(source.get_secret_value())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 1})
-        backup = backup_mongo.take_backup(catalogue, source, "main", now())
+        backup = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
         client["trading"]["t"].insert_one({"_id": 2})
         newest = MongoServer(source).committed_position()
         wait_until(lambda: archiver.has(newest), what="the archive has everything")
@@ -125,7 +125,7 @@ def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
     client: Client = MongoClient(source.get_secret_value())
-    backup_mongo.take_backup(catalogue, source, "main", now())
+    backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 1})
         wait_until(lambda: archiver.told, what="something is archived")
@@ -143,14 +143,14 @@ def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
     assert "no longer reaches back" in archiver.gaps[0].reason
     with pytest.raises(errors.NotFound, match="gap"):
         restore_mongo.restore_server(catalogue, "latest", into, now=now())
-    again = backup_mongo.take_backup(catalogue, source, "main", now())
+    again = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     assert restore_mongo.restore_server(catalogue, again.ends, into, now=now()).documents == 2
 
 
 def test_different_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
-    backup = backup_mongo.take_backup(catalogue, source, "main", now())
+    backup = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     with MongoServer(source) as server:
         server.collection("trading.t").insert_one({"_id": 1})
         at = server.committed_position()
@@ -170,7 +170,7 @@ def test_different_entry_at_the_archived_position_is_a_gap_that_no_restore_cross
 def test_restored_server_starts_a_new_incarnation(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
-    first = backup_mongo.take_backup(catalogue, source, "main", now())
+    first = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 2})
         wait_until(lambda: archiver.told, what="something is archived")
@@ -182,7 +182,7 @@ def test_restored_server_starts_a_new_incarnation(source: SecretStr, into: Secre
     assert kept <= {one.stored.name for one in catalogue.logs(StoreName.MONGODB, "main")}
     with pytest.raises(errors.NotFound, match="another history"):
         restore_mongo.restore_server(catalogue, "latest", into, now=now())
-    second = backup_mongo.take_backup(catalogue, source, "main", now())
+    second = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     assert second.incarnation != first.incarnation
     restore_mongo.restore_server(catalogue, "latest", into, now=now())
     assert differences(state_of(client), state_of(MongoClient(into.get_secret_value()))) == []
@@ -192,7 +192,7 @@ def test_concurrent_backup_and_rename_are_refused(source: SecretStr, catalogue: 
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
     with catalogue.lease(StoreName.MONGODB, "main", "another", now()), pytest.raises(errors.LeaseHeld):
-        backup_mongo.take_backup(catalogue, source, "main", now())
+        backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     renamed = []
 
     def rename_once(_: int, what: str) -> None:
@@ -200,7 +200,7 @@ def test_concurrent_backup_and_rename_are_refused(source: SecretStr, catalogue: 
             renamed.append(client["trading"]["t"].rename("u"))
 
     with pytest.raises(errors.CommitConflict, match="renamed"):
-        backup_mongo.take_backup(catalogue, source, "main", now(), rename_once)
+        backup_mongo.take_mongo_backup(catalogue, source, "main", now(), rename_once)
     assert catalogue.entries(StoreName.MONGODB) == []
 
 
@@ -211,7 +211,7 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_many([{"_id": i} for i in range(100)])
     with Archiver(catalogue, source) as archiver:
-        backup = backup_mongo.take_backup(catalogue, source, "main", now())
+        backup = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
         client["trading"]["t"].insert_one({"_id": "late"})
         wait_until(lambda: archiver.has(OplogPosition.parse(backup.ends)), what="the archive reaches the backup's end")
     dice = random.Random(SEED)
@@ -235,7 +235,7 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
 def test_archiving_resumes_after_the_server_is_killed(
     servers: tuple[Stack, Stack], source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
-    backup_mongo.take_backup(catalogue, source, "main", now())
+    backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver, Load(source.get_secret_value(), random.Random(SEED)) as load:
         for _ in range(30):
             load.step()
@@ -409,7 +409,7 @@ def test_replay_on_newer_documents_converges() -> None:
 
 def test_small_ranges_are_merged_and_a_running_restore_continues(source: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
-    backup = backup_mongo.take_backup(catalogue, source, "main", now())
+    backup = backup_mongo.take_mongo_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
         for number in range(5):
             seen = len(archiver.told)

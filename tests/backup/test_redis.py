@@ -30,7 +30,7 @@ __all__ = ["catalogue", "cluster", "single"]
 
 
 def backup_of(catalogue: Catalogue, stack: Stack) -> Backup:
-    return backup_redis.take_backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC))
+    return backup_redis.take_redis_backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC))
 
 
 def test_cluster_is_restored_on_other_nodes_and_proven(cluster: Stack, catalogue: Catalogue) -> None:
@@ -65,10 +65,10 @@ def test_standalone_server_is_restored(catalogue: Catalogue, tmp_path: Path) -> 
     empty = tmp_path / "empty.rdb"
     empty.write_bytes(b"REDIS0009\xff" + bytes(8))  # a zero checksum disables the check
     with scratch_redis([empty], []) as [url], scratch_redis([empty], []) as [other]:
-        backup = backup_redis.take_backup(catalogue, url, "single", datetime.now(UTC))
+        backup = backup_redis.take_redis_backup(catalogue, url, "single", datetime.now(UTC))
         assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == 0
         fill(Redis.from_url(url.get_secret_value()), 100)
-        backup = backup_redis.take_backup(catalogue, url, "single", datetime.now(UTC))
+        backup = backup_redis.take_redis_backup(catalogue, url, "single", datetime.now(UTC))
         assert restore_redis.restore_keys(catalogue, backup, other, scratch_redis) == 100
         assert len(contents(Redis.from_url(other.get_secret_value()))) == 100
 
@@ -83,7 +83,7 @@ def test_the_logical_database_of_the_url_is_restored(catalogue, tmp_path, caplog
         into = f"{target.get_secret_value()[:-1]}{destination}"
         Redis.from_url(source.get_secret_value()).set("of another application", 1)
         Redis.from_url(ours).set("session", 2)
-        backup = backup_redis.take_backup(catalogue, SecretStr(ours), "single", datetime.now(UTC))
+        backup = backup_redis.take_redis_backup(catalogue, SecretStr(ours), "single", datetime.now(UTC))
         if not is_recorded:
             del backup.facts["database"]
         restore_redis.restore_keys(catalogue, backup, SecretStr(into), scratch_redis)
@@ -111,7 +111,7 @@ def test_change_of_masters_during_the_backup_is_refused(cluster: Stack, catalogu
         cluster.redis.connect("redis-1").execute_command("CLUSTER BUMPEPOCH")
 
     with pytest.raises(errors.CommitConflict, match="changed during the backup"):
-        backup_redis.take_backup(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), bump)
+        backup_redis.take_redis_backup(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), bump)
     assert catalogue.entries() == []
 
 
@@ -159,7 +159,7 @@ def test_a_server_that_dies_while_it_sends_leaves_no_backup(catalogue: Catalogue
             stack.kill("redis")
 
         with pytest.raises(errors.StoreUnavailable):
-            backup_redis.take_backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC), kill)
+            backup_redis.take_redis_backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC), kill)
         assert catalogue.entries(StoreName.REDIS) == []
         wait_until(lambda: not catalogue.entries())
 
@@ -181,7 +181,7 @@ def test_restore_that_runs_out_of_memory_puts_the_replaced_keys_back(single: Sec
     client: Any = Redis.from_url(single.get_secret_value())
     client.config_set("appendonly", "no")
     client.mset({f"price:{number}": bytes(20_000) for number in range(KEYS)})
-    backup = backup_redis.take_backup(catalogue, single, "main", datetime.now(UTC))
+    backup = backup_redis.take_redis_backup(catalogue, single, "main", datetime.now(UTC))
     client.flushall()
     for number in range(0, KEYS, 10):
         client.set(f"price:{number}", "newer", ex=86_400 if number % 20 else None)
@@ -197,7 +197,7 @@ def test_restore_that_runs_out_of_memory_puts_the_replaced_keys_back(single: Sec
 def test_ctrl_c_puts_the_replaced_keys_back(single: SecretStr, catalogue: Catalogue) -> None:
     client: Any = Redis.from_url(single.get_secret_value())
     client.mset({"price:1": "older", "price:2": "older"})
-    backup = backup_redis.take_backup(catalogue, single, "main", datetime.now(UTC))
+    backup = backup_redis.take_redis_backup(catalogue, single, "main", datetime.now(UTC))
     client.set("price:1", "newer")
     client.delete("price:2")
     before = contents(client)

@@ -33,7 +33,7 @@ ROUNDS = 5
 
 @pytest.mark.slow
 def test_cluster_is_restored_from_its_append_only_files(cluster, catalogue: Catalogue) -> None:  # type: ignore[no-untyped-def]  # noqa: F811
-    backup = backup_redis.take_backup(
+    backup = backup_redis.take_redis_backup(
         catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), kind=BackupKind.AOF
     )
     assert backup.kind is BackupKind.AOF
@@ -55,7 +55,7 @@ def test_backup_during_writes_and_rewrites_ends_between_two_commands(single: Sec
             least = acknowledged()
             with suppress(ResponseError):  # a rewrite is already running
                 client.bgrewriteaof()
-            backup = backup_redis.take_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
+            backup = backup_redis.take_redis_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
             with restore_redis.open_loaded_backup(catalogue, backup, scratch_redis) as copy:
                 there = Redis.from_url(copy.urls[0].get_secret_value())
                 numbers = sorted(int(key.split(b":")[1]) for key in there.scan_iter(count=1000))
@@ -109,22 +109,22 @@ def test_remote_or_disabled_aof_is_reported(single: SecretStr, catalogue: Catalo
     folder = home / client.config_get("appenddirname")["appenddirname"]
     aside = folder.rename(tmp_path / "aside")
     with pytest.raises(errors.PermanentError, match="HINT: Run this on the server's machine"):
-        backup_redis.take_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
+        backup_redis.take_redis_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     folder.mkdir()
     for file in aside.iterdir():  # another server's files at the same path
         (folder / file.name).write_bytes(file.read_bytes() if "manifest" in file.name else b"")
     with pytest.raises(errors.PermanentError, match="another server's"):
-        backup_redis.take_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
+        backup_redis.take_redis_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     client.config_set("appendonly", "no")
     with pytest.raises(errors.PermanentError, match="has no append-only file"):
-        backup_redis.take_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
+        backup_redis.take_redis_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     assert catalogue.entries(StoreName.REDIS) == []
 
 
 def test_truncated_file_fails_the_test_restore(single: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:  # noqa: F811
     client = Redis.from_url(single.get_secret_value())
     fill(client, 50)
-    backup = backup_redis.take_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
+    backup = backup_redis.take_redis_backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     with restore_redis.open_loaded_backup(catalogue, backup, scratch_redis) as copy:
         assert copy.keys == 50
     [part] = backup_redis.master_parts(backup)

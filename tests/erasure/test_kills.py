@@ -17,7 +17,7 @@ from tests.support.setups.table_dataset import NOW
 from tiering.erasure.api import erase_person, plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.compliance.audit import check_chain
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -55,5 +55,5 @@ def test_rerun_completes_a_killed_erasure(fresh_settings: Settings, tmp_path: Pa
         [(first,)] = site.sql("SELECT certificate FROM tiering.erasure ORDER BY erasure_id LIMIT 1")
         erased = {place["place"]: place["row_count"] for place in first["places"]}
         assert found.items() <= erased.items()
-        assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
+        assert [f for f in run_fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
         assert check_chain(people.stores) == []

@@ -15,8 +15,8 @@ from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject, ErasureRefused
-from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.fsck import run_fsck
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Tier
 from tiering.policy.spans import due_time
 from tiering.settings import Settings
@@ -62,7 +62,7 @@ def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: Personal
         client.put_object_retention(
             Bucket=objects.bucket, Key=key, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": NOW.replace(year=2027)}
         )
-    assert fsck(people.stores, NOW, deep=True).is_clean
+    assert run_fsck(people.stores, NOW, deep=True).is_clean
 
 
 @pytest.mark.slow
@@ -72,10 +72,10 @@ def test_superseded_locked_file_is_kept_until_the_lock_expires(people: PersonalD
     people.run(people.audit_log)
     assert cold(people).unit.generation == 2
     later = NOW.replace(year=2027)
-    swept = sweep(people.stores, later, "test")
+    swept = run_sweep(people.stores, later, "test")
     assert [s.reason for s in swept if s.location == old.location] == ["kept: under object lock until 2030-02-07"]
     assert people.stores.objects.stat(people.stores.key(old.location)).size == old.size_bytes
-    assert {f.code for f in fsck(people.stores, later).findings if not f.is_note} == set()
+    assert {f.code for f in run_fsck(people.stores, later).findings if not f.is_note} == set()
 
 
 @pytest.mark.slow

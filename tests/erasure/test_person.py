@@ -16,7 +16,7 @@ from tiering.erasure.api import erase_person, plan_erasure, verify_erasure
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.compliance.audit import check_chain
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
@@ -50,7 +50,7 @@ def test_one_of_many_is_erased_from_every_tier(people: PersonalDatasets) -> None
     assert plan_erasure(people.stores, WHO).found == ()
     assert verify_erasure(people.stores, WHO).hits == ()
     assert verify_erasure(people.stores, DataSubject(NEIGHBOUR)).hits != ()
-    assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
+    assert [f for f in run_fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
     assert PERSON not in str(certificate)
     with people.stores.warm.transaction("read", "erasures") as connection:
         for table in ("erasure", "erasure_place", "audit"):
@@ -69,7 +69,7 @@ def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_setting
         certificate = erase_person(people.stores, WHO, "request 17", "test", NOW)
         assert (people.persons_rows(), certificate["proof"]["hits"]) == (0, [])
         assert people.others() == before
-        assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
+        assert [f for f in run_fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ def test_erasing_the_only_person_removes_the_unit(people: PersonalDatasets) -> N
     before = people.everybody()
     people.run()
     assert people.everybody() == before
-    assert fsck(people.stores, NOW, deep=True).is_clean
+    assert run_fsck(people.stores, NOW, deep=True).is_clean
 
 
 @pytest.mark.slow
@@ -143,7 +143,7 @@ def test_unfinished_moves_are_redone_without_the_person(people: PersonalDatasets
     assert (people.persons_rows(), people.others()) == (0, before)
     people.run()
     assert (people.persons_rows(), people.others()) == (0, before)
-    assert fsck(people.stores, NOW, deep=True).is_clean
+    assert run_fsck(people.stores, NOW, deep=True).is_clean
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Dataset, Policies, State, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger.records import OPEN_STATES
@@ -110,7 +110,7 @@ def carry_out(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire, ready:
     wire.work = job.work
     if job.work == SWEEP:
         unusual_expiry.accept_expiries(stores, dataset, job.owner)  # or the expired copies would be kept for two weeks
-        patiently(lambda: sweep(on_wire, job.now, job.owner))
+        patiently(lambda: run_sweep(on_wire, job.now, job.owner))
     elif job.work != FINISH:
         run(on_wire, due(on_wire, dataset, job), job)
 

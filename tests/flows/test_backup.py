@@ -149,7 +149,7 @@ def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_s
     assert state.is_completed(), state.message
     assert fresh_settings.hot_mongo_url
     now = datetime.now(UTC)
-    backup_mongo.take_backup(catalogue, fresh_settings.hot_mongo_url, "main", now)
+    backup_mongo.take_mongo_backup(catalogue, fresh_settings.hot_mongo_url, "main", now)
     state = log_gaps(now + timedelta(hours=1), return_state=True)
     assert state.is_failed()
     assert "mongodb/main: nothing has been archived since" in (state.message or "")
@@ -159,7 +159,7 @@ def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_s
 @pytest.mark.slow
 def test_backups_that_vanished_from_the_bucket_are_reported(catalogue: Catalogue, fresh_settings: Settings) -> None:
     assert fresh_settings.hot_mongo_url
-    backup_mongo.take_backup(catalogue, fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
+    backup_mongo.take_mongo_backup(catalogue, fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
     with closing(Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")) as database:
         assert mirror_to_postgres(catalogue, database) == 1
     catalogue.vault.discard([stat.key for stat in catalogue.vault.list_objects("")])

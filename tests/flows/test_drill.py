@@ -27,7 +27,7 @@ from tests.support.setups.flow_runs import answered, artifact, environment, fail
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.backup.api import open_configured_catalogue
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.erasure.api import reapply_erasures
 from tiering.errors import LeaseHeld
@@ -252,7 +252,7 @@ def test_a_partial_outage_chooses_mongodb_only_if_it_is_empty(fresh_settings: Se
     site = Installation.configured(fresh_settings, tmp_path)
     site.add_articles(datetime.now(UTC), 1)
     with site.entered(), scratch_mongo() as replacement:
-        take_backup(open_configured_catalogue()[1], fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
+        take_mongo_backup(open_configured_catalogue()[1], fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
         assert choose().into == {}
         urls = dict.fromkeys(("hot_mongo_url", "warm_mongo_url"), with_database(replacement, "trading"))
         Installation.configured(fresh_settings.model_copy(update=urls), tmp_path)

@@ -30,7 +30,7 @@ from tiering.backup.stores.postgres.wal import read_segment_file
 from tiering.backup.vault import encrypted as vaults
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.recovery.baseline import PREFIX, read_newest
-from tiering.recovery.evidence import EvidenceSigner, verify_record
+from tiering.recovery.evidence import EvidenceSigner, verify_evidence_record
 from tiering.stores.bson.batches import document_ids
 from tiering.stores.mongo.server.entries import affected_documents, merge_entries, parse_entry
 from tiering.stores.redis.snapshot import _parse_key_counts
@@ -287,7 +287,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
             snapshot, forged_snapshot(snapshot), lambda data: _parse_key_counts(data, "snapshot")
         ),
         "receipt of evidence": lambda: Kind(
-            receipt, forged_json(receipt), lambda data: verify_record(data, [signer.public_key])
+            receipt, forged_json(receipt), lambda data: verify_evidence_record(data, [signer.public_key])
         ),
         "description of a site": lambda: Kind(
             expected, forged_json(expected), lambda data: read_newest(in_vault(directory, at, data).vault)

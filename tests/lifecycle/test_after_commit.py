@@ -18,7 +18,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import SweepResult, sweep
+from tiering.lifecycle.sweep import SweepResult, run_sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.model import State, Transition
 from tiering.policy.spans import add_span
@@ -65,7 +65,7 @@ def superseded(world: InstalledTable, store: str) -> datetime:
         earlier = world.now - timedelta(days=3 * 365)
         world.run(Transition.HOT_TO_WARM, at=earlier)
         world.run(Transition.WARM_TO_COLD, at=earlier)
-        sweep(world.stores, after_window(world, earlier), "test")
+        run_sweep(world.stores, after_window(world, earlier), "test")
         world.run(Transition.EXPIRE)
     else:
         world.run(Transition.HOT_TO_WARM)
@@ -88,7 +88,7 @@ def sweep_struck(
     """Run a sweep, and call `strike` at the `at`-th store call with the given name."""
     wire = Tripwire(strike)
     wire.arm(at, after=after, name=("", call))
-    swept = sweep(wired(world.stores, wire), after_window(world), "test")
+    swept = run_sweep(wired(world.stores, wire), after_window(world), "test")
     assert wire.struck, wire.names
     return swept
 
@@ -109,7 +109,7 @@ def test_hold_placed_between_listing_and_destruction_is_respected(world: Install
     assert is_there(world, item)
 
     world.stores.ledger.lift_hold(world.dataset.name, day, "settled", "counsel")
-    assert item.location in {one.location for one in sweep(world.stores, after_window(world), "test")}
+    assert item.location in {one.location for one in run_sweep(world.stores, after_window(world), "test")}
     assert not is_there(world, item)
     assert waiting(world) == []
 
@@ -234,8 +234,8 @@ def test_undo_window_counts_from_the_run_that_commits(world: InstalledTable) -> 
     late = world.now + timedelta(days=40)
     assert lifecycle.run_move(world.stores, move_id, late, "late").state is State.COMMITTED
     assert [item.trashed_at for item in waiting(world)] == [late]
-    assert sweep(world.stores, late + timedelta(minutes=1), "test") == []
-    assert sweep(world.stores, after_window(world, late), "test")
+    assert run_sweep(world.stores, late + timedelta(minutes=1), "test") == []
+    assert run_sweep(world.stores, after_window(world, late), "test")
 
 
 @pytest.mark.slow
@@ -248,9 +248,9 @@ def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: InstalledTable)
     with world.stores.warm.transaction("read", read.location) as connection:
         fetch(connection, f"SELECT count(*) FROM {read.location}")
         with pytest.raises(errors.CommitConflict):
-            sweep(world.stores, after_window(world), "test")
+            run_sweep(world.stores, after_window(world), "test")
         assert waiting(world) == [read]
-    assert [swept.location for swept in sweep(world.stores, after_window(world), "test")] == [read.location]
+    assert [swept.location for swept in run_sweep(world.stores, after_window(world), "test")] == [read.location]
 
 
 @pytest.mark.slow
@@ -261,7 +261,7 @@ def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: InstalledTab
     other = world.settings.backup_bucket
     with with_settings(world, world.settings, lake_bucket=other) as stores:
         with pytest.raises(errors.NotFound) as caught:
-            sweep(stores, after_window(world), "test")
+            run_sweep(stores, after_window(world), "test")
         assert_clear(caught.value, item.location, other, "TIERING_LAKE_BUCKET")
         (unit,) = (u for u in stores.ledger.units(world.dataset.name) if u.tier == "expired")
         with (

@@ -18,10 +18,10 @@ from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.setups.table_dataset import InstalledTable
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Transition
 
 
@@ -52,9 +52,9 @@ def test_cold_object_moves_through_the_storage_classes(world: InstalledTable) ->
     deep.run(Transition.ARCHIVE)
     assert (object_class(world), unit(world).storage_class, unit(world).location) == (DEEP, DEEP, location)
     assert location not in in_lake(world), "external readers would fail on it"
-    assert fsck(world.stores, world.now).is_clean
+    assert run_fsck(world.stores, world.now).is_clean
     assert len(list(world.stores.objects.versions(world.stores.key(location)))) == 1
-    sweep(deep.stores, world.now + timedelta(days=30), "test")
+    run_sweep(deep.stores, world.now + timedelta(days=30), "test")
     assert object_class(world) == DEEP
     # SeaweedFS serves archived objects immediately, without a restore.
     readable.require_readable(world.stores, unit(world), world.now)

@@ -14,7 +14,7 @@ from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
-from tiering.lifecycle.maintenance.backfill import BackfillResult, backfill
+from tiering.lifecycle.maintenance.backfill import BackfillResult, backfill_rows
 from tiering.model import Tier, Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -60,7 +60,7 @@ def lines(day: datetime, close: str = "10.5", minutes: int = 5) -> bytes:
 
 
 def write(world: InstalledTable, *parts: bytes, stores: Stores | None = None) -> BackfillResult:
-    return backfill(stores or world.stores, world.dataset, COLUMNS, parts, NOW, "test")
+    return backfill_rows(stores or world.stores, world.dataset, COLUMNS, parts, NOW, "test")
 
 
 def closes(world: InstalledTable, day: datetime) -> dict[str, int]:
@@ -113,7 +113,7 @@ def test_invalid_backfill_is_rejected_before_any_write(world: InstalledTable) ->
     with pytest.raises(errors.PermanentError, match="is not due for the lake until"):
         write(world, lines(OLD), lines(days_ago(3)))
     with pytest.raises(errors.SchemaMismatch):
-        backfill(world.stores, world.dataset, (*COLUMNS[:-1], "sauce"), [lines(OLD)], NOW, "test")
+        backfill_rows(world.stores, world.dataset, (*COLUMNS[:-1], "sauce"), [lines(OLD)], NOW, "test")
     assert closes(world, OLD) == {}
 
 

@@ -14,7 +14,7 @@ from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, op
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.schema import columns
 from tiering.model import State, Transition
@@ -131,7 +131,7 @@ def test_columns_change_and_old_files_are_read_by_field_id(world: InstalledTable
             assert found == wanted, (reader, column)
     retired = outside_catalog(settings).load_table(("lake", "market_bars")).scan().to_arrow()
     assert sorted(map(str, retired.column(f"trades_f{before['trades']}").to_pylist())) == ["5"] * 3 + ["None"] * 3
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 @pytest.mark.slow
@@ -160,7 +160,7 @@ def test_late_rows_merge_into_a_file_with_old_column_names(world: InstalledTable
         ("S3", "8.00000000", "4.50", "X", "None"),
     ]
     assert world.stores.ledger.units("market_bars")[0].unit.generation == 2
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 @pytest.mark.slow
@@ -223,7 +223,7 @@ def test_open_moves_keep_the_default_of_a_column_that_is_added_meanwhile(world: 
     added = ", ".join(f"added_{number}" for number in range(5))
     found = query(world.stores, f"SELECT {added}, count(*) FROM market_bars GROUP BY ALL").to_pylist()
     assert [list(row.values()) for row in found] == [[0, 1, 2, 3, 4, 27]]
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 @pytest.mark.slow
@@ -250,7 +250,7 @@ def test_wider_types_are_followed(world: InstalledTable, settings: Settings) -> 
     assert query(world.stores, total).to_pylist() == expected
     for found in in_lake(world, settings, "trades").values():
         assert found == ["2147483647"] * 3 + ["3000000000"] * 3
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 @pytest.mark.slow

@@ -19,9 +19,9 @@ from tests.support.setups.document_dataset import open_documents, raw
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.maintenance.compact import CompactionResult, compact_dataset
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import State, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -84,7 +84,7 @@ def test_small_files_become_one_and_every_reader_sees_the_same_rows(
     assert rows(world) == before
     assert world.stores.ledger.units("market_bars") == units, "the units keep their own objects"
     assert join(world) == [], "nothing is left to do"
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 @pytest.mark.slow
@@ -102,8 +102,8 @@ def test_a_query_reads_the_compacted_file_or_else_its_parts(world: InstalledTabl
     objects.put_new(key, io.BytesIO(content), len(content), hashlib.sha256(content).hexdigest())
     objects.delete([objects.key(done.location)])
     assert rows(world) == before, "without the compacted file"
-    sweep(world.stores, NOW + timedelta(days=400), "test")
-    assert fsck(world.stores, NOW, deep=True).is_clean
+    run_sweep(world.stores, NOW + timedelta(days=400), "test")
+    assert run_fsck(world.stores, NOW, deep=True).is_clean
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_merge_splits_the_compacted_file_and_the_next_run_compacts_again(
     assert receipt.state is State.COMMITTED
     assert published(world) == 4
     assert in_iceberg(fresh_settings) == 241
-    assert fsck(world.stores, NOW).is_clean
+    assert run_fsck(world.stores, NOW).is_clean
     before = rows(world)
     assert [one.row_count for one in join(world)] == [241]
     assert published(world) == 1
@@ -217,7 +217,7 @@ def test_kill_never_loses_or_duplicates_rows(fresh_settings: Settings, world: In
     assert published(world) == 1
     with world.stores.warm.transaction("list", "joined") as connection:
         assert len(list_compacted(connection, "market_bars")) == 1
-    assert fsck(world.stores, NOW, deep=True).is_clean
+    assert run_fsck(world.stores, NOW, deep=True).is_clean
 
 
 def loop_until_killed(line: Connection, settings: Settings) -> None:

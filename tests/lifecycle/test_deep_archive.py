@@ -18,13 +18,13 @@ from tiering import errors
 from tiering.erasure.api import erase_person, verify_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.lake import deep_archive as restores
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.plan.storage_class import restore_ready_at
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, StorageClass, Tier, Transition
 from tiering.policy.spans import parse_span
 from tiering.settings import Settings
@@ -122,9 +122,9 @@ def test_an_archived_unit_expires_without_being_read(glacier: InstalledTable) ->
     receipts = glacier.run(Transition.EXPIRE, at=at)
     assert [r.state for r in receipts if r.unit.begin == OLD] == [State.COMMITTED]
     assert unit(glacier).tier is Tier.EXPIRED
-    sweep(glacier.stores, at + timedelta(days=6), "test")
+    run_sweep(glacier.stores, at + timedelta(days=6), "test")
     assert list(glacier.stores.objects.versions(glacier.stores.key(location))), "within the restore window"
-    sweep(glacier.stores, at + timedelta(days=9), "test")
+    run_sweep(glacier.stores, at + timedelta(days=9), "test")
     assert list(glacier.stores.objects.versions(glacier.stores.key(location))) == []
 
 
@@ -180,7 +180,7 @@ def test_merge_into_deep_archive_resumes_after_the_restore(glacier: InstalledTab
     assert (unit(glacier).unit.generation, unit(glacier).storage_class) == (2, StorageClass.STANDARD)
     found = rows()
     assert len(found) == len(set(found)) == 60 + 40 + 60, "the old day, its late rows, and today"
-    assert fsck(glacier.stores, READY, deep=True).is_clean
+    assert run_fsck(glacier.stores, READY, deep=True).is_clean
 
 
 @pytest.fixture
@@ -235,4 +235,4 @@ def test_erasure_in_deep_archive_resumes_after_the_restore(people: PersonalDatas
     assert people.persons_rows() == 0
     assert people.others() == others
     assert {u.storage_class for u in archived(people)} == {StorageClass.STANDARD}
-    assert fsck(people.stores, READY, deep=True).is_clean
+    assert run_fsck(people.stores, READY, deep=True).is_clean

@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import State, StorageClass, Tier, Transition
 from tiering.policy.parser import parse_policies
@@ -115,15 +115,15 @@ def test_expired_objects_are_deleted_only_by_the_sweep(files: InstalledFiles) ->
     assert len(files.classes()) == 3, "still within the undo window"
     assert files.run(at) == []
     kept = files.write("over", b"new")
-    assert sweep(files.stores, at, "test") == []
+    assert run_sweep(files.stores, at, "test") == []
     later = at + timedelta(days=2)
-    (swept,) = sweep(files.stores, later, "test", dry_run=True)
+    (swept,) = run_sweep(files.stores, later, "test", dry_run=True)
     assert swept.store == "files"
     assert len(files.classes()) == 3
-    assert [s.store for s in sweep(files.stores, later, "test")] == ["files"]
+    assert [s.store for s in run_sweep(files.stores, later, "test")] == ["files"]
     assert [v.version_id for v in files.stores.files.versions("charts/")] == [kept]
     assert files.body("over") == b"new"
-    assert sweep(files.stores, later, "test") == []
+    assert run_sweep(files.stores, later, "test") == []
 
 
 @pytest.mark.slow
@@ -136,11 +136,11 @@ def test_expired_objects_are_kept_once_the_expiry_is_undone(files: InstalledFile
     at = files.after(days=5 * 366)
     files.run(at)
     assert return_unit(files.stores, files.dataset, before.unit.begin, at, "test", "a mistake")
-    assert sweep(files.stores, at + timedelta(days=2), "test") == []
+    assert run_sweep(files.stores, at + timedelta(days=2), "test") == []
     (after,) = lifecycle.survey_dataset(files.stores, files.dataset)[0]
     assert (after.tier, after.row_count, files.classes()) == (before.tier, 1, {"a": storage_class})
     files.run(at)
-    sweep(files.stores, at + timedelta(days=2), "test")
+    run_sweep(files.stores, at + timedelta(days=2), "test")
     assert files.classes() == {}
 
 
@@ -153,12 +153,12 @@ def test_a_hold_keeps_objects_past_their_retention(files: InstalledFiles) -> Non
     files.stores.ledger.place_hold("charts", files.today, "case 12", "counsel")
     with pytest.raises(errors.HeldError, match="case 12"):
         lifecycle.run_move(files.stores, move_id, at, "test")
-    assert sweep(files.stores, at + timedelta(days=9), "test") == []
+    assert run_sweep(files.stores, at + timedelta(days=9), "test") == []
     assert files.classes() == {"a": "DEEP_ARCHIVE"}
     files.stores.ledger.lift_hold("charts", files.today, "closed", "counsel")
     files.run(at)
     files.stores.ledger.place_hold("charts", None, "case 13", "counsel")
-    assert sweep(files.stores, at + timedelta(days=9), "test") == [], "a hold placed in the undo window"
+    assert run_sweep(files.stores, at + timedelta(days=9), "test") == [], "a hold placed in the undo window"
     assert files.classes() == {"a": "DEEP_ARCHIVE"}
 
 

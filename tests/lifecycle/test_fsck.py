@@ -11,8 +11,8 @@ from tests.lifecycle.few_datasets import open_bars, prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
+from tiering.lifecycle.fsck import run_fsck
+from tiering.lifecycle.plan.fsck import FSCK_REMEDIES, FindingCode
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres.connection import execute
@@ -32,7 +32,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
 
 
 def codes(world: InstalledTable, *, deep: bool = False) -> set[FindingCode]:
-    return {finding.code for finding in fsck(world.stores, NOW, deep=deep).findings}
+    return {finding.code for finding in run_fsck(world.stores, NOW, deep=deep).findings}
 
 
 def cold(world: InstalledTable) -> UnitRecord:
@@ -46,7 +46,7 @@ def overwrite(world: InstalledTable, record: UnitRecord, data: bytes) -> None:
 
 @pytest.mark.slow
 def test_consistent_stores_have_no_findings(world: InstalledTable) -> None:
-    checked = fsck(world.stores, NOW, deep=True)
+    checked = run_fsck(world.stores, NOW, deep=True)
     assert checked.findings == ()
     assert checked.is_clean
     assert (checked.units, checked.objects, checked.rows) == (3, 1, 180)
@@ -59,7 +59,7 @@ def test_consistent_stores_with_two_databases_have_no_findings(fresh_two_databas
             opened.insert_day(days_ago(days))
         opened.run()
         opened.run()
-        assert fsck(opened.stores, NOW, deep=True).findings == ()
+        assert run_fsck(opened.stores, NOW, deep=True).findings == ()
 
 
 def test_missing_object_and_wrong_size(world: InstalledTable) -> None:
@@ -111,7 +111,7 @@ def test_file_only_in_iceberg_or_only_in_the_ledger(world: InstalledTable) -> No
     with world.stores.warm.transaction("break", "the ledger") as connection:
         execute(connection, "UPDATE tiering.unit SET tier = 'expired', location = '' WHERE tier = 'cold'")
     assert codes(world) == {FindingCode.ORPHAN_OBJECT}
-    assert fsck(world.stores, NOW).is_clean
+    assert run_fsck(world.stores, NOW).is_clean
 
 
 @pytest.mark.slow
@@ -120,7 +120,7 @@ def test_a_stale_move_and_overdue_trash(world: InstalledTable) -> None:
     install.prepare_units(world.stores, world.dataset, NOW)
     lifecycle.begin_moves(world.stores, lifecycle.plan_dataset(world.stores, world.dataset, NOW))
     later = NOW.replace(year=2100)
-    found = {finding.code for finding in fsck(world.stores, later).findings}
+    found = {finding.code for finding in run_fsck(world.stores, later).findings}
     assert found == {FindingCode.STALE_MOVE, FindingCode.OVERDUE_TRASH}
 
 
@@ -132,4 +132,4 @@ def test_a_column_that_the_warm_table_lacks(world: InstalledTable) -> None:
 
 
 def test_every_kind_of_finding_names_a_remedy() -> None:
-    assert set(REMEDIES) == set(FindingCode)
+    assert set(FSCK_REMEDIES) == set(FindingCode)

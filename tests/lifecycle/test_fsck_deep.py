@@ -10,7 +10,7 @@ import pytest
 from tests.lifecycle.few_datasets import open_bars
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.table_dataset import NOW, days_ago
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.fsck import FindingCode, count_readers
 from tiering.stores.machine import count_cores
 
@@ -58,7 +58,7 @@ def test_a_slow_object_delays_no_other_and_keeps_its_place_in_the_report(fresh_s
         overtaken = []
         proxy.before[first + b" HTTP"] = lambda: overtaken.append(last_requested.wait(25))
         proxy.before[last + b" HTTP"] = last_requested.set
-        report = fsck(replace(stores, objects=replace(stores.objects, endpoint_url=proxy.url)), NOW, deep=True)
+        report = run_fsck(replace(stores, objects=replace(stores.objects, endpoint_url=proxy.url)), NOW, deep=True)
     assert overtaken == [True]
     expected = [(FindingCode.WRONG_HASH, str(record.unit)) for record in records[:2]]
     assert [(finding.code, finding.subject) for finding in report.findings] == expected

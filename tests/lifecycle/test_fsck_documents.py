@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.setups.document_dataset import InstalledCollection, open_documents
 from tests.support.setups.table_dataset import NOW, days_ago
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 def codes(world: InstalledCollection) -> list[tuple[FindingCode, str]]:
-    return [(finding.code, finding.subject) for finding in fsck(world.stores, NOW, deep=True).findings]
+    return [(finding.code, finding.subject) for finding in run_fsck(world.stores, NOW, deep=True).findings]
 
 
 @pytest.mark.parametrize("is_two", [False, True])

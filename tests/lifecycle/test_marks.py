@@ -20,7 +20,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.compliance.audit import anchor_head
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import HOT_MONGO, LAKE, compare_marks
 from tiering.lifecycle.plan.steps import MoveStep
@@ -57,7 +57,7 @@ class LibraryInstallation(SmallInstallation):
         return {(one.store, one.kind) for one in self.call(marks.find_divergences)}
 
     def findings(self):
-        return {f.code: f for f in self.call(fsck, NOW, deep=True).findings if f.code != "overdue_trash"}
+        return {f.code: f for f in self.call(run_fsck, NOW, deep=True).findings if f.code != "overdue_trash"}
 
 
 def add_newest_rows(site):
@@ -331,6 +331,6 @@ def test_fsck_reports_quarantined_short_units_unknown_trash_and_unreadable_store
     assert site.tiering("run", "warm-to-cold", "--dataset", "news", "--at", NOW).code == 3
     assert set(site.findings()) == {"wrong_rows", "unknown_trash"}
     with site.stores(s3_secret_key=SecretStr("wrong")) as stores:
-        checked = fsck(stores, NOW, deep=True)
+        checked = run_fsck(stores, NOW, deep=True)
     assert {"wrong_rows", "unreadable"} <= {finding.code for finding in checked.findings}
     assert not checked.is_complete

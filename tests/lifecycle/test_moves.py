@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import State, Tier, Transition, Unit
 from tiering.policy.spans import add_span
 from tiering.stores.postgres import partitions
@@ -148,11 +148,11 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: Insta
             execute(connection, "DELETE FROM tiering.audit")
 
     unusual_expiry.accept_expiries(world.stores, world.dataset, "test")  # the rows arrived past their retention
-    assert sweep(world.stores, world.now, "test") == []
+    assert run_sweep(world.stores, world.now, "test") == []
     later = add_span(world.now, world.stores.policies.undo_window)
     later = later.replace(minute=1)
-    planned = sweep(world.stores, later, "test", dry_run=True)
-    swept = sweep(world.stores, later, "test")
+    planned = run_sweep(world.stores, later, "test", dry_run=True)
+    swept = run_sweep(world.stores, later, "test")
     assert planned == swept
     assert swept
     for item in swept:
@@ -295,8 +295,8 @@ def test_a_hold_keeps_superseded_copies_from_the_sweep(world: InstalledTable) ->
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.COMPRESS)
     later = add_span(world.now, world.stores.policies.undo_window).replace(minute=1)
-    assert sweep(world.stores, later, "test", dry_run=True)
+    assert run_sweep(world.stores, later, "test", dry_run=True)
     world.stores.ledger.place_hold(world.dataset.name, days_ago(30), "case 7", "counsel")
-    assert sweep(world.stores, later, "test") == []
+    assert run_sweep(world.stores, later, "test") == []
     world.stores.ledger.lift_hold(world.dataset.name, days_ago(30), "settled", "counsel")
-    assert sweep(world.stores, later, "test")
+    assert run_sweep(world.stores, later, "test")

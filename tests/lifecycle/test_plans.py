@@ -54,7 +54,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[InstalledTable]:
 
 def sealed(world: InstalledTable, **changed: Any) -> dict[str, Any]:
     made = saved_plans.make_plans(world.stores, [world.dataset], NOW, **changed)
-    return saved_plans.to_document(made, world.stores.policies.version)
+    return saved_plans.plans_to_document(made, world.stores.policies.version)
 
 
 def rehashed(document: dict[str, Any], **changed: Any) -> dict[str, Any]:
@@ -136,7 +136,7 @@ def test_planning_works_in_a_read_only_session_and_writes_no_wal(
             assert {move.transition for move in made.plans[0].moves} == {
                 Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD,
             }  # fmt: skip
-            saved_plans.write_plan(saved_plans.to_document(made, stores.policies.version), tmp_path / "plan.json")
+            saved_plans.write_plan(saved_plans.plans_to_document(made, stores.policies.version), tmp_path / "plan.json")
             assert saved_plans.find_dataset_notes(stores, world.dataset) == ()
 
         assert_no_wal(world, act)

@@ -19,7 +19,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.tables.compress import TableCompression
 from tiering.model import Plan, State, Transition
@@ -179,7 +179,7 @@ def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_
             at = learn.names.index("hot.begin settle") + 1
         assert lifecycle.read_receipt(world.stores, move_id).state is State.COMMITTED
 
-        sweep(world.stores, world.now + timedelta(days=3), "test")
+        run_sweep(world.stores, world.now + timedelta(days=3), "test")
         with world.stores.hot.transaction("look", "sealed") as connection:
             assert (
                 partitions.list_partitions(connection, world.dataset, partitions.sealed_parent(world.dataset.name))

@@ -16,9 +16,9 @@ from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.api import survey_dataset
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.maintenance import rehydrate
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Form, Span, State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -91,7 +91,7 @@ def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable) ->
     assert "cold files 1" in seen, "the two copies are read instead of their files"
     assert world.stores.lake.metadata_location("market_bars") == pointer
     assert outside_catalog(world.settings).load_table(("lake", "market_bars")).scan().to_arrow().num_rows == 180
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
     residences, _ = survey_dataset(world.stores, world.dataset)
     assert [r.rehydrated_until for r in residences if r.tier is Tier.COLD] == [None] + [NOW + timedelta(days=7)] * 2
 
@@ -108,13 +108,13 @@ def test_repeated_request_extends_and_never_shortens(world: InstalledTable) -> N
 def test_read_copy_expires(world: InstalledTable) -> None:
     before = everything(world)
     bring(world, FIRST, THIRD - 1)
-    sweep(world.stores, NOW + timedelta(days=6), "test")
+    run_sweep(world.stores, NOW + timedelta(days=6), "test")
     assert copies(world) == [FIRST, SECOND, THIRD]
     assert len(
-        [s for s in sweep(world.stores, NOW + timedelta(days=7), "test", dry_run=True) if "read copy" in s.reason]
+        [s for s in run_sweep(world.stores, NOW + timedelta(days=7), "test", dry_run=True) if "read copy" in s.reason]
     )
     assert copies(world) == [FIRST, SECOND, THIRD]
-    sweep(world.stores, NOW + timedelta(days=7), "test")
+    run_sweep(world.stores, NOW + timedelta(days=7), "test")
     assert copies(world) == []
     assert everything(world) == before
     assert in_warm(world) == 0
@@ -144,7 +144,7 @@ def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: I
         row = fetch_one(connection, statement, (days_ago(SECOND),))
     assert row is not None
     assert float(row[0]) == 5.5
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_kill_leaves_no_partial_read_copy(world: InstalledTable) -> None:
         assert everything(world) == before
     bring(world, FIRST, THIRD - 1)
     assert copies(world) == [FIRST, SECOND, THIRD]
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 def loop_until_killed(line: Connection, settings: Settings) -> None:
@@ -213,4 +213,4 @@ def test_a_sweep_needs_no_mongodb_where_no_documents_moved(fresh_settings: Setti
     without = fresh_settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
     with open_world(without) as world:
         assert any(dataset.form is Form.DOCUMENTS for dataset in world.stores.policies.datasets)
-        assert sweep(world.stores, days_ago(0), "test") == []
+        assert run_sweep(world.stores, days_ago(0), "test") == []

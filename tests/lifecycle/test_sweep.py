@@ -13,7 +13,7 @@ from tests.lifecycle.few_datasets import prepared_bars
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import install
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.undo.undo_requests import list_undoable
 from tiering.model import Transition, Unit
 from tiering.policy.spans import add_span
@@ -47,12 +47,12 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Inst
 
     before = begins()
     over = add_span(NOW, world.stores.policies.grace)
-    assert not sweep(world.stores, NOW, "test")
-    assert not sweep(world.stores, over - timedelta(seconds=1), "test")
+    assert not run_sweep(world.stores, NOW, "test")
+    assert not run_sweep(world.stores, over - timedelta(seconds=1), "test")
     assert begins() == before
     world.insert_day(days_ago(40))
-    assert len(sweep(world.stores, over, "test", dry_run=True)) == 28
-    assert len(sweep(world.stores, over, "test")) == 28
+    assert len(run_sweep(world.stores, over, "test", dry_run=True)) == 28
+    assert len(run_sweep(world.stores, over, "test")) == 28
     assert begins() == [days_ago(70), days_ago(50), days_ago(40), days_ago(0), days_ago(-1), days_ago(-2)]
     world.insert_day(days_ago(45))
     assert days_ago(45) in [unit.begin for unit in install.prepare_units(world.stores, world.dataset, over)]
@@ -68,7 +68,7 @@ def test_table_that_cannot_be_dropped_does_not_stop_the_sweep(world: InstalledTa
     with world.stores.warm.transaction("refer", "to the trash") as connection:
         execute(connection, f"CREATE VIEW public.report AS SELECT * FROM {first.location}")
     with pytest.raises(errors.PermanentError, match="depend on it"):
-        sweep(world.stores, NOW + timedelta(days=30), "test")
+        run_sweep(world.stores, NOW + timedelta(days=30), "test")
     assert world.stores.ledger.trash("market_bars") == [first]
 
 
@@ -84,11 +84,11 @@ def test_trash_without_a_move_waits_for_its_date_and_for_holds(world: InstalledT
         for store, location in copies.items():
             stores.ledger.put_trash(connection, unit, store, location, 1, NOW, far)
     assert list_undoable(stores, world.dataset, NOW) == []
-    assert [one.is_kept for one in sweep(stores, far + timedelta(days=1), "test")] == [True] * 3
+    assert [one.is_kept for one in run_sweep(stores, far + timedelta(days=1), "test")] == [True] * 3
     with stores.warm.transaction("age", "trash") as connection:
         execute(connection, "UPDATE tiering.trash SET keep_until = %s", (NOW,))
     stores.ledger.place_hold("market_bars", unit.begin, "lawsuit", "counsel")
-    assert sweep(stores, far, "test") == []
+    assert run_sweep(stores, far, "test") == []
     stores.ledger.lift_hold("market_bars", unit.begin, "settled", "counsel")
-    assert {one.store: one.location for one in sweep(stores, far, "test") if not one.is_kept} == copies
+    assert {one.store: one.location for one in run_sweep(stores, far, "test") if not one.is_kept} == copies
     assert (stores.ledger.trash(), list(stores.objects.list("lake/"))) == ([], [])

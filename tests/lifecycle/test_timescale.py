@@ -15,9 +15,9 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import State, Tier, Transition
 from tiering.policy.spans import add_span
 from tiering.query.api import query
@@ -81,7 +81,7 @@ def test_a_unit_is_handed_over_compressed_merged_and_compressed_again(world: Ins
     assert [r.state for r in world.run(Transition.COMPRESS)] == [State.COMMITTED]
     assert len(world.rows()) == len(rows) + 1
     assert world.run() == []
-    found = fsck(world.stores, world.now, deep=True).findings
+    found = run_fsck(world.stores, world.now, deep=True).findings
     assert [f for f in found if "market_bars" in f.subject] == []
 
 
@@ -108,7 +108,7 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(
         assert [fetch(connection, f"SELECT count(*) FROM {location}") for location in waiting[-1:]] == [[(60,)]]
 
     over = add_span(later, world.stores.policies.undo_window).replace(minute=1)
-    sweep(world.stores, over, "test")
+    run_sweep(world.stores, over, "test")
     with world.stores.warm.transaction("look", "trash") as connection:
         assert not any(partitions.relation_exists(connection, location) for location in waiting)
     assert world.rows() == rows

@@ -12,9 +12,9 @@ from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.undo.undo_requests import cancel_expiries
 from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit
 from tiering.model import Span, Tier, Transition
@@ -64,7 +64,7 @@ def tier(world):
 
 def assert_consistent(world, rows):
     assert seen(world) == rows
-    assert [f for f in fsck(world.stores, NOW, deep=True).findings if not f.is_note] == []
+    assert [f for f in run_fsck(world.stores, NOW, deep=True).findings if not f.is_note] == []
 
 
 def under(world, **ages):
@@ -97,7 +97,7 @@ def test_every_move_is_undone_in_turn_and_can_be_made_again(world):
         assert_consistent(world, rows)
     assert undo(world) is None
     move()
-    assert not [one for one in sweep(world.stores, LATER, "test") if one.is_kept]
+    assert not [one for one in run_sweep(world.stores, LATER, "test") if one.is_kept]
     assert tier(world) == (Tier.COLD, False)
     assert_consistent(world, rows)
 
@@ -107,7 +107,7 @@ def test_an_expired_warm_unit_returns_and_the_sweep_leaves_it_alone(world):
     world.run(Transition.HOT_TO_WARM)
     expiring(world).run(Transition.EXPIRE)
     assert undo(world).row_count == 60
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert seen(world) == rows
 
 
@@ -128,7 +128,7 @@ def test_undoing_a_merge_gives_the_late_rows_back_and_keeps_newer_ones(world, is
 
     assert undo(world).late_count == 3
     assert_consistent(world, rows)
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     with world.stores.hot.transaction("read", "late") as connection:
         late = fetch(connection, "SELECT symbol, close FROM hot.market_bars_late WHERE ts = %s ORDER BY 1", (DAY,))
     assert late == [("S1", 50), ("S2", 60), ("S8", 70), ("S9", 50)]
@@ -191,12 +191,12 @@ def test_a_unit_whose_object_is_missing_returns_to_what_is_left(world, lost):
         if item.store == "lake":
             stores.objects.delete([stores.key(item.location)])
 
-    assert all(one.is_kept for one in sweep(stores, LATER, "test") if "tier_trash" in one.location)
+    assert all(one.is_kept for one in run_sweep(stores, LATER, "test") if "tier_trash" in one.location)
     assert return_to_superseded(stores, world.dataset, DAY, NOW, "test").recovered_count == len(rows) - 60
     assert seen(world) == rows
     for transition in (Transition.MERGE, Transition.WARM_TO_COLD):
         world.run(transition)
-    sweep(stores, LATER, "test")
+    run_sweep(stores, LATER, "test")
     assert tier(world) == (Tier.COLD, False)
     assert_consistent(world, rows)
     assert return_to_superseded(stores, world.dataset, DAY, NOW, "test") is None
@@ -209,7 +209,7 @@ def test_an_expired_unit_lives_again_with_its_late_rows_once_its_trash_is_gone(w
     expiring(world).run(Transition.EXPIRE)
     world.insert_day(DAY)
     assert not world.run(Transition.MERGE), "an undo could still bring back more rows"
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert not expiring(world).run(Transition.MERGE)
     assert [receipt.row_count for receipt in world.run(Transition.MERGE)] == [60]
     assert tier(world) == (Tier.WARM, False)

@@ -31,8 +31,8 @@ from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.vault.opening import open_vault
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.fsck import run_fsck
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import State, Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.policy.spans import add_span
@@ -82,9 +82,9 @@ def moves(place: ServersUnderTest) -> None:
             assert len(expected) == 3 * ROWS + 1
             assert world.run(Transition.MERGE), "the late row's unit was not due"
             later = add_span(world.now, world.stores.policies.undo_window) + timedelta(hours=1)
-            assert sweep(world.stores, later, "matrix")
+            assert run_sweep(world.stores, later, "matrix")
             assert _read(world, shape) == expected, "rows differ after the sweep"
-            checked = fsck(world.stores, later, deep=True)
+            checked = run_fsck(world.stores, later, deep=True)
             assert checked.is_clean, checked.findings
 
 

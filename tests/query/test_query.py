@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Transition
 from tiering.policy.spans import add_span
 from tiering.query.api import query
@@ -63,7 +63,7 @@ def test_result_is_the_same_in_every_tier_and_state(world: InstalledTable) -> No
     world.run(Transition.EXPIRE)
     assert select(world, COUNTS)[0]["n"] == 180
     later = add_span(NOW, world.stores.policies.undo_window).replace(minute=1)
-    assert sweep(world.stores, later, "test")
+    assert run_sweep(world.stores, later, "test")
     assert select(world, COUNTS)[0]["n"] == 180
 
 

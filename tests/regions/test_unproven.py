@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from tests.support.setups.table_dataset import NOW, days_ago, open_world
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Transition
 from tiering.policy.spans import add_span
 from tiering.regions.mirror import BucketMirror, BucketPair
@@ -32,7 +32,7 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
 
         for mirror, why in ((mirrored, "is not in us-west-2 yet"), (away, "cannot check whether us-west-2 has")):
             stores = replace(world.stores, open_mirrors=lambda mirror=mirror: {"us-west-2": mirror})
-            kept = {one.location: one.reason for one in sweep(stores, later, "test")}
+            kept = {one.location: one.reason for one in run_sweep(stores, later, "test")}
             assert kept.keys() >= superseded
             assert all(why in kept[location] for location in superseded)
             assert {item.location for item in stores.ledger.trash("market_bars")} == superseded
@@ -40,17 +40,17 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
         stores = replace(world.stores, open_mirrors=lambda: {"us-west-2": mirrored})
         (cold,) = stores.ledger.units("market_bars")
         mirrored.put_new_version(stores.key(cold.location), b"x" * cold.size_bytes)
-        kept = {one.location: one.reason for one in sweep(stores, later, "test")}
+        kept = {one.location: one.reason for one in run_sweep(stores, later, "test")}
         assert all("another size or hash in us-west-2" in kept[location] for location in superseded)
         mirrored.delete([stores.key(cold.location)])
 
         BucketMirror(
             BucketPair("lake", "us-west-2", stores.objects, mirrored, ("iceberg/",)), timedelta(days=1), None
         ).catch_up()
-        kept = {one.location: one.reason for one in sweep(stores, later, "test")}
+        kept = {one.location: one.reason for one in run_sweep(stores, later, "test")}
         assert all(".metadata.json is not in us-west-2 yet" in kept[location] for location in superseded)
 
         BucketMirror(BucketPair("lake", "us-west-2", stores.objects, mirrored), timedelta(days=1), None).catch_up()
-        assert {one.location for one in sweep(stores, later, "test") if "kept" not in one.reason} >= superseded
+        assert {one.location for one in run_sweep(stores, later, "test") if "kept" not in one.reason} >= superseded
         assert not stores.ledger.trash("market_bars")
         assert world.rows() == before

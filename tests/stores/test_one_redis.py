@@ -18,7 +18,7 @@ from tiering.access import SESSION
 from tiering.access.metrics import ClientMetrics
 from tiering.access.read.sessions import SessionStore
 from tiering.access.stores.cache.client import CacheClient
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.settings import ServerSettings
 
 PATIENT = 30.0
@@ -111,7 +111,7 @@ def test_session_expires_and_is_removed_under_every_policy(fresh_settings, polic
             for dry_run in (True, False):
                 swept = [
                     one.location
-                    for one in sweep(world.stores, in_a_year, "test", dry_run=dry_run)
+                    for one in run_sweep(world.stores, in_a_year, "test", dry_run=dry_run)
                     if one.store == "redis"
                 ]
                 assert swept == ["session:* (1)"] * is_dated

@@ -17,7 +17,7 @@ from tests.support.setups.postgres_backup import KEY
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.restore import restore_server
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.errors import StoreUnavailable
 from tiering.lifecycle.stores.table_rewrite import vacuum_table
@@ -184,7 +184,7 @@ def test_a_restores_index_build_is_limited_by_its_progress_and_not_by_a_socket_t
     client, url, _ = mongo
     client.shop.items.create_index("restored")
     catalogue = Catalogue(Vault(DirectoryObjects(tmp_path), Keyring(KEY)))
-    take_backup(catalogue, url, "main", datetime.now(UTC))
+    take_mongo_backup(catalogue, url, "main", datetime.now(UTC))
     url = SecretStr(f"{url.get_secret_value()}&socketTimeoutMS=1000")
     monkeypatch.setenv("TIERING_NO_PROGRESS_SECONDS", "1")
     with held_index_builds(client), pytest.raises(StoreUnavailable, match="`createIndexes` shows no activity"):

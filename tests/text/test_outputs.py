@@ -49,7 +49,7 @@ from tiering.process.service import Reporter, Service
 from tiering.query.export import files
 from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, send_notification
-from tiering.recovery.plan.report import markdown_of, summary_of
+from tiering.recovery.plan.report import markdown_of, summarize_drill
 from tiering.recovery.recover import RecoveryPlan, RecoveryStep
 
 each = pytest.mark.parametrize("text", [*TEXTS.values(), NUL, HALF], ids=[*TEXTS, "NUL", "half a character"])
@@ -209,7 +209,7 @@ def test_notifications_and_mails_are_escaped() -> None:
 def test_drill_report_is_escaped(text: str) -> None:
     report = drill_report(text)
     demand_harmless(markdown_of(report, [("json", text)], "evidence/1.json"), text)
-    assert text in summary_of(report)
+    assert text in summarize_drill(report)
 
 
 @each
@@ -324,7 +324,7 @@ def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
     evidence.store_record(
         Vault(DirectoryObjects(tmp_path / "bucket"), key), signer, "one", TEXTS, tmp_path / "one.json"
     )
-    assert evidence.verify_record((tmp_path / "one.json").read_bytes(), [signer.public_key]) == TEXTS
+    assert evidence.verify_evidence_record((tmp_path / "one.json").read_bytes(), [signer.public_key]) == TEXTS
 
 
 # -- metrics, policies ---------------------------------------------------------------------------------------------

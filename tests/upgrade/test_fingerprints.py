@@ -16,7 +16,7 @@ from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.maintenance.rehydrate import rehydrate
@@ -77,7 +77,7 @@ def unit(people, day):
 
 
 def problems(people):
-    return [str(found.code) for found in fsck(people.stores, NOW, deep=True).findings if not found.is_note]
+    return [str(found.code) for found in run_fsck(people.stores, NOW, deep=True).findings if not found.is_note]
 
 
 @pytest.mark.slow

@@ -80,7 +80,7 @@ def list_range_groups(url: SecretStr) -> list[RangeGroup]:
     ]
 
 
-def rebalance(
+def rebalance_cache(
     url: SecretStr, wait: Callable[[], object], *, tolerance: float = TOLERANCE, dry_run: bool = False
 ) -> RebalanceResult:
     """Move user ranges, online, away from masters whose load exceeds the mean by more than `tolerance`.

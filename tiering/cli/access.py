@@ -77,7 +77,7 @@ def _predict_keys(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
     from tiering.access.preload import model as preload_model
 
     try:
-        return preload_model.predict(stores, now)
+        return preload_model.predict_reads(stores, now)
     except errors.TieringError as exc:
         output.note(f"no predictions: {exc}")
         return ()
@@ -113,7 +113,7 @@ def train(at: At = None, as_json: Json = False) -> None:
     from tiering.access.preload import model as preload_model
 
     with open_current_stores() as stores:
-        training = preload_model.train(stores, parse_time_option(at))
+        training = preload_model.train_model(stores, parse_time_option(at))
     output.emit(training, as_json)
     output.note(str(training))
 
@@ -130,7 +130,7 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
     now = parse_time_option(at)
     with open_current_stores() as stores:
         training = preload_model.latest_training(stores)
-        predictions = preload_model.predict(stores, now)
+        predictions = preload_model.predict_reads(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in predictions]
     title = f"keys expected at {format_time(now)}"
     output.emit(
@@ -171,7 +171,7 @@ def rebalance(
     """
     from tiering.access import rebalance
 
-    result = rebalance.rebalance(_redis_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
+    result = rebalance.rebalance_cache(_redis_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
     rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in result.shifts]
     title = "ranges to move" if dry_run else f"ranges moved ({plural(result.keys, 'key')})"
     table = output.Table(title, ["range", "slot", "from", "to", result.measure], rows)

@@ -112,7 +112,7 @@ def discard(
             if units and not yes and is_interactive():
                 confirm_deletion(f"Discard {plural(len(units), 'unit')} of {dataset}?")
             with output.progress(f"discard {dataset}") as advance:
-                units = discard.discard(stores, target, now, actor(), reason, lambda unit: advance(1, unit))
+                units = discard.discard_dataset(stores, target, now, actor(), reason, lambda unit: advance(1, unit))
     rows = [{"unit": unit.unit.name, "tier": unit.tier, "rows": unit.row_count + unit.late_count} for unit in units]
     title = "would be discarded" if dry_run else "discarded"
     table = output.Table(title, ["unit", "tier", "rows"], map(dict.values, rows))

@@ -225,7 +225,7 @@ def install(
             directory = download_to.absolute()
             lock = installer.download_to(download_to, report)
         else:
-            directory = installer.install(report)
+            directory = installer.install_servers(report)
             lock = read_lock(directory.parent / INSTALLED_LOCK)
     _show_lock(lock, "directory", directory, as_json)
 
@@ -245,7 +245,7 @@ def verify(
     from tiering.embedded import install as installer
 
     with show_progress() as report:
-        result = installer.verify(report, repair)
+        result = installer.verify_servers(report, repair)
     verdict = f"{len(result.damaged):,} {'repaired' if result.repaired else 'damaged'}"
     summary = f"{result.directory}: {plural(result.files, 'file')}, {verdict}"
     output.emit_text(result, as_json, "\n".join([*result.damaged, summary]))

@@ -75,7 +75,7 @@ def untier(
             output.notes(f"It would be refused: {conflict.cause}. {conflict.remedy}" for conflict in conflicts)
         else:
             with output.progress(f"untier {dataset}") as advance:
-                units = untier.untier(
+                units = untier.untier_dataset(
                     stores, target, *bounds, now, actor(), lambda unit, total: advance(1, unit, total)
                 )
     _emit_units({"dry_run": dry_run}, "would come back" if dry_run else "brought back", units, as_json)

@@ -53,7 +53,7 @@ def rebuild(
         plan = run.plan_rebuild(machine, target)
         if not dry_run:
             begin = partial(start_platform, directory, report) if start else None
-            result = run.rebuild(machine, plan, actor(), reapply_erasures, begin)
+            result = run.run_rebuild(machine, plan, actor(), reapply_erasures, begin)
     notes = plan.notes if dry_run else plan.notes + result.warnings
     document: dict[str, object] = {"to": plan.target or "latest", "dry_run": dry_run, "notes": notes}
     for note in notes:

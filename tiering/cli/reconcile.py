@@ -38,7 +38,7 @@ def reconcile(
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("reconciling") as advance:
-        result = reconcile.reconcile(
+        result = reconcile.run_reconciliation(
             stores,
             now,
             actor(),

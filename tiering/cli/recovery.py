@@ -62,7 +62,7 @@ def drill(
         advance(1, "done", 1)
     evidence_key = api.store_evidence(report, evidence)
     title = drill_report.title_of(report)
-    body = drill_report.summary_of(report)
+    body = drill_report.summarize_drill(report)
     notices = api.send_notice(Notice(title, body, report.passed))
     document = drill_report.document_of(report) | {"evidence": evidence_key, "told": notices}
     output.emit(document, as_json, *_drill_tables(report, title))
@@ -172,7 +172,7 @@ def verify_evidence(
 
     trusted = [public_key] if public_key else api.trusted_keys()
     try:
-        document = evidence.verify_record(file.read_bytes(), trusted)
+        document = evidence.verify_evidence_record(file.read_bytes(), trusted)
     except OSError as exc:
         raise typer.BadParameter(f"{file}: {exc.strerror}") from exc
     except errors.CorruptCopy as exc:

@@ -34,7 +34,7 @@ def scrub(
     from tiering.recovery import scrub
 
     with open_current_stores() as stores, output.progress("scrubbing") as advance:
-        report = scrub.scrub(
+        report = scrub.run_scrub(
             stores,
             actor(),
             dataset=dataset,

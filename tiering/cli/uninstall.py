@@ -32,7 +32,7 @@ def uninstall(
         if not uninstall.is_installed(stores):
             output.emit_text({"removed": False, "obstacles": [], "left": []}, as_json, "Nothing is installed.")
             return
-        obstacles = uninstall.find_obstacles(stores)
+        obstacles = uninstall.find_uninstall_obstacles(stores)
         if may_have_trimmed_documents(load_settings(), stores):
             obstacles.append("Documents may be trimmed. With TIERING_PLATFORM_URL set, run `tiering gateway recall`.")
         if obstacles or dry_run:
@@ -43,7 +43,7 @@ def uninstall(
         if not yes and is_interactive():
             confirm_deletion("Delete the ledger, the audit trail and the trash?")
         with output.progress("uninstall"):
-            leftovers = uninstall.uninstall(stores, actor())
+            leftovers = uninstall.run_uninstall(stores, actor())
     output.emit_text(
         {"removed": True, "obstacles": [], "left": leftovers},
         as_json,

@@ -47,7 +47,7 @@ from tiering.stores.opening import Stores
 def _trash_collection(context: MoveContext) -> DatasetCollection:
     """Return the collection that keeps the deleted documents of all the delete's units."""
     return replace(
-        collections.hot_collection(context),
+        collections.hot_collection_of(context),
         collection=f"trash_{context.dataset.name}_{context.record.details.delete_number}_deleted",
     )
 
@@ -128,7 +128,7 @@ class DocumentDeletion(DeletionEffects):
         """
         if old_copy.tier is Tier.COLD:
             return _rewrite_file(context, target, old_copy)
-        warm = collections.warm_collection(context)
+        warm = collections.warm_collection_of(context)
         if not any(
             len(_filter_by_unit(context.dataset, context.unit, batch)) for batch in _find_by_ids(warm, target.keys)
         ):
@@ -150,7 +150,7 @@ class DocumentDeletion(DeletionEffects):
                 return lake_file.publish_object(context, connection, replaces=old_copy)
             lake_file.withdraw_object(context, connection, old_copy)
             clear_superseded(connection, context.unit)
-        warm = collections.warm_collection(context)
+        warm = collections.warm_collection_of(context)
         count = warm.count(context.unit)  # of a cold unit, those that changed during its export
         if count:
             size = warm.documents.size_bytes(warm.collection, count)
@@ -164,7 +164,7 @@ class DocumentDeletion(DeletionEffects):
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""
         count = _remove_warm_documents(context, connection, target)
-        hot = collections.hot_collection(context)
+        hot = collections.hot_collection_of(context)
         if target.home:
             _recount_warm_unit(context, connection, target.unit)
         for batch in _find_by_ids(hot, target.keys):
@@ -174,8 +174,8 @@ class DocumentDeletion(DeletionEffects):
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no documents left. If so, its copy becomes trash."""
-        warm = collections.warm_collection(context)
-        if collections.hot_collection(context).count(context.unit):
+        warm = collections.warm_collection_of(context)
+        if collections.hot_collection_of(context).count(context.unit):
             return False
         if warm.count(context.unit):
             context.record_trash(connection, "documents", trash.trash_location(warm, "warm", context.unit))
@@ -186,7 +186,7 @@ class DocumentDeletion(DeletionEffects):
     ) -> int:
         """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
         place = trash.open_trash(context.stores, context.dataset, item)
-        hot = collections.hot_collection(context)
+        hot = collections.hot_collection_of(context)
         if place is None:  # the delete was killed before it removed any
             return 0
         old_format = context.record.details.time_format, context.record.details.time_zone
@@ -205,7 +205,7 @@ class DocumentDeletion(DeletionEffects):
         for batch in place.read_undated() if plan.is_undated(context.unit) else place.read(context.unit):
             if len(
                 missing_batch := without_ids(
-                    without_ids(batch, stored_ids), _ids_in(collections.warm_collection(context), batch)
+                    without_ids(batch, stored_ids), _ids_in(collections.warm_collection_of(context), batch)
                 )
             ):
                 count += hot.documents.insert_missing(hot.collection, missing_batch)
@@ -253,15 +253,17 @@ def _rewrite_file(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     for full_batch in collections.read_file_batches(stores, dataset, old_copy):
         if len(batch := _filter_by_ids(full_batch, target.keys)):
             removed_count += len(batch)
-            newer_ids = _ids_in(collections.hot_collection(context), batch) | _ids_in(
-                collections.warm_collection(context), batch
+            newer_ids = _ids_in(collections.hot_collection_of(context), batch) | _ids_in(
+                collections.warm_collection_of(context), batch
             )
             count += _copy_to_trash(context, without_ids(batch, moved_ids | newer_ids))
     if not removed_count:
         return None
     if removed_count == old_copy.row_count:
         return context.with_record(context.advance_and_commit(State.COPIED)).mark_verified(row_count=0), count
-    context = context.with_record(warm_to_cold.write_file(context, read_kept_documents(context, old_copy, target.keys)))
+    context = context.with_record(
+        warm_to_cold.write_document_file(context, read_kept_documents(context, old_copy, target.keys))
+    )
     return warm_to_cold.DocumentWarmToCold().verify(context), count
 
 
@@ -277,8 +279,8 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 
     A hidden one may be in another unit, if the hot version has another time. That unit is counted again.
     """
-    hot = collections.hot_collection(context)
-    warm = collections.warm_collection(context)
+    hot = collections.hot_collection_of(context)
+    warm = collections.warm_collection_of(context)
     count = 0
     for batch in _find_by_ids(warm, target.keys):
         hot_ids = set[bytes]()
@@ -315,7 +317,7 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit) -> None:
     for record in read_units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
-            takeover.recount_unit(connection, record.unit, collections.warm_collection(context).count(record.unit))
+            takeover.recount_unit(connection, record.unit, collections.warm_collection_of(context).count(record.unit))
 
 
 def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:

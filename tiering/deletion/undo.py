@@ -23,7 +23,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.retries import retry_while_moving
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.schema.value_changes import read_state, require_not_replaced
+from tiering.lifecycle.schema.value_changes import read_change_state, require_not_replaced
 from tiering.lifecycle.undo.undo_requests import UndoableMove, block_erasures
 from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add_span
@@ -41,7 +41,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         return []
     tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
     held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
-    discard_number = read_state(stores, dataset).discard_number
+    discard_number = read_change_state(stores, dataset).discard_number
     entries = []
     for item, move in zip(items, stores.ledger.read_moves([item.move_id for item in items]), strict=True):
         if move.details.is_given_back:

@@ -85,7 +85,7 @@ def stage_directory(directory: Path) -> Iterator[Path]:
     new_dir.replace(directory)
 
 
-def read_journal(directory: Path) -> dict[str, Any] | None:
+def read_restore_journal(directory: Path) -> dict[str, Any] | None:
     """Read the progress of a stack's unfinished rebuild; None if there is none."""
     try:
         return dict(json.loads((directory / JOURNAL).read_text()))
@@ -93,12 +93,12 @@ def read_journal(directory: Path) -> dict[str, Any] | None:
         return None
 
 
-def write_journal(directory: Path, journal: Mapping[str, Any]) -> None:
+def write_restore_journal(directory: Path, journal: Mapping[str, Any]) -> None:
     """Record the progress of a rebuild."""
     write_private(directory / JOURNAL, json.dumps(journal, indent=1) + "\n")
 
 
-def finish_journal(directory: Path) -> None:
+def finish_restore_journal(directory: Path) -> None:
     """Record that the rebuild is complete."""
     (directory / JOURNAL).replace(directory / FINISHED)
 
@@ -109,7 +109,7 @@ def require_restored(directory: Path) -> None:
     Raises:
         StackError: a rebuild was interrupted before it had restored all stores.
     """
-    journal = read_journal(directory)
+    journal = read_restore_journal(directory)
     if journal is not None and not journal["is_restored"]:
         hint = "Run `tiering rebuild` again; it continues where it stopped."
         raise StackError("start", str(directory), "a rebuild has not restored all stores yet", hint)

@@ -302,7 +302,7 @@ def purge_old_objects(
         if successors:
             # The record applies to the objects whichever person it names, so any request will do.
             request = next(iter(erasures.values())).request
-            compliance_records.add_records(
+            compliance_records.add_compliance_records(
                 stores, [ErasedObjects(request.subject_hash, successors)], requires_lake=True
             )
 

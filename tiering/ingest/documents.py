@@ -31,7 +31,7 @@ BATCH_BYTES = 4 << 20
 MEMORY = "128MB"
 
 
-Span = tuple[datetime, datetime]
+DocumentSpan = tuple[datetime, datetime]
 """The earliest and latest timestamp of a set of documents."""
 
 
@@ -46,7 +46,7 @@ class DocumentMatch(Enum):
 NOT_SAME = frozenset((DocumentMatch.MISSING, DocumentMatch.DIFFERENT))
 
 
-def read_digests(stores: Stores, dataset: Dataset, span: Span | None = None) -> dict[str, bytes]:
+def read_digests(stores: Stores, dataset: Dataset, span: DocumentSpan | None = None) -> dict[str, bytes]:
     """Map the `_id` (as text) of each document in any tier to its MD5. Takes about 150 bytes per document.
 
     `span` restricts the result to a time range.
@@ -58,7 +58,7 @@ def read_digests(stores: Stores, dataset: Dataset, span: Span | None = None) -> 
     return dict(zip(result.column("_id").to_pylist(), digests, strict=True))
 
 
-def write(
+def write_documents(
     stores: Stores,
     dataset: Dataset,
     documents: Iterable[dict[str, Any]],
@@ -88,7 +88,7 @@ def _allow_replacement(stores: Stores, dataset: Dataset, documents: Sequence[byt
             put_resolutions(connection, dataset.name, map(whole_digest, documents))
 
 
-def compare(
+def compare_documents(
     dataset: Dataset, documents: Iterable[dict[str, Any]], existing: Mapping[str, bytes]
 ) -> Counter[DocumentMatch]:
     """Count the identical, missing and different documents."""

@@ -69,7 +69,7 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
         raise Refusal(SqlState.UNDEFINED_TABLE, f"the policy has no dataset {name} with `cold_rows: read`", hint)
     require_definition(stores, dataset)
     layout = read_layout(stores, dataset)
-    migration = value_changes.read_state(stores, dataset)
+    migration = value_changes.read_change_state(stores, dataset)
     if migration.facts.columns and value_changes.is_altered(stores, dataset, migration):
         # The reader may hold or block this lock while it waits for us, a deadlock that PostgreSQL cannot see.
         migration = value_changes.inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state

@@ -84,7 +84,7 @@ class SliceReader:
         if request.dataset not in self._tables:
             self._tables[request.dataset] = describe_table(stores, request.dataset)
         table = self._tables[request.dataset]
-        marks.require_readable(stores, table.dataset, request.begin)
+        marks.require_reconciled_read(stores, table.dataset, request.begin)
         if not request.files or not all(hint.texts for hint in hints):
             return
         table.require_token(request)

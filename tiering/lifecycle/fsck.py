@@ -78,7 +78,7 @@ class FsckResult:
         return all(finding.code is not FindingCode.UNREADABLE for finding in self.findings)
 
 
-def fsck(
+def run_fsck(
     stores: Stores,
     now: datetime,
     *,

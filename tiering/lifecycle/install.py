@@ -38,7 +38,7 @@ from tiering.lifecycle.schema.table_layout import (
     require_deletable,
     table_layout_of,
 )
-from tiering.lifecycle.schema.value_changes import read_state, record_changes, record_lost_columns
+from tiering.lifecycle.schema.value_changes import read_change_state, record_changes, record_lost_columns
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.model.kinds import select_by_kind
 from tiering.policy.spans import overlaps_any, unit_bounds
@@ -242,7 +242,7 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
     if layout.is_dropped:
         record_lost_columns(stores, dataset)
     # The readers of a new table must not get the former one's rows, and a view cannot warn them.
-    has_views = not layout.is_dropped and not read_state(stores, dataset).is_replaced
+    has_views = not layout.is_dropped and not read_change_state(stores, dataset).is_replaced
 
     def update_views(connection: Connection, *, in_warm: bool) -> None:
         if has_views:

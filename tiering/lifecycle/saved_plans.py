@@ -196,7 +196,7 @@ def find_unmovable_reasons(stores: Stores, dataset: Dataset) -> tuple[Reason, ..
 # --- the document -----------------------------------------------------------------------------------------------
 
 
-def to_document(plans: EstimatedPlans, policy_version: str) -> dict[str, Any]:
+def plans_to_document(plans: EstimatedPlans, policy_version: str) -> dict[str, Any]:
     """Convert a plan to a JSON object that includes the SHA-256 of its content."""
     residences = {}
     for entry in plans.surveyed:

@@ -78,7 +78,9 @@ class DataDocs:
                 return "text/css; charset=utf-8", STYLE.encode()
             case ["static", name] if name in _STATIC_FILES:
                 return _STATIC_FILES[name][0], _read_static_file(_STATIC_FILES[name][1])
-        raise errors.NotFound("show", "Data Docs", "no such page", f"The index is at {validation_results.PATH}.")
+        raise errors.NotFound(
+            "show", "Data Docs", "no such page", f"The index is at {validation_results.DATA_DOCS_PATH}."
+        )
 
     def _index_page(self, root: str, options: Mapping[str, str]) -> str:
         dataset = options.get("dataset")

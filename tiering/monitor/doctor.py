@@ -32,8 +32,8 @@ from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
-from tiering.lifecycle.plan.marks import REMEDY
+from tiering.lifecycle.plan.fsck import FSCK_REMEDIES, FindingCode
+from tiering.lifecycle.plan.marks import DIVERGENCE_REMEDY
 from tiering.lifecycle.schema.creation import has_file_datasets, locked_datasets
 from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
 from tiering.lifecycle.schema.hot_table import find_problems, missing_tables_remedy
@@ -242,7 +242,7 @@ def _check_ledger_version(url: SecretStr) -> Iterable[DoctorRemark]:
 
 
 def _check_divergences(stores: Stores) -> Iterable[DoctorRemark]:
-    faults = ((divergence.text, REMEDY) for divergence in marks.find_divergences(stores))
+    faults = ((divergence.text, DIVERGENCE_REMEDY) for divergence in marks.find_divergences(stores))
     return summarize_faults(
         "ledger", "restores", DoctorVerdict.PROBLEM, faults, "no store shows an unreconciled restore or failover"
     )
@@ -251,7 +251,7 @@ def _check_divergences(stores: Stores) -> Iterable[DoctorRemark]:
 def _check_definitions(stores: Stores) -> Iterator[DoctorRemark]:
     """Report units that the policy has no dataset for, and tables that it defines otherwise than when they moved."""
     for name, text in find_orphaned_datasets(stores):
-        yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, REMEDIES[FindingCode.UNKNOWN_DATASET])
+        yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, FSCK_REMEDIES[FindingCode.UNKNOWN_DATASET])
     for dataset in stores.policies.datasets:
         if (
             dataset.is_tiered

@@ -12,7 +12,7 @@ from tiering.lifecycle.schema import live_policies, live_view, value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.lifecycle.schema.dropped_tables import (
-    GUIDE,
+    DROPPED_TABLE_GUIDE,
     describe_drop,
     find_dropped_relative,
     find_dropped_source,
@@ -49,7 +49,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
     yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
-    if value_changes.read_state(stores, dataset).is_replaced:  # its views stay closed, also after `install`
+    if value_changes.read_change_state(stores, dataset).is_replaced:  # its views stay closed, also after `install`
         return
     if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
@@ -95,7 +95,7 @@ def _describe_dropped_table(stores: Stores, dataset: Dataset, dropped: Dataset) 
     source = find_dropped_source(stores, dataset)
     if source is None:
         text = f"no row moves while the policy has {dropped.name}, whose table was dropped"
-        return remark(DoctorVerdict.PROBLEM, text, GUIDE)
+        return remark(DoctorVerdict.PROBLEM, text, DROPPED_TABLE_GUIDE)
     if list_remaining_units(stores, dataset):
         return remark(DoctorVerdict.LIMIT, *describe_drop(source))
     if stores.ledger.trash(dataset.name):

@@ -39,7 +39,7 @@ def is_installed(stores: Stores) -> bool:
     return _in_transaction(stores.warm, installation.is_ledger_installed)
 
 
-def find_obstacles(stores: Stores) -> list[str]:
+def find_uninstall_obstacles(stores: Stores) -> list[str]:
     """Say what must be done before uninstalling. Read-only.
 
     Raises:
@@ -73,7 +73,7 @@ def find_obstacles(stores: Stores) -> list[str]:
     return obstacles
 
 
-def uninstall(stores: Stores, actor: str) -> list[str]:
+def run_uninstall(stores: Stores, actor: str) -> list[str]:
     """Drop our triggers, schemas, collections and indexes, with the trash and the ledger. Say what stays.
 
     Raises:
@@ -83,7 +83,7 @@ def uninstall(stores: Stores, actor: str) -> list[str]:
     with stores.warm.transaction("uninstall", "the ledger") as connection:
         for name in names:  # no move can begin after the check
             set_range_kept(connection, name, EARLIEST, LATEST, is_kept=True)
-        if obstacles := find_obstacles(stores):
+        if obstacles := find_uninstall_obstacles(stores):
             raise errors.PermanentError("uninstall", "refused", " ".join(obstacles).removesuffix("."))
         append_audit(connection, actor, "uninstall", "", None, {})
     end_installation(stores.ownership, actor)

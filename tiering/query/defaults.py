@@ -68,7 +68,7 @@ def _find_renamed_columns(
 def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
     """Warn if a scan reads moved values that a migration has not reached. If it fails on them, name the remedy."""
     dataset = scan.dataset
-    state = value_changes.read_state(stores, scan.dataset)
+    state = value_changes.read_change_state(stores, scan.dataset)
     reads_history = bool(state.facts.columns) and scan.overlaps(None, state.horizon)
     if dropped := find_dropped_source(stores, dataset):
         scan.warn(". ".join(describe_drop(dropped)))

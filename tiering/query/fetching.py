@@ -38,7 +38,7 @@ def fetch_scans(
     """Make the rows of each scan available as a view, and count the accesses."""
     tiered_scans = [scan for scan in scans if scan.dataset.is_tiered]
     for scan in tiered_scans:
-        marks.require_readable(stores, scan.dataset, scan.begin)
+        marks.require_reconciled_read(stores, scan.dataset, scan.begin)
     begins: UnitBegins = {}
     if table_scans := [scan for scan in scans if isinstance(scan, TableScan)]:
         if may_use_replica:

@@ -170,7 +170,7 @@ def send_notice(notice: Notice) -> tuple[Delivery, ...]:
 
 def read_evidence_history() -> list[tuple[str, dict[str, Any]]]:
     """Verify and return all evidence in the vault."""
-    return evidence.read_history(open_vault(load_recovery_settings()), trusted_keys())
+    return evidence.read_evidence_history(open_vault(load_recovery_settings()), trusted_keys())
 
 
 def trusted_keys() -> list[str]:

@@ -96,7 +96,7 @@ def store_record(
     return record
 
 
-def verify_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str, Any]:
+def verify_evidence_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str, Any]:
     """Verify a record's signature and return its document.
 
     `trusted_keys` are public keys in base64. The key inside the record is not trusted by itself.
@@ -125,7 +125,7 @@ def verify_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str, Any]:
     return document
 
 
-def read_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
+def read_evidence_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
     """Verify the hash chain and every signature of the evidence in the vault; return the records, oldest first.
 
     Raises:
@@ -141,7 +141,7 @@ def read_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tuple[str, d
                 log.warning("passing over the reports from %s on whose key is not in TIERING_BACKUP_KEY", stat.key)
             links = None
             continue
-        document = verify_record(data, trusted_keys)
+        document = verify_evidence_record(data, trusted_keys)
         if links is not None and json.loads(data)["previous"] not in links:
             raise _invalid_evidence_error(f"a record before {stat.key} was removed or replaced")
         links = {hashlib.sha256(data).hexdigest(), _UNREADABLE + stat.key}
@@ -158,7 +158,7 @@ def last_passed_at(vault: Vault, trusted_keys: Sequence[str]) -> datetime | None
     for stat in reversed(deque(vault.list_objects(PREFIX), SEARCHED_RECORDS_MAX)):
         if (data := _read_record(vault, stat.key)) is None:
             continue
-        document = verify_record(data, trusted_keys)
+        document = verify_evidence_record(data, trusted_keys)
 
         # A failover drill restores no backup, so it does not count.
         if document["passed"] and document.get("incident") != RegionIncident.REGION_OUTAGE:
@@ -178,7 +178,9 @@ def newest_by_tier(vault: Vault, trusted_keys: Sequence[str]) -> dict[int, dict[
         if match := re.search(r"-tier(\d+)-", stat.key):
             names[int(match[1])] = stat.key
     return {
-        tier: verify_record(data, trusted_keys) for tier, name in names.items() if (data := _read_record(vault, name))
+        tier: verify_evidence_record(data, trusted_keys)
+        for tier, name in names.items()
+        if (data := _read_record(vault, name))
     }
 
 

@@ -19,7 +19,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup.interface import RestoredStore
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.audit import ChainLink, find_breaks
 from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.model import StorageClass
@@ -191,7 +191,7 @@ def _probe_due_moves(platform: RestoredPlatform) -> str:
 def _probe_lake(platform: RestoredPlatform) -> str:
     """Compare the lake with the ledger. MongoDB is not read: if it is restored at all, it may be at another time."""
     postgres = platform.copies[StoreName.POSTGRESQL]
-    report = fsck(platform.stores, postgres.at, deep=True, skips_mongo=True)
+    report = run_fsck(platform.stores, postgres.at, deep=True, skips_mongo=True)
 
     # The stores were restored to different points, so their marks are expected to differ.
     expected_codes = {FindingCode.DIVERGED}

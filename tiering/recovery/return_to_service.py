@@ -178,14 +178,16 @@ def resume_service(stores: Stores, now: datetime, actor: str, erase_again: Erase
     Raises:
         PermanentError: PostgreSQL's commits would wait for a synchronous standby that is not connected.
     """
-    from tiering.recovery.reconcile import reconcile  # deferred: drills import this module, and need no Parquet
+    from tiering.recovery.reconcile import (
+        run_reconciliation,  # deferred: drills import this module, and need no Parquet
+    )
 
     with stores.warm.transaction("reconcile", "the stores", read_only=True) as connection:
         if names := absent_standbys(connection):
             cause = f"synchronous_standby_names is {names!r}, and no such standby is connected"
             hint = "Start it, or `tiering stream postgresql` if it is the WAL archiver, then run `tiering reconcile`."
             raise errors.PermanentError("reconcile", "the stores", cause, hint)
-    reconciled = reconcile(stores, now, actor, erase_again)
+    reconciled = run_reconciliation(stores, now, actor, erase_again)
     _start_new_chain(stores)
     return reconciled
 

@@ -34,7 +34,7 @@ Progress = Callable[[str, int, int], None]
 """Called with (dataset, done, total)."""
 
 
-def scrub(
+def run_scrub(
     stores: Stores,
     actor: str,
     *,

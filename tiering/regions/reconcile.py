@@ -30,7 +30,7 @@ def reconcile_region(
     # Imported here, so that the failover itself does not wait for Arrow and Iceberg to load.
     from tiering.erasure.api import reapply_erasures
     from tiering.lifecycle.integrity import marks
-    from tiering.recovery.reconcile import reconcile
+    from tiering.recovery.reconcile import run_reconciliation
 
     regions = load_all_region_settings(settings, policy)
     target = regions.pop(region)
@@ -49,7 +49,7 @@ def reconcile_region(
             take_over(stores.ownership, actor, needs_every_store=False)
             with suppress(errors.NotFound):  # no ledger is installed
                 invalidate_cache(stores)  # this region's cache may have missed writes, or not be a replica at all
-            result = reconcile(stores, datetime.now(UTC), actor, reapply_erasures)
+            result = run_reconciliation(stores, datetime.now(UTC), actor, reapply_erasures)
         except errors.TieringError as exc:
             with suppress(errors.TieringError):
                 marks.declare_divergence(stores, f"{region} has become the primary")

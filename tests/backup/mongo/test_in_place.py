@@ -30,7 +30,7 @@ from tiering.backup.catalogue import open_catalogue
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.mongo.backups import MongoBackups, abort_restore
 from tiering.backup.mongo.replacement import require_space
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.stores.mongo.replay import CollectionContent
 from tiering.backup.stores.mongo.staging import StagedRestore
 from tiering.cli.commands import run
@@ -63,7 +63,7 @@ class Production:
         self.shop.create_collection(name, timeseries={"timeField": "at"}).insert_one({"at": LONG_AGO})
 
     def back_up(self, meanwhile=lambda *_: None):
-        return take_backup(self.catalogue, self.url, "main", now(), meanwhile)
+        return take_mongo_backup(self.catalogue, self.url, "main", now(), meanwhile)
 
     def archive(self):
         """Return the time and the state now. Then do damage, and archive the oplog."""
@@ -154,7 +154,7 @@ def test_collections_in_admin_are_recovered(site):
     keys = site.client.admin.datakeys
     keys.insert_one({"_id": 1})
     site.client.admin.command("createUser", "plain", pwd="of-a-test", roles=OF_BACKUPS)
-    take_backup(site.catalogue, SecretStr(site.place.replace("//admin", "//plain")), "main", now())
+    take_mongo_backup(site.catalogue, SecretStr(site.place.replace("//admin", "//plain")), "main", now())
     keys.insert_one({"_id": 2})
     moment = site.archive()
     keys.drop()

@@ -20,7 +20,7 @@ from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.oplog import needs_backup
 from tiering.backup.mongo.restore import restore_server
 from tiering.backup.mongo.service import OplogArchiveService
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.retention import expire_backups
 from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
@@ -104,7 +104,7 @@ def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
     for url in urls:
         with MongoServer(url) as server:
             drop_user_databases(server)
-    take_backup(catalogue, old_url, "main", now())
+    take_mongo_backup(catalogue, old_url, "main", now())
     with Archiver(catalogue, old_url) as archiver:
         before = write_archived(catalogue, old_url, "before")
         write_archived(catalogue, old_url, "last archived")
@@ -120,7 +120,7 @@ def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
         # A later entry, so that the backup ends after the refused point.
         with MongoServer(new_url) as server:
             server.database("trading").create_collection("later")
-        take_backup(catalogue, new_url, "main", now())
+        take_mongo_backup(catalogue, new_url, "main", now())
         write_archived(catalogue, new_url, "after")
     assert not needs_backup(catalogue, archiver.told[-1])
     assert_restorable_but_for_the_gap(catalogue, old_url, before, lost)

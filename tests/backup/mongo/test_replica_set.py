@@ -14,7 +14,7 @@ from pydantic import SecretStr
 from tests.support.servers.replica_set import NAME, ReplicaSet, succeeds, url_of
 from tests.support.wait import wait_until
 from tiering import errors
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.regions import Role
@@ -53,7 +53,7 @@ def test_missing_privilege_is_reported_early_and_without_values(regions):
 
 
 def test_backup_ends_after_everything_it_read_while_the_majority_lags(regions, catalogue):
-    take_backup(catalogue, url_of(regions.ports, "plain"), "main", datetime.now(UTC))
+    take_mongo_backup(catalogue, url_of(regions.ports, "plain"), "main", datetime.now(UTC))
     # A new primary reports no operation times until it has loaded its keys for signing cluster times.
     wait_until(lambda: "operationTime" in regions.client.admin.command("ping"))
     with ThreadPoolExecutor() as pool:
@@ -61,7 +61,7 @@ def test_backup_ends_after_everything_it_read_while_the_majority_lags(regions, c
             with regions.client.start_session() as session:
                 regions.client.trading.early.insert_one({}, session=session)
                 written = to_oplog_position(session.operation_time)
-            taking = pool.submit(take_backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC))
+            taking = pool.submit(take_mongo_backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC))
             with suppress(TimeoutError):
                 taking.result(3)  # long enough for a backup that does not wait to finish too early
         assert OplogPosition.parse(taking.result().ends) >= written
@@ -88,7 +88,9 @@ def test_backup_has_its_whole_oplog_when_the_cursor_stays_on_a_former_primary(re
 
     with ThreadPoolExecutor() as pool, ExitStack() as until_end:
         until_end.callback(elected.set)
-        taking = pool.submit(take_backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC), await_election)
+        taking = pool.submit(
+            take_mongo_backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC), await_election
+        )
         wait_until(dumped.is_set, "the last collection is read")
         wait_until(
             lambda: succeeds(regions.members([new]).most_advanced().server.client.admin.command, "replSetStepUp")
@@ -111,7 +113,7 @@ def test_user_without_oplog_access_is_told_the_required_role(regions, catalogue)
     roles = {"roles": ["readWriteAnyDatabase"], "writeConcern": {"w": 3}}
     regions.client.admin.command("createUser", "writer", pwd="of-a-test", **roles)
     with pytest.raises(errors.AccessDenied, match="the `backup` role"):
-        take_backup(catalogue, url_of(regions.ports, "writer"), "main", datetime.now(UTC))
+        take_mongo_backup(catalogue, url_of(regions.ports, "writer"), "main", datetime.now(UTC))
 
 
 def test_a_fence_holds_until_it_is_lifted(regions):

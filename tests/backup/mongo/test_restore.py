@@ -15,7 +15,7 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.restore import restore_server
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.mongo.window import PART_BYTES
 from tiering.backup.stores.mongo.layout import shapes_to_json
 from tiering.model.backup import BackupState
@@ -29,11 +29,11 @@ def test_every_change_is_restored_exactly(urls, catalogue):
     source_url, target_url = urls
     with MongoServer(source_url) as source, MongoServer(target_url) as target:
         drop_user_databases(source)
-        before = take_backup(catalogue, source_url, "main", datetime.now(UTC))
+        before = take_mongo_backup(catalogue, source_url, "main", datetime.now(UTC))
         with Archiver(catalogue, source_url) as archiver:
             for name, change in CHANGES.items():
                 change(source.database(name))
-            after = take_backup(catalogue, source_url, "main", datetime.now(UTC))
+            after = take_mongo_backup(catalogue, source_url, "main", datetime.now(UTC))
             newest = source.committed_position()
             wait_until(lambda: archiver.has(newest), "the archive has everything")
         expected = {name: contents(source.database(name)) for name in CHANGES}
@@ -60,7 +60,7 @@ def test_oplog_is_stored_during_a_long_dump(urls, catalogue):
                 orders.insert_many({"bytes": os.urandom(PART_BYTES // 4)} for _ in range(5))
                 wait_until(is_stored, "a part of the log is in the vault")
 
-        taken = take_backup(catalogue, urls[0], "main", datetime.now(UTC), write_meanwhile)
+        taken = take_mongo_backup(catalogue, urls[0], "main", datetime.now(UTC), write_meanwhile)
         assert taken.facts["oplog_objects"] > 1
         restore_server(catalogue, "latest", urls[1], now=taken.ended_at, is_approved=True)
         assert contents(target.database("trading")) == contents(source.database("trading"))
@@ -73,7 +73,7 @@ def test_oplog_is_stored_during_a_long_dump(urls, catalogue):
 def test_data_that_another_server_version_rejects_does_not_fail_the_backup(urls, catalogue, facts, hint):
     with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
         drop_user_databases(source)
-        taken = take_backup(catalogue, urls[0], "main", datetime.now(UTC))
+        taken = take_mongo_backup(catalogue, urls[0], "main", datetime.now(UTC))
         unknown = CollectionShape("unknown", "c", indexes=({"key": {"a": "no such kind"}, "name": "a"},))
         shapes = catalogue.vault.put("shapes.json", shapes_to_json([unknown]))
         for name, more, state in (("other", facts, BackupState.UPLOADED), ("same", {}, BackupState.FAILED)):

@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.oplog import needs_backup
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.dump import drop_user_databases
@@ -55,7 +55,7 @@ def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_curre
     (primary, other) = servers
     backups = MongoBackups(catalogue)
     write(primary, 0)
-    first = take_backup(catalogue, primary, "main", now())
+    first = take_mongo_backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
         too_early, wanted, _ = (insert(catalogue, primary, number) for number in (1, 2, 3))
         assert restore(backups, too_early, primary, is_side_copy=True) == {0, 1}
@@ -64,7 +64,7 @@ def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_curre
         with pytest.raises(errors.BadArgument, match="not on a current timeline"):
             plan_recovery([backups], "latest", {"mongodb": other.get_secret_value()})
         insert(catalogue, primary, 11)
-        second = take_backup(catalogue, primary, "main", now())
+        second = take_mongo_backup(catalogue, primary, "main", now())
         insert(catalogue, primary, 12)
 
     assert restore(backups, "latest", other) == {0, 1, 10, 11, 12}
@@ -80,14 +80,14 @@ def test_a_side_copy_is_backed_up_only_once_it_is_declared_the_primary(catalogue
     (primary, copy) = servers
     backups = MongoBackups(catalogue)
     write(primary, 1)
-    take_backup(catalogue, primary, "main", now())
+    take_mongo_backup(catalogue, primary, "main", now())
     restore(backups, "latest", copy, is_side_copy=True)
     write(copy, "stray")
     with pytest.raises(errors.PermanentError, match="side copy"):
-        take_backup(catalogue, copy, "main", now())
+        take_mongo_backup(catalogue, copy, "main", now())
 
     backups.make_primary(copy)
-    taken = take_backup(catalogue, copy, "main", now())
+    taken = take_mongo_backup(catalogue, copy, "main", now())
     assert backups.timelines().current.name == taken.incarnation
     with Archiver(catalogue, primary):  # it was a mistake: the primary is still there
         for number in (2, 3):
@@ -99,9 +99,9 @@ def test_latest_follows_another_replica_set_only_once_it_is_declared_the_primary
     (primary, other) = servers
     backups = MongoBackups(catalogue)
     write(primary, "production")
-    first = take_backup(catalogue, primary, "main", now())
+    first = take_mongo_backup(catalogue, primary, "main", now())
     write(other, "staging")
-    second = take_backup(catalogue, other, "main", now())
+    second = take_mongo_backup(catalogue, other, "main", now())
 
     with pytest.raises(errors.NotFound, match=f"timeline {second.incarnation} is of another replica set"):
         restore(backups, "latest", primary)
@@ -116,7 +116,7 @@ def test_the_oplog_does_not_continue_a_backup_whose_last_writes_the_server_has_l
     """As after a forced failover to a member that had the archived entries, but not the backed-up ones."""
     (primary, former) = servers
     backups = MongoBackups(catalogue)
-    take_backup(catalogue, primary, "main", now())
+    take_mongo_backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
         insert(catalogue, primary, 1)
     wait_until(
@@ -124,7 +124,7 @@ def test_the_oplog_does_not_continue_a_backup_whose_last_writes_the_server_has_l
     )
     copy_collections(primary, former, [ORDERS, f"{RECOVERY_DATABASE}.incarnation"])
     write(former, "lost")
-    ends = OplogPosition.parse(take_backup(catalogue, former, "main", now()).ends)
+    ends = OplogPosition.parse(take_mongo_backup(catalogue, former, "main", now()).ends)
     wait_until(lambda: now().timestamp() > ends.seconds + 1, "the next second")
     write(primary, 2)
     with Archiver(catalogue, primary) as archiver:

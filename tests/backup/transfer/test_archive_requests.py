@@ -26,7 +26,7 @@ from tiering.backup.mongo import oplog
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, consistent_at, parse_target
 from tiering.backup.postgres.backups import PostgresBackups
-from tiering.backup.postgres.take import take_backup
+from tiering.backup.postgres.take import take_postgres_backup
 from tiering.backup.postgres.wal.archive import LogArchive
 from tiering.backup.postgres.wal.fetch import fetch_wal_file
 from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
@@ -212,7 +212,7 @@ def test_backup_from_before_the_pitr_window_is_recoverable_to_its_end(world, tmp
     def commit_row(*_):  # the last call comes after the server has ended the backup
         world.insert(next(rows), 1)
 
-    old = take_backup(world.catalogue, world.url, SOURCE, BackupKind.FULL, datetime.now(UTC), commit_row)
+    old = take_postgres_backup(world.catalogue, world.url, SOURCE, BackupKind.FULL, datetime.now(UTC), commit_row)
     expected = {row for (row,) in world.execute("SELECT id FROM entries")}
     world.execute("DELETE FROM entries WHERE id >= 1000")
     new = world.backup()

@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres.backups import PostgresBackups
-from tiering.backup.postgres.take import take_backup
+from tiering.backup.postgres.take import take_postgres_backup
 from tiering.backup.stores.postgres.inspect import inspect_server
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind, BackupState
@@ -55,7 +55,7 @@ def world(server, tmp_path):
 def back_up_during(world, action):
     """Take a full backup that stands still after its first block while `action` runs."""
     actions = [action]
-    return take_backup(
+    return take_postgres_backup(
         world.catalogue, world.url, SOURCE, BackupKind.FULL, datetime.now(UTC), lambda *_: actions and actions.pop()()
     )
 

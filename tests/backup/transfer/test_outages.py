@@ -191,7 +191,7 @@ def test_redis_backup_outlasts_repl_timeout(objects, tmp_path):
         for number in range(90):
             client.setrange(str(number), 1 << 20, "end")
         go_away_for_data(objects)
-        backup = redis_take.take_backup(catalogue, url, "main", datetime.now(UTC))
+        backup = redis_take.take_redis_backup(catalogue, url, "main", datetime.now(UTC))
     assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == 90
 
 
@@ -202,7 +202,7 @@ def test_mongodb_backup_outlasts_the_cursor_timeout(objects):
         client.shop.orders.insert_many({"bytes": bytes(1 << 20)} for _ in range(90))
         client.shop.command("insert", "last", documents=[{}], writeConcern={"w": "majority"})
         go_away_for_data(objects)
-        backup = mongo_take.take_backup(Catalogue(open_vault(objects)), url, "main", datetime.now(UTC))
+        backup = mongo_take.take_mongo_backup(Catalogue(open_vault(objects)), url, "main", datetime.now(UTC))
     assert {dump.namespace: dump.count for dump in mongo_take.collections_of(backup)}["shop.orders"] == 90
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.errors import StackError
-from tiering.embedded.install import install
+from tiering.embedded.install import install_servers
 
 
 def write_programs(directory, **lines):
@@ -49,7 +49,7 @@ def test_path_is_used_only_without_the_locked_programs(mirror, place, monkeypatc
     assert (find_postgres_bin(), find_redis_server().parent, find_mongod().parent) == (new, new, new)
     assert find_weed().parent == Path(sys.executable).parent
     assert mirror.requests == []
-    locked = install(lambda *report: None)
+    locked = install_servers(lambda *report: None)
     assert (find_postgres_bin(), find_redis_server().parent, find_mongod().parent) == (locked, locked, locked)
 
 

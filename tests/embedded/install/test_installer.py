@@ -21,7 +21,15 @@ import pytest
 from tests.support.wait import run_program, wait_until
 from tiering.cli.commands import run
 from tiering.embedded.errors import StackError
-from tiering.embedded.install import NOTICE, Unavailable, check_cpu, download_to, find_installed, install, verify
+from tiering.embedded.install import (
+    NOTICE,
+    Unavailable,
+    check_cpu,
+    download_to,
+    find_installed,
+    install_servers,
+    verify_servers,
+)
 from tiering.embedded.install.lock import LOCKS, read_lock
 from tiering.embedded.ports import choose_port
 from tiering.errors import SettingsError
@@ -38,13 +46,13 @@ def assert_works(directory):
     """The programs run, know their final path, and match their hashes."""
     assert directory == find_installed()
     assert subprocess.check_output([directory / "postgres"], text=True).splitlines()[1] == str(directory.parent)
-    assert verify(quiet).damaged == []
+    assert verify_servers(quiet).damaged == []
     assert not (directory.parent.parent / "staging").exists()
 
 
 def assert_refused(kind, cause, remedy):
     with pytest.raises(StackError) as caught:
-        install(quiet)
+        install_servers(quiet)
     error = caught.value
     assert (type(error), cause in error.cause, remedy in error.hint) == (kind, True, True), str(error)
     assert "\n" not in str(error)
@@ -56,28 +64,28 @@ def test_it_installs_once_and_reports_size_and_licences_once(mirror):
     reports = []
     assert find_installed() is None
     assert mirror.requests == []
-    directory = install(lambda *report: reports.append(report))
+    directory = install_servers(lambda *report: reports.append(report))
     assert_works(directory)
     assert not (directory.parent / "script-was-run").exists()
     (notice,) = (text for kind, text in reports if kind == NOTICE)
     assert "mongodb 8.0.1 (licence: Licence-of-mongodb)" in notice
     assert " MB " in notice
     before = (len(reports), len(mirror.requests))
-    assert install(lambda *report: reports.append(report)) == directory
+    assert install_servers(lambda *report: reports.append(report)) == directory
     assert (len(reports), len(mirror.requests)) == before
 
 
 @pytest.mark.slow
 def test_programs_that_are_left_out_are_downloaded_when_they_are_needed(mirror):
-    directory = install(quiet, without=["mongod", "redis-server"])
+    directory = install_servers(quiet, without=["mongod", "redis-server"])
     assert (mirror.offsets(mirror.mongo), mirror.offsets(mirror.redis)) == ([], [])
     assert (find_installed("postgres"), find_installed("mongod"), find_installed()) == (directory, None, None)
     (directory / "initdb").unlink()
-    assert verify(quiet, repair=True).damaged == ["bin/initdb"]
+    assert verify_servers(quiet, repair=True).damaged == ["bin/initdb"]
     running = (directory / "postgres").stat().st_ino
-    assert install(quiet, without=["mongod"]) == directory
+    assert install_servers(quiet, without=["mongod"]) == directory
     assert (find_installed("redis-server"), mirror.offsets(mirror.mongo)) == (directory, [])
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
     assert (directory / "postgres").stat().st_ino == running
     assert mirror.offsets(mirror.postgres) == [0]
 
@@ -85,7 +93,7 @@ def test_programs_that_are_left_out_are_downloaded_when_they_are_needed(mirror):
 def test_a_path_with_spaces_and_chinese_characters(mirror, place, monkeypatch):
     monkeypatch.delenv("TIERING_SERVERS_DIR")
     monkeypatch.setenv("XDG_CACHE_HOME", str(place / "my 缓存 #1 100%"))
-    directory = install(quiet)
+    directory = install_servers(quiet)
     assert directory.is_relative_to(place / "my 缓存 #1 100%" / "tiering" / "servers")
     assert_works(directory)
 
@@ -100,7 +108,7 @@ def test_no_network(mirror, monkeypatch):
 def test_cut_and_stalled_downloads_are_resumed(mirror, monkeypatch):
     monkeypatch.setenv("TIERING_SERVERS_TIMEOUT_SECONDS", "1")
     mirror.faults = {mirror.mongo: ["cut"] * 5, mirror.postgres: ["stall", 503], mirror.redis: ["cut", "no ranges"]}
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
     assert set(mirror.offsets(mirror.mongo)) == {0, 3000, 6000, 9000, 12_000, 15_000}
     assert set(mirror.offsets(mirror.postgres)) == {0, 12_000}
 
@@ -116,11 +124,11 @@ def test_a_damaged_archive_is_downloaded_again_and_never_unpacked(mirror, place)
     mirror.faults = {mirror.mongo: ["damage"] * 3}
     assert_refused(StackError, "SHA-256", "TIERING_SERVERS_MIRROR")
     assert not list((place / "cache").glob("**/mongo*"))
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
 
 
 def test_a_damaged_cache_is_found_and_repaired(mirror, place, capsys):
-    prefix = install(quiet).parent
+    prefix = install_servers(quiet).parent
     intact = (prefix / "bin" / "mongod").stat().st_ino
     (prefix / "share/mongodb/data").write_bytes(b"changed")
     shutil.rmtree(prefix / "share/postgresql")
@@ -141,11 +149,11 @@ def test_a_damaged_cache_is_found_and_repaired(mirror, place, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["bin/mongod", "tiering-manifest.json"])
 def test_an_incomplete_installation_is_completed_without_network(mirror, lost):
-    directory = install(quiet)
+    directory = install_servers(quiet)
     (directory.parent / lost).unlink()
     mirror.requests.clear()
     assert find_installed() is None
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
     assert mirror.requests == []
 
 
@@ -156,7 +164,9 @@ def test_concurrent_first_starts_download_once(mirror):
     with subprocess.Popen([*COMMAND, "--json"], stdout=subprocess.PIPE) as first, ThreadPoolExecutor(2) as pool:
         try:
             wait_until(lambda: mirror.offsets(mirror.mongo), "the first download")
-            others = [pool.submit(install, lambda _, text: "waiting" in text and waiting.release()) for _ in range(2)]
+            others = [
+                pool.submit(install_servers, lambda _, text: "waiting" in text and waiting.release()) for _ in range(2)
+            ]
             for _ in others:
                 wait_until(lambda: waiting.acquire(blocking=False), "an installer that waits")
         finally:
@@ -181,18 +191,18 @@ def test_killed_while_downloading_and_while_unpacking(mirror, place):
     # It kills itself once py-rattler's process exists, which lives on and still writes to the staging directory.
     script = """if True:
         import os, psutil, threading
-        from tiering.embedded.install import install
+        from tiering.embedded.install import install_servers
         def kill():
             while not any(child.name().startswith("python") and "link" in child.cmdline()
                           for child in psutil.Process().children()):
                 pass
             os.kill(os.getpid(), 9)
-        install(lambda _, text: text == "unpacking" and threading.Thread(target=kill, daemon=True).start())
+        install_servers(lambda _, text: text == "unpacking" and threading.Thread(target=kill, daemon=True).start())
     """
     assert run_program([sys.executable, "-c", script]).returncode == -signal.SIGKILL
     assert mirror.offsets(mirror.mongo) == [0, kept]
     assert find_installed() is None
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
 
 
 def test_too_little_space_is_found_before_downloading(mirror, place):
@@ -216,7 +226,7 @@ def test_a_write_that_fails_as_on_a_full_disk(mirror, place, size_bytes_max):
     assert "TIERING_SERVERS_DIR" in done.stderr.splitlines()[-1]
     assert "File too large" in done.stderr.splitlines()[-1]
     assert {path.name for path in (place / "cache").iterdir()} == {"archives", "install.lock"}
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
 
 
 @pytest.mark.slow
@@ -274,7 +284,7 @@ def test_a_missing_file_is_solved_within_the_major_version_also_for_an_offline_f
         monkeypatch.setenv("TIERING_SERVERS_DIR", str(place / cache))
         monkeypatch.setenv("TIERING_SERVERS_ARCHIVES", archives)
         reports = []
-        directory = install(lambda *report, reports=reports: reports.append(report))
+        directory = install_servers(lambda *report, reports=reports: reports.append(report))
         assert_works(directory)
         assert any(kind == NOTICE and "using postgresql 18.1" in text and "8.0.2" in text for kind, text in reports)
         assert "v8.0.2" in subprocess.check_output([directory / "mongod"], text=True)
@@ -292,7 +302,7 @@ def test_an_offline_folder_needs_no_network(mirror, place, monkeypatch):
     archive.unlink()
     assert_refused(StackError, f"{archive.name} is missing", "--download-to")
     archive.write_bytes(content)
-    assert_works(install(quiet))
+    assert_works(install_servers(quiet))
     assert mirror.requests == []
 
 
@@ -308,7 +318,7 @@ def test_the_command_writes_a_lock(mirror, place, capsys):
 @pytest.mark.slow
 def test_a_terminal_shows_a_bar(mirror):
     reader, writer = pty.openpty()
-    script = "from tiering.embedded.install import install; install(print)"
+    script = "from tiering.embedded.install import install_servers; install_servers(print)"
     try:
         done = subprocess.run([sys.executable, "-c", script], stdout=subprocess.PIPE, stderr=writer, check=True)
     finally:
@@ -320,10 +330,10 @@ def test_a_terminal_shows_a_bar(mirror):
 def test_malformed_settings_are_named(mirror, place, monkeypatch):
     (place / "lock.json").write_text(mirror.lock().text().replace("/mongodb-", "/../mongodb-"))
     with pytest.raises(StackError, match="not a lock file.*tiering servers lock"):
-        install(quiet)
+        install_servers(quiet)
     monkeypatch.setenv("TIERING_SERVERS_MIRROR", "me:s3cret@mirror/conda-forge")
     with pytest.raises(SettingsError, match="TIERING_SERVERS_MIRROR") as caught:
-        install(quiet)
+        install_servers(quiet)
     assert "s3cret" not in str(caught.value)
 
 

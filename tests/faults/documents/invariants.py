@@ -18,7 +18,7 @@ from tests.faults.documents.journal import Version, identity, written
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
 from tiering.lifecycle.lake.lake_file import open_lake_file
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Tier
 from tiering.query.api import query
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
@@ -127,8 +127,8 @@ class Inspector:
         ground = self.ground
         stores = replace(ground.stores, policies=replace(ground.policies, grace=Span(), undo_window=Span()))
         later = datetime.now(UTC) + DAY
-        sweep(stores, later, "inspector")
-        sweep(stores, later + DAY, "inspector")  # metadata that the first one's own snapshot expiry left
+        run_sweep(stores, later, "inspector")
+        run_sweep(stores, later + DAY, "inspector")  # metadata that the first one's own snapshot expiry left
         verdict = self.look()
         self._find_leftovers(verdict)
         self._compare_catalogs(verdict)

@@ -29,7 +29,7 @@ from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Dataset, Policies, Span, State, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_bounds
@@ -116,7 +116,7 @@ class FileFaultTarget:
         stop_writers(self.writers)
         mover.settle_everything(self.stores, self.dataset, Job("", NOW, DATASET, owner="settle"))
         stores = replace(self.stores, policies=replace(self.policies, grace=Span(), undo_window=Span()))
-        sweep(stores, datetime.now(UTC) + timedelta(days=1), "inspector")
+        run_sweep(stores, datetime.now(UTC) + timedelta(days=1), "inspector")
         verdict = self.look()
         self._compare_at_rest(verdict)
         return verdict

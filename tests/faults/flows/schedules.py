@@ -46,7 +46,7 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup import api as backup_kit
 from tiering.embedded import Stack
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.model.backup import BackupState
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
@@ -300,7 +300,9 @@ class Campaign:
             self.judge_backups(settings)
             # Until the next move or this, fsck rightly says that the warm table lacks the column that came last.
             history.install(stores, datetime.now(UTC))
-            found = [finding for finding in fsck(stores, datetime.now(UTC), deep=True).findings if not finding.is_note]
+            found = [
+                finding for finding in run_fsck(stores, datetime.now(UTC), deep=True).findings if not finding.is_note
+            ]
             self.outcome.alarms += [f"fsck: {one.code} {one.subject}: {one.text}" for one in found]
             self.judge_rows(stores, bars, news)
             if (left := count_others(stores)) != old_rows:

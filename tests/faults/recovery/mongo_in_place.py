@@ -37,7 +37,7 @@ from tests.support.servers.failpoint_mongo import failing_index_build, failpoint
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.backups import MongoBackups
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.stores.mongo.staging import RestorePhase, read_restore_phase
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.cli.commands import run
@@ -103,7 +103,7 @@ def record_history(client, url, catalogue, dice):
     for _ in load.KINDS:
         load.step()
     with failing_index_build(load.write(client.shop.people)):
-        take_backup(catalogue, url, "main", datetime.now(UTC), load.step_during_dump)
+        take_mongo_backup(catalogue, url, "main", datetime.now(UTC), load.step_during_dump)
         moments = [(mark_time(), read_server(client))]
     for _ in range(STEPS):
         load.step()

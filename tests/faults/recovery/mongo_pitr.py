@@ -98,7 +98,7 @@ def record(catalogue: Catalogue, stack: Stack, seed: int, changes: int) -> tuple
     backups: list[Backup] = []
 
     def back_up() -> None:
-        backups.append(backup_mongo.take_backup(catalogue, url, "main", datetime.now(UTC)))
+        backups.append(backup_mongo.take_mongo_backup(catalogue, url, "main", datetime.now(UTC)))
 
     with Archiver(catalogue, url) as archiver, Load(url.get_secret_value(), random.Random(seed)) as load:
         client: Client = MongoClient(url.get_secret_value())

@@ -90,7 +90,7 @@ def run(catalogue: Catalogue, directory: Path, seed: int, kills: int, restore_ev
 def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, losses: Losses) -> None:
     with Stack(directory, services={"mongo"}) as stack:
         url = SecretStr(stack.mongo.url("admin"))
-        backup_mongo.take_backup(catalogue, url, source, datetime.now(UTC))
+        backup_mongo.take_mongo_backup(catalogue, url, source, datetime.now(UTC))
         with Archiver(catalogue, url, source) as archiver:
             writer = _Writer(url)
             thread = threading.Thread(target=writer.run)

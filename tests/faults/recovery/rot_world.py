@@ -135,7 +135,7 @@ class BackedUpServers:
         steps += [Step(f"{one.store} {one.backup_id}", self._reads_of(one)) for one in self.backups]
         steps += [Step(f"log of timeline {number}", partial(self._log, number)) for number in self._timelines()]
         steps.append(Step("expected", lambda: baseline.read_around(self.vault, self.taken_at)))
-        steps.append(Step("evidence", lambda: evidence.read_history(self.vault, [SIGNER.public_key])))
+        steps.append(Step("evidence", lambda: evidence.read_evidence_history(self.vault, [SIGNER.public_key])))
         return [self.watched(step) for step in steps]
 
     def watched(self, step: Step) -> Step:
@@ -276,7 +276,7 @@ def _fill_mongo(world: BackedUpServers, url: SecretStr) -> None:
         posts = client["rot"]["posts"]
         posts.insert_many({"_id": number, "text": f"post {number}" * 20} for number in range(DOCUMENTS))
         wait_until(lambda: archiver.told, what="the archiver has begun")
-        world.backups.append(backup_mongo.take_backup(catalogue, url, SOURCE, datetime.now(UTC)))
+        world.backups.append(backup_mongo.take_mongo_backup(catalogue, url, SOURCE, datetime.now(UTC)))
         for number in range(3):
             seen = len(archiver.told)
             posts.insert_many({"_id": DOCUMENTS * (number + 1) + n} for n in range(DOCUMENTS))
@@ -289,8 +289,8 @@ def _fill_redis(world: BackedUpServers, url: SecretStr, choice: random.Random) -
     for number in range(KEYS):
         client.set(f"rot:{number}", choice.randbytes(choice.randrange(500)))
     catalogue = world.catalogue()
-    world.backups.append(backup_redis.take_backup(catalogue, url, SOURCE, datetime.now(UTC)))
-    world.backups.append(backup_redis.take_backup(catalogue, url, SOURCE, datetime.now(UTC), kind=BackupKind.AOF))
+    world.backups.append(backup_redis.take_redis_backup(catalogue, url, SOURCE, datetime.now(UTC)))
+    world.backups.append(backup_redis.take_redis_backup(catalogue, url, SOURCE, datetime.now(UTC), kind=BackupKind.AOF))
     for number in range(KEYS):
         client.delete(f"rot:{number}")
 

@@ -92,7 +92,7 @@ class PostgresSubject(Subject):
     kind: BackupKind = BackupKind.FULL
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_postgres.take_backup(catalogue, self.url, SOURCE, self.kind, now)
+        return backup_postgres.take_postgres_backup(catalogue, self.url, SOURCE, self.kind, now)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         timeline = int(str(backup.facts["timeline"]))
@@ -131,7 +131,7 @@ class MongoSubject(Subject):
     into: SecretStr
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_mongo.take_backup(catalogue, self.url, SOURCE, now)
+        return backup_mongo.take_mongo_backup(catalogue, self.url, SOURCE, now)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         return self.bring(catalogue, backup.ends, backup)
@@ -165,7 +165,7 @@ class RedisSubject(Subject):
     kind: BackupKind = BackupKind.FULL
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_redis.take_backup(catalogue, self.url, SOURCE, now, kind=self.kind)
+        return backup_redis.take_redis_backup(catalogue, self.url, SOURCE, now, kind=self.kind)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         with restore_redis.open_loaded_backup(catalogue, backup, scratch_redis, near or MEMORY) as copy:

@@ -18,7 +18,7 @@ from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
 from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span
 from tiering.stores.ledger import units as ledger
 from tiering.stores.ledger.records import UnitRecord
@@ -139,8 +139,8 @@ class Inspector:
         """
         stores = replace(self.ground.stores, policies=replace(self.ground.policies, grace=Span(), undo_window=Span()))
         later = datetime.now(UTC) + DAY
-        sweep(stores, later, "inspector")
-        sweep(stores, later + DAY, "inspector")  # metadata that the first one's own snapshot expiry left
+        run_sweep(stores, later, "inspector")
+        run_sweep(stores, later + DAY, "inspector")  # metadata that the first one's own snapshot expiry left
         verdict = self.look()
         self._find_leftovers(verdict)
         self._compare_catalogs(verdict)

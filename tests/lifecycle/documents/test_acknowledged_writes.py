@@ -23,14 +23,14 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_move
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.kinds import kind_of
 from tiering.lifecycle.maintenance.rehydrate import rehydrate
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.undo.undo_unit import return_unit
-from tiering.lifecycle.untier.api import untier
+from tiering.lifecycle.untier.api import untier_dataset
 from tiering.model import Span, State, Tier, Transition
 
 DAY = days_ago(300)
@@ -106,7 +106,7 @@ class Application:
         world = self.world
         self.assert_equal_to_log()
         assert [
-            finding for finding in fsck(world.stores, NOW, deep=True).findings if "orphan" not in finding.code
+            finding for finding in run_fsck(world.stores, NOW, deep=True).findings if "orphan" not in finding.code
         ] == []
         while receipts := world.run():
             assert {receipt.state for receipt in receipts} == {State.COMMITTED}
@@ -236,7 +236,7 @@ def test_cancelled_merge_leaves_no_copy_of_a_deleted_document(application: Appli
     move_id, ids = application.begin_move("merge into warm")
     application.run_steps(move_id, *BEFORE_COMMIT)
     assert application.delete(ids[0])
-    untier(application.world.stores, application.world.dataset, None, None, NOW, "test")
+    untier_dataset(application.world.stores, application.world.dataset, None, None, NOW, "test")
     assert application.world.left(application.world.hot) == len(application.documents)
     application.assert_equal_to_log()
 

@@ -244,7 +244,7 @@ def test_a_field_that_an_adopted_source_drops_is_no_conflict(site):
     with site.entered(), open_current_stores() as stores:
         dataset = lifecycle.require_dataset(stores, "posts")
         existing = adopted.read_digests(stores, dataset)
-        assert adopted.write(stores, dataset, site.database.twin.find(), existing, adopted.NOT_SAME) == 9
+        assert adopted.write_documents(stores, dataset, site.database.twin.find(), existing, adopted.NOT_SAME) == 9
     site.move("posts", "merge")
     site.count_view(WARM)
     assert site.ok("conflicts", "posts", "--combine", "--add", "views", "--json").json["resolved"] == 1

@@ -17,7 +17,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.retention import unusual_expiry
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.policy.spans import add_span, unit_bounds
 from tiering.settings import Settings
@@ -159,10 +159,10 @@ def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_w
     assert raw(late).keys().isdisjoint(world.seen())
     assert world.left(world.warm) == 100
     unusual_expiry.accept_expiries(world.stores, world.dataset, "test")  # the documents arrived past their retention
-    sweep(world.stores, add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
+    run_sweep(world.stores, add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
     assert world.left(world.warm) == 50, "the held unit's documents remain"
     world.stores.ledger.lift_hold("news", days_ago(5 * 365 + 11), "settled", "counsel")  # it also kept the unit's trash
-    sweep(world.stores, add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
+    run_sweep(world.stores, add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
     names = world.stores.hot_documents.collections()
     assert not [name for name in names if name.startswith("trash_")]
 

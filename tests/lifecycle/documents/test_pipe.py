@@ -42,7 +42,7 @@ def sealed(world: InstalledCollection) -> MoveContext:
 
 
 def writing(work: MoveContext) -> Callable[[RawBatch], RawBatch]:
-    return lambda batch: collections.write_documents(work, collections.warm_collection(work), batch)
+    return lambda batch: collections.write_documents(work, collections.warm_collection_of(work), batch)
 
 
 def test_source_is_prefetched_by_exactly_one_batch() -> None:

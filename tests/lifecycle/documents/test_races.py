@@ -15,10 +15,10 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -232,8 +232,8 @@ def test_document_that_moved_to_another_unit_is_visible_only_there(world: Instal
     assert world.run(Transition.MERGE, at=later) == []
     in_lake = world.stores.lake.files("news")
     assert sum(file.row_count for file in in_lake) == len(everything), "no reader of the lake sees it twice"
-    sweep(world.stores, later, "test")
-    assert fsck(world.stores, later, deep=True).findings == ()
+    run_sweep(world.stores, later, "test")
+    assert run_fsck(world.stores, later, deep=True).findings == ()
 
 
 @pytest.mark.slow

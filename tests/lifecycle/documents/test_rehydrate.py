@@ -18,9 +18,9 @@ from tests.support.setups.document_dataset import InstalledCollection, open_news
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.maintenance import rehydrate
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.model.document_time import time_field
 from tiering.policy.spans import parse_span
@@ -93,14 +93,14 @@ def test_rehydrated_documents_are_unchanged_and_not_duplicated(world: InstalledC
     assert world.seen() == seen, "a read copy does not duplicate documents"
     assert world.run() == [], "a read copy makes no move due"
     assert [brought.state for brought in bring(world)] == ["extended", "extended"]
-    assert fsck(world.stores, NOW, deep=True).findings == ()
+    assert run_fsck(world.stores, NOW, deep=True).findings == ()
 
 
 def test_expired_read_copies_are_dropped(world: InstalledCollection) -> None:
     bring(world)
-    sweep(world.stores, NOW + timedelta(days=6), "test")
+    run_sweep(world.stores, NOW + timedelta(days=6), "test")
     assert set(there(world).values()) == {60}
-    sweep(world.stores, NOW + timedelta(days=8), "test")
+    run_sweep(world.stores, NOW + timedelta(days=8), "test")
     assert there(world) == {}
     assert recorded(world) == set()
 
@@ -135,7 +135,7 @@ def test_kill_never_exposes_a_partial_read_copy(settings: Settings, world: Insta
         whole = {name: count for name, count in there(world).items() if name.startswith("rehydrated_")}
         assert set(whole.values()) <= {60}
         assert world.seen() == before
-    sweep(world.stores, NOW + timedelta(days=30), "test")
+    run_sweep(world.stores, NOW + timedelta(days=30), "test")
     assert there(world) == {}
     bring(world)
     assert set(there(world).values()) == {60}

@@ -11,7 +11,7 @@ import pytest
 from tests.support.setups.document_dataset import open_news, raw
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.undo.undo_unit import return_to_superseded, return_unit
 from tiering.model import Span, State, Tier, Transition
 from tiering.query.api import query
@@ -63,7 +63,7 @@ def test_a_unit_whose_object_is_missing_returns_to_its_trash_byte_for_byte(world
     stores = world.stores
     assert world.left(world.warm) == 0
     stores.objects.delete([stores.key(stores.ledger.unit("news", DAY).location)])
-    assert [one.is_kept for one in sweep(stores, LATER, "test") if one.store == "documents"] == [True]
+    assert [one.is_kept for one in run_sweep(stores, LATER, "test") if one.store == "documents"] == [True]
     assert return_to_superseded(stores, world.dataset, DAY, NOW, "test").recovered_count == 21
     assert world.seen() == raw(articles)
 
@@ -76,13 +76,13 @@ def test_the_moves_of_one_run_share_a_collection_that_is_dropped_with_the_last(w
     world.run(Transition.HOT_TO_WARM)
     assert trash(world) == {}, "within one database, the hot and warm collections are lost and restored together"
     world.run(Transition.WARM_TO_COLD)
-    assert not sweep(world.stores, NOW + timedelta(hours=23), "test")
+    assert not run_sweep(world.stores, NOW + timedelta(hours=23), "test")
     assert list(trash(world).values()) == [60]
     world.stores.ledger.place_hold("news", days[1], "lawsuit", "counsel")
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert list(trash(world).values()) == [20]
     world.stores.ledger.lift_hold("news", days[1], "settled", "counsel")
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert trash(world) == {}
 
 
@@ -100,10 +100,10 @@ def test_every_move_is_undone_in_turn_and_can_be_made_again(world):
     if is_apart:
         world.hot.delete_one({"_id": articles.pop()["_id"]})
     world.run(Transition.HOT_TO_WARM)
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert (tier(world), world.seen()) == (Tier.WARM, raw(articles))
     world.run(Transition.WARM_TO_COLD)
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert (tier(world), world.seen(), trash(world)) == (Tier.COLD, raw(articles), {})
 
 
@@ -115,15 +115,15 @@ def test_the_sweep_spares_warm_documents_whose_expiry_was_undone_until_they_expi
     world.insert(late)
     expire(world)
     assert (undo(world).late_count, world.seen()) == (2, raw(articles))
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert world.seen() == raw(articles)
     world.run(Transition.MERGE)
     expire(world)
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert world.left(world.warm) == 0
     world.insert(articles)
     world.run(Transition.MERGE)
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert (tier(world), world.left(world.hot), world.seen()) == (Tier.WARM, 0, raw(articles))
 
 
@@ -142,7 +142,7 @@ def test_undoing_a_merge_gives_the_late_documents_back_and_keeps_newer_ones(worl
     before = world.seen()
 
     assert undo(world).late_count == 4
-    sweep(world.stores, LATER, "test")
+    run_sweep(world.stores, LATER, "test")
     assert (world.seen(), world.left(world.hot)) == (before, 4)
     world.hot.delete_many({"publish_time": {"$lt": days_ago(1)}})
     assert world.seen() == raw(articles)
@@ -157,7 +157,7 @@ def test_a_unit_whose_warm_documents_are_lost_returns_to_the_hot_collection(worl
     world.run(Transition.MERGE)
     for lose, at in (({"_id": articles[1]["_id"]}, NOW + timedelta(days=2)), ({}, LATER)):
         world.warm.delete_many(lose)
-        assert all(one.is_kept for one in sweep(world.stores, at, "test") if one.location.startswith("hot:"))
+        assert all(one.is_kept for one in run_sweep(world.stores, at, "test") if one.location.startswith("hot:"))
     assert return_to_superseded(world.stores, world.dataset, DAY, NOW, "test").recovered_count == 20
     assert (tier(world), world.seen()) == (Tier.HOT, raw(articles))
 
@@ -184,6 +184,6 @@ def test_retiring_a_source_again_loses_no_trash(world):
         m for m in world.stores.ledger.moves("news", [State.COMMITTED]) if m.transition is Transition.WARM_TO_COLD
     ]
     world.stores.ledger.advance_and_commit(move, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
-    assert [one.is_kept for one in sweep(world.stores, LATER, "test") if one.store == "documents"] == [True]
+    assert [one.is_kept for one in run_sweep(world.stores, LATER, "test") if one.store == "documents"] == [True]
     assert lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "next") == 1
     assert (world.left(world.warm), list(trash(world).values())) == (0, [20])

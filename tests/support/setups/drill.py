@@ -72,15 +72,15 @@ class DrillPlatform:
     def back_up(self) -> None:
         """Take a full backup of every store."""
         assert self.settings.hot_mongo_url is not None
-        backup_mongo.take_backup(self.catalogue, self.settings.hot_mongo_url, "main", _now())
-        backup_postgres.take_backup(self.catalogue, self.settings.hot_pg_url, "main", BackupKind.FULL, _now())
+        backup_mongo.take_mongo_backup(self.catalogue, self.settings.hot_mongo_url, "main", _now())
+        backup_postgres.take_postgres_backup(self.catalogue, self.settings.hot_pg_url, "main", BackupKind.FULL, _now())
         self.back_up_redis(self.catalogue)
         for store in (StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
             cli_backup_kit.take_backup(self.settings, self.catalogue, store, BackupKind.FULL, "main", _now())
 
     def back_up_redis(self, catalogue: Catalogue) -> None:
         """Take a set of snapshots."""
-        backup_redis.take_backup(catalogue, SecretStr(self.stack.redis.url), "main", _now())
+        backup_redis.take_redis_backup(catalogue, SecretStr(self.stack.redis.url), "main", _now())
 
     def beat_on(self, count: int = 3) -> None:
         """Wait until every store has `count` more heartbeats."""

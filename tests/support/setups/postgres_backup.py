@@ -86,7 +86,7 @@ class ArchivedPostgres:
             connection.close()
 
     def backup(self, kind: BackupKind = BackupKind.FULL) -> Backup:
-        return backup_postgres.take_backup(self.catalogue, self.url, SOURCE, kind, datetime.now(UTC))
+        return backup_postgres.take_postgres_backup(self.catalogue, self.url, SOURCE, kind, datetime.now(UTC))
 
     def insert(self, begin: int, count: int) -> list[Entry]:
         """Insert rows, each in a transaction of its own; return what was acknowledged."""

@@ -35,7 +35,7 @@ KILLS = 4
 
 @pytest.mark.slow
 def test_survey_reports_the_source_and_writes_nothing(adoption: Adoption) -> None:
-    found, counts = reading.survey(adoption.platform, quiet)
+    found, counts = reading.survey_platform(adoption.platform, quiet)
     assert {one.name: reading.reason_to_stay(one.name) for one in found}["cache"].startswith("a cache")
     assert not [one.name for one in found if reading.reason_to_stay(one.name) == UNKNOWN]
     assert sum(count.usable - count.twice for count in counts if count.dataset == "news") == 2

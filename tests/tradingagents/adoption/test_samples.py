@@ -18,7 +18,7 @@ from tiering.cli.commands import run
 from tiering.context import open_current_stores
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute
-from tiering.tradingagents.adoption.checks import check
+from tiering.tradingagents.adoption.checks import check_adoption
 from tiering.tradingagents.adoption.stores.mongo import platform_of
 
 __all__ = ["source"]
@@ -96,7 +96,7 @@ def test_verify_checks_values_without_the_conversion(source, capsys):
     with open_current_stores() as stores, closing(platform_of(file)) as platform:
         with stores.hot.transaction("spoil", "bars") as connection:
             execute(connection, scaled)
-        findings = check(stores, platform, lambda *_: None)
+        findings = check_adoption(stores, platform, lambda *_: None)
     assert [(one.dataset, one.count, one.examples[0]) for one in findings] == [
         ("index_bars", 2, "600901 (tushare, 2026-11-30): 10"),
         ("index_bars", 1, "600901 (2026-11-30)"),

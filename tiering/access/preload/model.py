@@ -104,13 +104,13 @@ class TrainingResult:
         )
 
 
-def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0) -> TrainingResult:
+def train_model(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0) -> TrainingResult:
     """Train on the log's complete days, evaluate on the last ones, and deploy the model if it beats the baselines.
 
     Raises:
         StoreUnavailable: Redis or the object store does not respond.
     """
-    preload_reads.collect(stores)
+    preload_reads.collect_reads(stores)
     today = now.astimezone(ZONES[market]).date()
     days = [day for day in preload_reads.load(stores, market, now - HISTORY) if day.day < today]
     index = preload_reads.make_index(market, days, HABITS_MAX, READERS_MAX)
@@ -231,7 +231,7 @@ def parse_manifest(data: bytes, subject: str) -> TrainingResult:
         raise errors.CorruptCopy("load", subject, f"not a manifest: {exc}", _HINT) from exc
 
 
-def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) -> tuple[KeyPrediction, ...]:
+def predict_reads(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) -> tuple[KeyPrediction, ...]:
     """Predict the keys that would be read within their TTL if loaded now, most likely first, down to `least`.
 
     Returns nothing if no model is deployed. If Redis is down, the prediction lacks the most recent reads.
@@ -275,7 +275,7 @@ def _replay_recent_reads(
 ) -> None:
     """Update the habits with the reads since training, up to the start of `slot`."""
     try:
-        preload_reads.collect(stores)
+        preload_reads.collect_reads(stores)
     except errors.StoreUnavailable as exc:
         log.warning("the most recent reads are unavailable: %s", exc)
     assert training.until is not None

@@ -47,7 +47,7 @@ class DayOfReads:
     reader: Ints
 
 
-def collect(stores: Stores) -> int:
+def collect_reads(stores: Stores) -> int:
     """Move the stream's entries to the object store, and return their number.
 
     Raises:

@@ -82,7 +82,7 @@ class ArchivalWriter:
         owner = f"access on {socket.gethostname()}"
         try:
             await self._blocking.write(
-                lambda stores: backfill.backfill(
+                lambda stores: backfill.backfill_rows(
                     stores, dataset, names, _copy_lines(shape, names, rows), datetime.now(UTC), owner
                 )
             )

@@ -20,7 +20,13 @@ from tiering.backup.mongo import replacement, standalone
 from tiering.backup.mongo.ranges import merge_horizon
 from tiering.backup.mongo.restore import OplogTarget, RestoredServer, contiguous_end, plan_restore, restore_server
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation, take_backup, time_series_of
+from tiering.backup.mongo.take import (
+    DumpedCollection,
+    collections_of,
+    ensure_incarnation,
+    take_mongo_backup,
+    time_series_of,
+)
 from tiering.backup.mongo.timelines import archived_until, consistent_at, read_timelines
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.heartbeat import validate_chain
@@ -67,7 +73,7 @@ class MongoBackups(StoreBackups):
         with MongoServer(url, self.source) as server:
             if self.source == PLATFORM or server.is_standalone():  # the platform's server is only read
                 return standalone.take_backup(self.catalogue, server, settings.warm_pg_url, now, progress)
-        return take_backup(self.catalogue, url, self.source, now, progress)
+        return take_mongo_backup(self.catalogue, url, self.source, now, progress)
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

@@ -11,7 +11,7 @@ from typing_extensions import override
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo import oplog
-from tiering.backup.mongo.take import take_backup
+from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.sources import choose_source
 from tiering.model.backup import StoreName
 from tiering.process.service import Reporter, Service
@@ -108,7 +108,9 @@ class OplogArchiveService(Service):
             while not stop.is_set():
                 try:
                     if self._archived and oplog.needs_backup(self._catalogue, self._archived):
-                        new_backup = take_backup(self._backup_catalogue, self._url, self.source, datetime.now(UTC))
+                        new_backup = take_mongo_backup(
+                            self._backup_catalogue, self._url, self.source, datetime.now(UTC)
+                        )
                         self._report(f"{self.source}: took full backup {new_backup.backup_id}")
                     return
                 except errors.LeaseHeld as exc:

@@ -52,7 +52,7 @@ class DumpedCollection:
     is_gone: bool = False
 
 
-def take_backup(
+def take_mongo_backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress
 ) -> Backup:
     """Take a full backup of a server's user databases. The user must be allowed to read them and `local`.

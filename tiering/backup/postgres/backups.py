@@ -40,7 +40,7 @@ from tiering.backup.postgres.restore import (
     restore_directory,
     verify_backup,
 )
-from tiering.backup.postgres.take import take_backup
+from tiering.backup.postgres.take import take_postgres_backup
 from tiering.backup.postgres.timelines import read_timelines
 from tiering.backup.postgres.wal.archive import LogArchive, read_histories, segment_bytes_of, with_late_uploads
 from tiering.backup.postgres.wal.scan import WalScan
@@ -74,7 +74,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        return take_backup(self.catalogue, url, self.source, kind, now, progress)
+        return take_postgres_backup(self.catalogue, url, self.source, kind, now, progress)
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing_extensions import override
 
 from tiering.backup.catalogue import open_catalogue
-from tiering.backup.postgres.take import take_backup
+from tiering.backup.postgres.take import take_postgres_backup
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.sources import choose_source
@@ -94,5 +94,7 @@ class WalArchiveService(Service):
                     stop.wait(PATRONI_RETRY_SECONDS)
 
     def _take_full(self) -> None:
-        new_backup = take_backup(self._backup_catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
+        new_backup = take_postgres_backup(
+            self._backup_catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC)
+        )
         self._report(f"{self.source}: took full backup {new_backup.backup_id}")

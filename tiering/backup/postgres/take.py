@@ -30,7 +30,7 @@ from tiering.model.backup import HAS_ALL_BLOCKS, WAL_ENDS, Backup, BackupKind, S
 from tiering.model.text import plural
 
 
-def take_backup(
+def take_postgres_backup(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,

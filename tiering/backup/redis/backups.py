@@ -21,7 +21,7 @@ from tiering.backup.interface import (
     verify_objects,
 )
 from tiering.backup.redis.restore import Servers, check_slot_map, open_loaded_backup, restore_keys
-from tiering.backup.redis.take import master_parts, snapshot_at, snapshot_time, take_backup
+from tiering.backup.redis.take import master_parts, snapshot_at, snapshot_time, take_redis_backup
 from tiering.backup.stores.redis.keys import count_keys
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
@@ -46,7 +46,9 @@ class RedisBackups(StoreBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        return take_backup(self.catalogue, url, self.source, now, progress, kind=kind, scratch_dir=settings.scratch_dir)
+        return take_redis_backup(
+            self.catalogue, url, self.source, now, progress, kind=kind, scratch_dir=settings.scratch_dir
+        )
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

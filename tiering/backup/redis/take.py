@@ -54,7 +54,7 @@ class MasterNodeBackup:
     files: tuple[tuple[str, tuple[StoredObject, ...]], ...] = ()
 
 
-def take_backup(
+def take_redis_backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress, *,
     kind: BackupKind = BackupKind.FULL, scratch_dir: Path | None = None,
 ) -> Backup:  # fmt: skip

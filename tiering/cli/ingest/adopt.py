@@ -54,7 +54,7 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
 
     began = time.monotonic()
     with _connect(platform) as source, output.progress("reading") as advance:
-        collections, counts = reading.survey(source, advance)
+        collections, counts = reading.survey_platform(source, advance)
     size_bytes = sum(info.size_bytes for info in collections)
     estimate = reading.estimate_copy(size_bytes, time.monotonic() - began)
     datasets = {count.collection: count.dataset for count in counts}
@@ -206,13 +206,13 @@ def rederive(
         tiering adopt rederive ../TradingAgents-CN/.env --dry-run
     """
     from tiering.tradingagents.adoption import api
-    from tiering.tradingagents.adoption.rederive import rederive
+    from tiering.tradingagents.adoption.rederive import rederive_rows
 
     limit_heaps()
     with _connect(platform) as source, open_current_stores() as stores, output.progress("converting") as advance:
         if not dry_run:
             api.install_targets(stores)
-        results, deleted = rederive(stores, source, parse_time_option(None), actor(), advance, is_dry=dry_run)
+        results, deleted = rederive_rows(stores, source, parse_time_option(None), actor(), advance, is_dry=dry_run)
     rows = [(d.dataset, d.row_count, f"tiering undo --delete {d.number}" if d.number else "") for d in deleted]
     deleted_table = output.Table("rows to delete" if dry_run else "deleted rows", ["dataset", "rows", "to undo"], rows)
     output.emit({"datasets": results, "deleted": deleted}, as_json, datasets_table(results), deleted_table)
@@ -289,7 +289,7 @@ def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_re
             results, counts = api.copy(stores, source, advance, is_replaced=is_replaced)
         else:
             results, counts = api.verify(stores, source, advance)
-        findings = [] if is_copy else checks.check(stores, source, advance)
+        findings = [] if is_copy else checks.check_adoption(stores, source, advance)
         past_retention = past_retention_after_copy(stores, results)
     rows = [(check.dataset, check.problem, check.count, "; ".join(check.examples)) for check in findings]
     check_tables = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []

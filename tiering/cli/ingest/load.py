@@ -194,7 +194,7 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
     from tiering.tradingagents.adoption import exports
-    from tiering.tradingagents.adoption.reading import survey
+    from tiering.tradingagents.adoption.reading import survey_platform
 
     with (
         open_current_stores() as stores,
@@ -205,13 +205,13 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
             names = [f"{name} ({count:,})" for name, count in exported.left_out.items()]
             output.note(f"collections skipped: {_abbreviate(names)}; `tiering adopt survey` shows why")
         if dry_run:
-            _, counts = survey(exported, advance)
+            _, counts = survey_platform(exported, advance)
             rows = [(info.collection, info.documents, info.dataset, info.usable) for info in counts]
             table = output.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
             output.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
             return
         exports.install_exported_datasets(stores, exported)
-        results, counts = exports.load(stores, exported, on_conflict, advance)
+        results, counts = exports.load_export(stores, exported, on_conflict, advance)
         past_retention = past_retention_after_copy(stores, results)
     document = {"datasets": results, "collections": counts, "past_retention": past_retention}
     output.emit(document, as_json, datasets_table(results), invalid_documents_table(counts))

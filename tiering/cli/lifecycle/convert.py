@@ -70,7 +70,9 @@ def convert(
         if dry_run:
             units, values = convert.preview_conversion(stores, target, request, now)
         else:
-            units = convert.convert(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
+            units = convert.convert_dataset(
+                stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total)
+            )
             values = []
             problem = convert.describe_open_changes(stores, target)
     headers = ["unit", "tier", "rows"]

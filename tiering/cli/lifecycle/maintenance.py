@@ -83,7 +83,7 @@ def fsck(
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("checking") as advance:
-        report = fsck.fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
+        report = fsck.run_fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
         if report.is_complete:
             report = replace(report, findings=(*report.findings, *check_stubs(stores, now)))
         if deep and report.is_complete:
@@ -136,9 +136,9 @@ def sweep(
             count = unusual_expiry.accept_expiries(stores, require_dataset(stores, accept_expiry), actor())
             output.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
         confirm_future(
-            now, yes or dry_run, "Delete", lambda: _deleted_table(sweep.sweep(stores, now, "", dry_run=True), True)
+            now, yes or dry_run, "Delete", lambda: _deleted_table(sweep.run_sweep(stores, now, "", dry_run=True), True)
         )
-        results = sweep.sweep(stores, now, actor(), dry_run=dry_run)
+        results = sweep.run_sweep(stores, now, actor(), dry_run=dry_run)
     kept_rows = [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in results if s.is_kept]
     tables = (
         [output.Table(f"kept ({len(kept_rows):,})", ["store", "location", "reason"], kept_rows)] if kept_rows else []

@@ -80,7 +80,7 @@ def plan(
         version = stores.policies.version
     plans = explained.plans
     if out_file:
-        saved_plans.write_plan(saved_plans.to_document(plans, version), out_file)
+        saved_plans.write_plan(saved_plans.plans_to_document(plans, version), out_file)
     document = {
         "now": now,
         "policy_version": version,
@@ -247,13 +247,13 @@ def explain(
 
 def _note_results(entries: Sequence[dict[str, Any]], index: str | None, *, is_one_unit: bool) -> None:
     """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
-    from tiering.lifecycle.integrity.validation_results import NO_LINK
+    from tiering.lifecycle.integrity.validation_results import NO_DATA_DOCS_LINK
 
     for result in [result for result in entries if is_one_unit or result["outcome"] == "quarantined"][:LINKS_MAX]:
         place = result["data_docs"] or f"`tiering results show {result['unit']}`"
         output.note(f"Validation result of {result['unit']}: {place}")
     if entries and not (is_one_unit and index):
-        output.note(f"Data Docs: {index}" if index else NO_LINK)
+        output.note(f"Data Docs: {index}" if index else NO_DATA_DOCS_LINK)
 
 
 def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:

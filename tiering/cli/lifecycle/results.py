@@ -42,7 +42,7 @@ def list_results(
     }
     output.emit(document, as_json, output.Table("validation results", headers, rows, ["expectations", "checked at"]))
     if records and not as_json:
-        output.note(f"Data Docs: {index}" if index else validation_results.NO_LINK)
+        output.note(f"Data Docs: {index}" if index else validation_results.NO_DATA_DOCS_LINK)
 
 
 @results_app.command("show")

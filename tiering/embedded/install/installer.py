@@ -36,7 +36,7 @@ class InstallationCheck:
     repaired: bool
 
 
-def install(report: Report, without: Collection[str] = ()) -> Path:
+def install_servers(report: Report, without: Collection[str] = ()) -> Path:
     """Install the locked servers unless they are installed; return their `bin` directory.
 
     `without` names programs that are not needed (`mongod`, `redis-server`); a later call adds them.
@@ -61,7 +61,7 @@ def install(report: Report, without: Collection[str] = ()) -> Path:
     return prefix / "bin"
 
 
-def verify(report: Report, repair: bool = False) -> InstallationCheck:
+def verify_servers(report: Report, repair: bool = False) -> InstallationCheck:
     """Compare every installed file with its hash. With `repair`, replace the damaged ones; servers may be running.
 
     Raises:

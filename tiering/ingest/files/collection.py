@@ -31,7 +31,7 @@ DOCUMENT_BYTES_MAX = 16 << 20
 ROUNDING = timedelta(seconds=1)
 
 
-def _check_documents(dataset: Dataset, readers: Sequence[TableReader]) -> documents.Span | None:
+def _check_documents(dataset: Dataset, readers: Sequence[TableReader]) -> documents.DocumentSpan | None:
     """Return the time span of the rows, if there are any. Raises SchemaMismatch for rows that cannot be stored."""
     first = None
     last = None
@@ -53,7 +53,9 @@ def load_documents(
         return {}
     has_ids = any(reader.matched.input_for("_id") for reader in readers)  # their documents can be of any time
     existing = documents.read_digests(stores, dataset, None if has_ids else span)
-    matches = documents.compare(dataset, (document for _, document in _read_documents(dataset, readers)), existing)
+    matches = documents.compare_documents(
+        dataset, (document for _, document in _read_documents(dataset, readers)), existing
+    )
     if (different := matches[DocumentMatch.DIFFERENT]) and on_conflict == "refuse":
         cause = f"conflicts with {plural(different, 'document')} of the same _id"
         hint = (
@@ -67,11 +69,13 @@ def load_documents(
     if overlaps_any(*span, moved):
         rows = _read_documents(dataset, readers)
         late = (document for at, document in rows if overlaps_any(at, at + timedelta.resolution, moved))
-        late_matches = documents.compare(dataset, late, existing)
+        late_matches = documents.compare_documents(dataset, late, existing)
         counts["late"] = sum(late_matches[match] for match in wanted)
     if before_writing:
         before_writing()
-        documents.write(stores, dataset, (row for _, row in _read_documents(dataset, readers)), existing, wanted)
+        documents.write_documents(
+            stores, dataset, (row for _, row in _read_documents(dataset, readers)), existing, wanted
+        )
     return counts
 
 

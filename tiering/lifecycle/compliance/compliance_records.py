@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from tiering import errors
 from tiering.lifecycle.plan.compliance import (
-    PREFIX,
+    COMPLIANCE_PREFIX,
     ErasedObjects,
     ErasureCertificate,
     ErasureRequest,
@@ -42,7 +42,7 @@ TIMEOUT_SECONDS = 10
 
 RECORD_BYTES_MAX = 64 << 20
 PARALLEL_REQUESTS = 8
-_KEY = re.compile(rf"{PREFIX}([a-z]+/[0-9a-f]{{32}})(\.[0-9a-f]+)?")
+_KEY = re.compile(rf"{COMPLIANCE_PREFIX}([a-z]+/[0-9a-f]{{32}})(\.[0-9a-f]+)?")
 _INSTALLATION = re.compile(rb'{"installation_id":"([0-9a-f-]+)"')
 
 Record = HoldChange | ErasureRequest | ErasureCertificate | ErasedObjects
@@ -65,12 +65,12 @@ class _RecordLocation:
     problem: str = ""
 
     def scan(self, kind: str) -> None:
-        for stat in self.objects.list(PREFIX + (f"{kind}/" if kind else "")):
+        for stat in self.objects.list(COMPLIANCE_PREFIX + (f"{kind}/" if kind else "")):
             if match := _KEY.fullmatch(stat.key):
                 self.listed.setdefault(match[1], []).append(stat.key)
 
     def key_of(self, name: str) -> str:
-        return PREFIX + name + (f".{self.keys.newest_key()[0].hex()}" if self.keys else "")
+        return COMPLIANCE_PREFIX + name + (f".{self.keys.newest_key()[0].hex()}" if self.keys else "")
 
     def lacks_record(self, name: str) -> bool:
         return not self.problem and self.key_of(name) not in self.listed.get(name, ())
@@ -90,7 +90,7 @@ class _RecordLocation:
                 self.objects.put_new(self.key_of(name), io.BytesIO(body), len(body), hashlib.sha256(body).hexdigest())
 
 
-def add_records(stores: Stores, records: Sequence[Record], *, requires_lake: bool = False) -> list[str]:
+def add_compliance_records(stores: Stores, records: Sequence[Record], *, requires_lake: bool = False) -> list[str]:
     """Write records to every location, and last to the ledger. Return a sentence for each location that failed.
 
     Raises:
@@ -128,7 +128,7 @@ def synchronize(stores: Stores, kind: str = "") -> list[str]:
     return _report_problems(locations, problems)
 
 
-def read_records(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
+def read_compliance_records(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
     """Return the records of one kind from all reachable locations. Read-only.
 
     After `synchronize` the ledger has them all, and `is_synchronized` saves the requests to the other locations.

@@ -18,20 +18,22 @@ from tiering.stores.opening import Stores
 
 def read_registry(stores: Stores, *, is_synchronized: bool = False) -> ErasureRegistry:
     """Return the registry of erased people. Read-only."""
-    requests = compliance_records.read_records(stores, ErasureRequest, is_synchronized=is_synchronized)
+    requests = compliance_records.read_compliance_records(stores, ErasureRequest, is_synchronized=is_synchronized)
     return ErasureRegistry([*requests, *_find_unrecorded_requests(stores, requests)])
 
 
 def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dict[str, str | None]:
     """Map the key of each lake object that an erasure deleted to its successor; see `ErasedObjects`. Read-only."""
-    return successors_of(compliance_records.read_records(stores, ErasedObjects, is_synchronized=is_synchronized))
+    return successors_of(
+        compliance_records.read_compliance_records(stores, ErasedObjects, is_synchronized=is_synchronized)
+    )
 
 
 def synchronize_records(stores: Stores) -> None:
     """Copy all records to the locations that lack them, and record the erasures that only the ledger knows."""
     compliance_records.synchronize(stores)
     records: list[compliance_records.Record] = []
-    recorded_requests = compliance_records.read_records(stores, ErasureRequest, is_synchronized=True)
+    recorded_requests = compliance_records.read_compliance_records(stores, ErasureRequest, is_synchronized=True)
     for request in _find_unrecorded_requests(stores, recorded_requests):
         if certificate := erasure_certificate(stores.warm, request.erasure_id):
             erased_places = [
@@ -44,7 +46,7 @@ def synchronize_records(stores: Stores) -> None:
             records.append(ErasureCertificate(request.subject_hash, request.opened_at, certificate))
         # The request goes last, because it marks the erasure as recorded. After a crash before it, all is repeated.
         records.append(request)
-    compliance_records.add_records(stores, records)
+    compliance_records.add_compliance_records(stores, records)
 
 
 def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:

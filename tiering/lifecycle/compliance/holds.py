@@ -37,7 +37,7 @@ def place_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str
         placed_at = server_time(stores.warm)
         ends = {name: _placement_times(changes, (name, begin)) for name in _family_names(stores, dataset)}
         # The records go first. After a crash before the ledger's update, the next `_apply_records` completes it.
-        problems = compliance_records.add_records(
+        problems = compliance_records.add_compliance_records(
             stores, [HoldChange(name, _to_utc(begin), placed_at, reason, actor, ends[name]) for name in ends]
         )
         for name in ends:
@@ -55,7 +55,7 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
         for name in _family_names(stores, dataset):
             if times := _placement_times(changes, (name, begin)):
                 ends[name] = times
-        problems = compliance_records.add_records(
+        problems = compliance_records.add_compliance_records(
             stores, [HoldChange(name, _to_utc(begin), None, reason, actor, ends[name]) for name in ends]
         )
         # If there is no such hold, the ledger is still called, so that it raises NotFound.
@@ -77,7 +77,7 @@ def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False) -> list[
     """Bring the ledger's holds and the records into agreement, and return a sentence for each hold that changed."""
     if dry_run:
         rows = hold_rows(stores.warm)
-        changes = compliance_records.read_records(stores, HoldChange)
+        changes = compliance_records.read_compliance_records(stores, HoldChange)
         pending_changes = _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
         return [_describe_change(change) for change in pending_changes]
     compliance_records.synchronize(stores, HoldChange.KIND)
@@ -101,14 +101,14 @@ def _lock_current_holds(stores: Stores, actor: str) -> Iterator[list[HoldChange]
     compliance_records.synchronize(stores, HoldChange.KIND)
     with _lock_holds(stores):
         _apply_records(stores, actor)
-        yield compliance_records.read_records(stores, HoldChange, is_synchronized=True)
+        yield compliance_records.read_compliance_records(stores, HoldChange, is_synchronized=True)
 
 
 def _apply_records(stores: Stores, actor: str) -> list[HoldChange]:
     rows = hold_rows(stores.warm)
-    changes = compliance_records.read_records(stores, HoldChange, is_synchronized=True)
+    changes = compliance_records.read_compliance_records(stores, HoldChange, is_synchronized=True)
     unrecorded = _find_unrecorded_holds(rows, changes)
-    compliance_records.add_records(stores, unrecorded)
+    compliance_records.add_compliance_records(stores, unrecorded)
     pending_changes = _find_pending_changes(rows, [*changes, *unrecorded])
     for change in pending_changes:
         if change.placed_at:

@@ -45,18 +45,20 @@ from tiering.stores.parquet import file as parquet
 
 def trash_collection(context: MoveContext) -> DatasetCollection:
     """Return the move's trash collection, which keeps superseded documents until the undo window ends."""
-    place = hot_collection(context) if context.record.transition is Transition.EXPIRE else warm_collection(context)
+    place = (
+        hot_collection_of(context) if context.record.transition is Transition.EXPIRE else warm_collection_of(context)
+    )
     return DatasetCollection(
         place.documents, f"trash_{context.dataset.name}_{context.record.move_id}", place.time_field
     )
 
 
-def hot_collection(context: MoveContext) -> DatasetCollection:
+def hot_collection_of(context: MoveContext) -> DatasetCollection:
     """Return the hot collection of the move's dataset."""
     return hot(context.stores, context.dataset)
 
 
-def warm_collection(context: MoveContext) -> DatasetCollection:
+def warm_collection_of(context: MoveContext) -> DatasetCollection:
     """Return the warm collection of the move's dataset."""
     return warm(context.stores, context.dataset)
 
@@ -175,7 +177,7 @@ def write_documents(context: MoveContext, target: DatasetCollection, batch: RawB
             other_versions = differing_documents(stored_batch, batch)
             if other_ids := {*document_keys(other_versions)}:
                 # Read the source only now: what it still has is newer than what the target had before.
-                current_ids = find_unchanged_keys(hot_collection(context), list(other_ids), batch)
+                current_ids = find_unchanged_keys(hot_collection_of(context), list(other_ids), batch)
                 outdated_ids |= other_ids - current_ids
                 move_to_trash(context, target, without_ids(other_versions, outdated_ids))
                 replacements = without_ids(batch, {*document_keys(batch)} - current_ids)

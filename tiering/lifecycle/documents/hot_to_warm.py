@@ -30,7 +30,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
 
     def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so retire.py deals with those that follow the copy."""
-        return context.advance_and_commit(State.SEALED, source=collections.hot_collection(context).collection)
+        return context.advance_and_commit(State.SEALED, source=collections.hot_collection_of(context).collection)
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
@@ -53,7 +53,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         Raises:
             FingerprintMismatch: the copy differs from the source; both are kept.
         """
-        warm = collections.warm_collection(context)
+        warm = collections.warm_collection_of(context)
         for attempt in range(RECOPIES_MAX + 1):
             try:
                 collections.verify_copied_documents(context, warm.read_parallel(context.unit))
@@ -71,10 +71,10 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
 
         They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
         """
-        warm = collections.warm_collection(context)
+        warm = collections.warm_collection_of(context)
         context = collections.prepare_commit(
             context,
-            collections.hot_collection(context),
+            collections.hot_collection_of(context),
             lambda context: warm.read_ids(context.unit),
             (self.copy, self.verify),
         )
@@ -100,8 +100,8 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
 
 
 def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    source = collections.hot_collection(context)
-    target = collections.warm_collection(context)
+    source = collections.hot_collection_of(context)
+    target = collections.warm_collection_of(context)
     unit = context.unit
     if context.record.target or _has_undone_copy(context):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
@@ -132,13 +132,13 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
 
 def _has_undone_copy(context: MoveContext) -> bool:
     """Return whether the unit's warm range still has the copy of a move that was undone."""
-    location = trash_location(collections.warm_collection(context), "warm", context.unit)
+    location = trash_location(collections.warm_collection_of(context), "warm", context.unit)
     with context.stores.warm.transaction("find trash of", str(context.unit), read_only=True) as connection:
         return is_in_trash(connection, "documents", location)
 
 
 def _remove_copy(context: MoveContext) -> None:
-    target = collections.warm_collection(context)
+    target = collections.warm_collection_of(context)
     unit = context.unit
     with collections.hold_lease(context):
         target.documents.remove_range(target.collection, target.time_field, unit.begin, unit.end)

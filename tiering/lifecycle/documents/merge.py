@@ -35,10 +35,10 @@ class DocumentMerge(CheckedTransitionEffects):
     def check(self, context: MoveContext) -> CheckpointReport:
         """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
         validator = DocumentValidator(context)
-        sources = [collections.hot_collection(context)]
+        sources = [collections.hot_collection_of(context)]
         unit = context.stores.ledger.unit(context.dataset.name, context.unit.begin)
         if unit is not None and unit.tier is Tier.COLD:
-            sources.append(collections.warm_collection(context))
+            sources.append(collections.warm_collection_of(context))
         for place in sources:
             for _ in validator.validate_batches(place.read(context.unit)):
                 pass
@@ -53,13 +53,13 @@ class DocumentMerge(CheckedTransitionEffects):
         old_copy = context.unit_record()
         if old_copy.tier is Tier.COLD:
             readable.require_readable(context.stores, old_copy, context.now)
-            return warm_to_cold.write_file(
+            return warm_to_cold.write_document_file(
                 context, _read_merged_documents(context, old_copy, ReplacementGuard(context))
             )
 
         guard = ReplacementGuard(context)
-        source = collections.hot_collection(context)
-        target = collections.warm_collection(context)
+        source = collections.hot_collection_of(context)
+        target = collections.warm_collection_of(context)
         context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
         # Readers use a warm unit's range during the merge, so each batch is journaled before it is written.
         for batch in guard.check_batches(source.read(context.unit)):
@@ -73,7 +73,7 @@ class DocumentMerge(CheckedTransitionEffects):
             return warm_to_cold.DocumentWarmToCold().verify(context)
         # `copy` has already verified each batch. This pass only measures the merged unit for the ledger.
         tally = collections.DocumentTally()
-        for _ in tally.tally_batches(collections.warm_collection(context).read(context.unit)):
+        for _ in tally.tally_batches(collections.warm_collection_of(context).read(context.unit)):
             pass
         return context.mark_verified(
             row_count=tally.fingerprint.row_count,
@@ -85,8 +85,8 @@ class DocumentMerge(CheckedTransitionEffects):
         """Make the merged unit authoritative."""
         old_copy = context.unit_record()
         record = context.record
-        hot = collections.hot_collection(context)
-        warm = collections.warm_collection(context)
+        hot = collections.hot_collection_of(context)
+        warm = collections.warm_collection_of(context)
         sides = {"hot": hot, "warm": warm} if old_copy.tier is Tier.COLD else {"hot": hot}
         sizes = {
             side: source.documents.size_bytes(source.collection, source.count(context.unit))
@@ -129,8 +129,8 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
     removed from the warm collection here, or it would reappear when the hot version is retired.
     """
     seen_ids: set[bytes] = set()
-    hot = collections.hot_collection(context)
-    warm = collections.warm_collection(context)
+    hot = collections.hot_collection_of(context)
+    warm = collections.warm_collection_of(context)
     for batch in guard.check_batches(hot.read(context.unit)):
         collections.record_copied(context, hot, document_keys(batch))
         yield collections.without_ids(batch, seen_ids)

@@ -22,10 +22,10 @@ from tiering import errors
 from tiering.lifecycle.documents.collections import (
     find_unchanged_keys,
     hold_lease,
-    hot_collection,
+    hot_collection_of,
     move_journal,
     trash_collection,
-    warm_collection,
+    warm_collection_of,
     without_ids,
 )
 from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
@@ -85,7 +85,7 @@ def retire_source(context: MoveContext) -> None:
 
 def withdraw_cancelled_copies(context: MoveContext) -> None:
     """Take back what a cancelled merge has written to a warm unit. The caller holds the lease, and counts the unit."""
-    warm = warm_collection(context)
+    warm = warm_collection_of(context)
     if context.record.transition is Transition.MERGE and context.record.target == warm.collection:
         provisional_hashes = _read_provisional_hashes(context)
         for batch in warm.read(context.unit):
@@ -118,7 +118,7 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
             _withdraw_copies(context, copies)
     if not context.record.details.object_key:
         with hold_lease(context) as connection:
-            set_document_count(connection, context.unit, warm_collection(context).count(context.unit))
+            set_document_count(connection, context.unit, warm_collection_of(context).count(context.unit))
     if has_locked:
         # The transaction may be a killed run's removal that still commits, or a delete by the application.
         raise _locked_error(context)
@@ -139,7 +139,7 @@ def _withdraw_copies(context: MoveContext, copies: RawBatch) -> None:
 
 def _remove_warm_copies(context: MoveContext, copies: RawBatch) -> None:
     """Remove copies, unless another unit's move has replaced them with a version that has another time."""
-    warm = warm_collection(context)
+    warm = warm_collection_of(context)
     warm.documents.remove_unchanged(warm.collection, copies)
     if find_unchanged_keys(warm, document_keys(copies), copies):
         raise _locked_error(context)
@@ -171,7 +171,7 @@ def _forget_journal(context: MoveContext) -> None:
 
 def _sources_with_trash(context: MoveContext) -> list[tuple[DatasetCollection, str]]:
     """Return the sources whose documents are kept for an undo, each with the name of its trash collection."""
-    places = {"hot": hot_collection(context), "warm": warm_collection(context)}
+    places = {"hot": hot_collection_of(context), "warm": warm_collection_of(context)}
     return [(places[side], trash) for side, trash in (context.record.details.trash_collections or {}).items()]
 
 
@@ -214,7 +214,7 @@ def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
     """
     hot_batches, warm_batches = (
         place.documents.find_batches(place.collection, document_keys(batch))
-        for place in (hot_collection(context), warm_collection(context))
+        for place in (hot_collection_of(context), warm_collection_of(context))
     )
     finder = ConflictFinder(context.stores, context.dataset)
     moved_keys = []
@@ -255,9 +255,9 @@ def _read_removable_documents(context: MoveContext, place: DatasetCollection) ->
 def _source_collections(context: MoveContext) -> list[DatasetCollection]:
     """Return the collections to remove from. This depends on the move, because its unit may have moved on since."""
     if context.record.transition is Transition.WARM_TO_COLD:
-        return [warm_collection(context)]
+        return [warm_collection_of(context)]
     is_cold_merge = context.record.transition is Transition.MERGE and context.record.details.object_key
-    return [hot_collection(context), warm_collection(context)] if is_cold_merge else [hot_collection(context)]
+    return [hot_collection_of(context), warm_collection_of(context)] if is_cold_merge else [hot_collection_of(context)]
 
 
 def _read_copy_batches(context: MoveContext) -> Iterator[RawBatch]:
@@ -272,4 +272,4 @@ def _read_copy_batches(context: MoveContext) -> Iterator[RawBatch]:
         return (without_ids(batch, superseded_keys) for batch in batches)
     if record.transition is Transition.EXPIRE:
         return trash_collection(context).read(context.unit)
-    return warm_collection(context).read(context.unit)
+    return warm_collection_of(context).read(context.unit)

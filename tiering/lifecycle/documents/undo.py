@@ -62,7 +62,7 @@ class DocumentUndo:
             raise errors.DocumentConflict("undo", context.unit.name, conflict_cause(count), hint)
         if plan.copy and plan.move.transition is Transition.WARM_TO_COLD:
             place = trash.open_trash(context.stores, context.dataset, plan.copy)
-            kept_ids = collections.warm_collection(context).read_ids(context.unit)
+            kept_ids = collections.warm_collection_of(context).read_ids(context.unit)
             if place:
                 kept_ids |= place.read_ids(context.unit)
             with context.stores.warm.transaction("list superseded of", context.unit.name, read_only=True) as connection:
@@ -77,8 +77,8 @@ class DocumentUndo:
         Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
         Those that have been superseded in another unit, or deleted, stay in the trash.
         """
-        hot = collections.hot_collection(context)
-        warm = collections.warm_collection(context)
+        hot = collections.hot_collection_of(context)
+        warm = collections.warm_collection_of(context)
         late_ids = _late_ids(context, plan)
         is_updatable = plan.present.tier is Tier.WARM and not plan.is_missing
         excluded_ids = _ids_deleted_since(context, plan, late_ids)
@@ -107,12 +107,12 @@ class DocumentUndo:
     def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
         """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
         if plan.tier in (Tier.HOT, Tier.EXPIRED):
-            location = trash.trash_location(collections.warm_collection(context), "warm", context.unit)
+            location = trash.trash_location(collections.warm_collection_of(context), "warm", context.unit)
             context.record_trash(connection, "documents", location, plan.present.size_bytes)
 
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
         """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
-        warm = collections.warm_collection(context)
+        warm = collections.warm_collection_of(context)
         moved_ids = _superseded_ids(context, connection)
         # `give_back` has copied the merged documents to the hot collection, so their older versions can return.
         if plan.present.tier is Tier.WARM and not plan.is_missing:
@@ -171,7 +171,7 @@ def _count_conflicts(context: MoveContext, plan: UndoPlan) -> int:
     keys = _late_ids(context, plan)
     count = 0
     if plan.tier is Tier.HOT:
-        keys |= collections.warm_collection(context).read_ids(unit)
+        keys |= collections.warm_collection_of(context).read_ids(unit)
     finder = ConflictFinder(context.stores, context.dataset, [(unit.begin, unit.end)])
     with suppress(errors.NotFound, errors.CorruptCopy):  # an undo is also the remedy for a damaged object
         for pair in finder.find_pairs(keys):
@@ -220,7 +220,7 @@ def _read_merged_documents(context: MoveContext, late_ids: Set[bytes]) -> Iterat
     """Read the unit's warm documents that have these `_id`s."""
     return (
         collections.without_ids(batch, {*document_keys(batch)} - late_ids)
-        for batch in collections.warm_collection(context).read(context.unit)
+        for batch in collections.warm_collection_of(context).read(context.unit)
     )
 
 

@@ -51,7 +51,7 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
     def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
         context = collections.prepare_commit(
-            context, collections.warm_collection(context), collections.read_file_ids, (self.copy, self.verify)
+            context, collections.warm_collection_of(context), collections.read_file_ids, (self.copy, self.verify)
         )
         with context.commit() as connection:
             record = lake_file.publish_object(context, connection, replaces=None)
@@ -62,11 +62,11 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
 
 
 def _export_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    with closing(read_ahead(collections.warm_collection(context).read(context.unit))) as batches:
-        return write_file(context, collections.deduplicate_batches(batches), validator)
+    with closing(read_ahead(collections.warm_collection_of(context).read(context.unit))) as batches:
+        return write_document_file(context, collections.deduplicate_batches(batches), validator)
 
 
-def write_file(
+def write_document_file(
     context: MoveContext, batches: Iterable[RawBatch], validator: DocumentValidator | None = None
 ) -> MoveRecord:
     """Write documents with distinct `_id`s as a lake file, and count the values that lack their field's type.

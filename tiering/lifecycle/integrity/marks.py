@@ -78,7 +78,7 @@ def explain_divergences(stores: Stores, divergences: Sequence[Divergence]) -> tu
     """
     if refusal := stores.ownership.survey([divergence.store for divergence in divergences]).refusal:
         return refusal.cause, refusal.hint
-    return marks.describe_divergences(divergences), marks.REMEDY
+    return marks.describe_divergences(divergences), marks.DIVERGENCE_REMEDY
 
 
 def advance_marks(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
@@ -101,7 +101,7 @@ def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advanc
         check.advance()
 
 
-def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
+def require_reconciled_read(stores: Stores, dataset: Dataset, begin: datetime) -> None:
     """Refuse to read a dataset from `begin` on if a divergence could make the answer short. Read-only.
 
     Only the stores that hold the dataset's hot and warm rows are checked: a missing lake object fails the read itself.

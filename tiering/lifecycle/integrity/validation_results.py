@@ -29,8 +29,10 @@ SAMPLES_BYTES_MAX = 64 << 10
 RESULTS_MAX = 1000
 """The sweep keeps this many passed and this many failed results of each dataset, and those of quarantined units."""
 
-PATH = "/data-docs/"
-NO_LINK = "To get links to Data Docs, run `tiering monitor` and set TIERING_MONITOR_EXTERNAL_URL to its address."
+DATA_DOCS_PATH = "/data-docs/"
+NO_DATA_DOCS_LINK = (
+    "To get links to Data Docs, run `tiering monitor` and set TIERING_MONITOR_EXTERNAL_URL to its address."
+)
 
 _COUNT_FIELDS = frozenset((
     *("element_count", "missing_count", "missing_percent", "unexpected_index_column_names"),
@@ -166,7 +168,7 @@ def data_docs_url(settings: Settings, page: str = "") -> str | None:
     if url.scheme not in ("http", "https") or not url.hostname:
         return None
     root = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path.rstrip('/')}"
-    return f"{quote(root, safe=':/[]%')}{PATH}{page}"
+    return f"{quote(root, safe=':/[]%')}{DATA_DOCS_PATH}{page}"
 
 
 def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:

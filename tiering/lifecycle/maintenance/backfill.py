@@ -52,7 +52,7 @@ class BackfillResult:
     changed: int
 
 
-def backfill(
+def backfill_rows(
     stores: Stores, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes], now: datetime, owner: str
 ) -> BackfillResult:
     """Write rows to the lake, and return when their units are verified and committed there.

@@ -73,7 +73,7 @@ def require_convertible(stores: Stores, dataset: Dataset) -> None:
     require_definition(stores, dataset)
 
 
-def convert(
+def convert_dataset(
     stores: Stores,
     dataset: Dataset,
     request: ConvertRequest,
@@ -127,7 +127,7 @@ def convert(
 
 def describe_open_changes(stores: Stores, dataset: Dataset) -> str:
     """Describe the changes of a table that still need a conversion; empty if there are none."""
-    changes = value_changes.read_state(stores, dataset).changes
+    changes = value_changes.read_change_state(stores, dataset).changes
     return ". ".join(describe_changes(dataset, read_layout(stores, dataset), changes)) if changes else ""
 
 
@@ -171,7 +171,7 @@ def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) 
         for cause, remedy in value_changes.list_return_obstacles(dataset, layout, state):
             raise errors.IncompatibleColumns("untier", dataset.name, cause, remedy)
     if state.changes:
-        convert(stores, dataset, ConvertRequest(), now, actor)
+        convert_dataset(stores, dataset, ConvertRequest(), now, actor)
 
 
 def _read_columns(stores: Stores, dataset: Dataset) -> tuple[str, list[LakeColumn]]:

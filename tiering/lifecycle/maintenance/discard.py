@@ -18,7 +18,7 @@ from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.planning.survey import count_late_rows, list_remaining_units, read_grid
 from tiering.lifecycle.retries import retry_while_moving
-from tiering.lifecycle.schema.dropped_tables import GUIDE, is_dropped
+from tiering.lifecycle.schema.dropped_tables import DROPPED_TABLE_GUIDE, is_dropped
 from tiering.model import Dataset, Residence, State, Tier, Transition, Unit
 from tiering.model.text import format_time
 from tiering.stores.ledger import takeover
@@ -41,7 +41,7 @@ def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Reside
     if not is_dropped(stores, dataset):
         hint = (
             f"If a new table has its name, run `tiering convert {dataset.name} --discard-rows`. "
-            f"To choose rows, use `tiering delete`. {GUIDE}"
+            f"To choose rows, use `tiering delete`. {DROPPED_TABLE_GUIDE}"
         )
         raise errors.BadArgument("discard", dataset.name, "it is not the dataset of a dropped table", hint)
     residences = []
@@ -66,7 +66,7 @@ def _require_unprotected(stores: Stores, dataset: Dataset, now: datetime) -> Non
             raise errors.ObjectLocked("discard", dataset.name, cause, hint, until=until)
 
 
-def discard(
+def discard_dataset(
     stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str, progress: Callable[[str], None]
 ) -> list[Residence]:
     """Trash every row of a dataset and of its children. Can be killed and repeated. Raises as `plan_discard`."""

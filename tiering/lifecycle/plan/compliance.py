@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 
 from tiering.model import Dataset
 
-PREFIX = "compliance/"
+COMPLIANCE_PREFIX = "compliance/"
 """The prefix of the records in every location. Nothing deletes them."""
 
 Subject = tuple[str, datetime | None]

@@ -65,7 +65,7 @@ _SCRUB_REMEDY = (
     "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
 )
 
-REMEDIES: dict[FindingCode, str] = {
+FSCK_REMEDIES: dict[FindingCode, str] = {
     FindingCode.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
     FindingCode.UNKNOWN_PARTITION: "Detach it if it was attached manually; its rows are visible but will never move.",
     FindingCode.TWO_COPIES: "Run `tiering run hot-to-warm` again; it retires the hot copy.",
@@ -143,7 +143,7 @@ class FsckFinding:
     @property
     def remedy(self) -> str:
         """What the operator should do."""
-        return REMEDIES[self.code]
+        return FSCK_REMEDIES[self.code]
 
 
 def confirmed_findings(first_pass: Iterable[FsckFinding], second_pass: Iterable[FsckFinding]) -> list[FsckFinding]:

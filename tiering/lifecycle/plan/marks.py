@@ -23,7 +23,7 @@ LEDGER = "ledger"
 MARKS_COLLECTION = "tiering_marks"
 
 
-REMEDY = "Run `tiering reconcile`; with `--dry-run` it shows what it would repair."
+DIVERGENCE_REMEDY = "Run `tiering reconcile`; with `--dry-run` it shows what it would repair."
 
 
 NEW_LEDGER = Divergence(
@@ -109,7 +109,7 @@ def require_lake_known(dataset: str, state: MarkState) -> None:
 
 def divergence_error(operation: str, subject: str, divergences: Sequence[Divergence]) -> errors.NotReconciled:
     """Build the error for an operation that must wait until the stores are reconciled."""
-    return errors.NotReconciled(operation, subject, describe_divergences(divergences), REMEDY)
+    return errors.NotReconciled(operation, subject, describe_divergences(divergences), DIVERGENCE_REMEDY)
 
 
 def describe_divergences(divergences: Sequence[Divergence]) -> str:

@@ -115,7 +115,7 @@ class DocumentExpiry(UnitExpiry):
         """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
         if context.unit_record().tier is not Tier.EXPIRED:
             return super().copy(context)
-        source = collections.hot_collection(context)
+        source = collections.hot_collection_of(context)
         trash = collections.trash_collection(context)
         tally = collections.DocumentTally()
         for batch in tally.tally_batches(source.read(context.unit)):
@@ -133,7 +133,7 @@ class DocumentExpiry(UnitExpiry):
             _retire_object(context, connection, unit)
         if unit.tier in (Tier.COLD, Tier.WARM):
             # Also for a cold unit: documents that changed during its export may still be in the warm collection.
-            warm = collections.warm_collection(context)
+            warm = collections.warm_collection_of(context)
             context.record_trash(connection, "documents", trash_location(warm, "warm", context.unit), unit.size_bytes)
         else:
             trash = collections.trash_collection(context)

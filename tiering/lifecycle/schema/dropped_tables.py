@@ -19,7 +19,7 @@ from tiering.stores.ledger.definitions import read_definitions
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
-GUIDE = "See docs/guides/dropped-tables.md."
+DROPPED_TABLE_GUIDE = "See docs/guides/dropped-tables.md."
 
 
 def find_dropped(stores: Stores, datasets: Iterable[Dataset]) -> Dataset | None:
@@ -92,7 +92,10 @@ def describe_drop(dataset: Dataset) -> tuple[str, str]:
     """Return the cause and the remedy for a dropped table."""
     names = ", ".join(member.name for member in dataset.family)
     cause = f"{dataset.hot_table} was dropped, so queries of {names} find only the rows that had moved"
-    return cause, f"Restore the table, or delete those rows too with `tiering discard {dataset.name}`. {GUIDE}"
+    return (
+        cause,
+        f"Restore the table, or delete those rows too with `tiering discard {dataset.name}`. {DROPPED_TABLE_GUIDE}",
+    )
 
 
 def require_no_drop(stores: Stores, dataset: Dataset, operation: str) -> None:
@@ -104,5 +107,5 @@ def require_no_drop(stores: Stores, dataset: Dataset, operation: str) -> None:
 def require_table_for_return(hot: Connection, dataset: Dataset) -> None:
     """Raise NotFound if rows that wait in the trash or in a sealed table have no table to return to."""
     if not partitions.relation_exists(hot, dataset.hot_table):
-        hint = f"Restore or create the table first. {GUIDE}"
+        hint = f"Restore or create the table first. {DROPPED_TABLE_GUIDE}"
         raise errors.NotFound("return rows of", dataset.name, f"{dataset.hot_table} does not exist", hint)

@@ -254,7 +254,7 @@ def _current_condition(
         hot_regclass(dataset) if has_hot else sql.NULL,
         sql.Literal(dataset.name),
         live_columns.unaltered_condition(connection, dataset, columns) if has_hot else sql.SQL("true"),
-        live_columns.converted_condition(dataset, columns, value_changes.read_state(stores, dataset)),
+        live_columns.converted_condition(dataset, columns, value_changes.read_change_state(stores, dataset)),
         live_columns.array_nulls_condition(connection, columns),
     )
 

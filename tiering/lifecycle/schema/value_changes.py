@@ -49,7 +49,7 @@ class TableEvidence:
     sample: list[SampledRow]
 
 
-def read_state(stores: Stores, dataset: Dataset) -> MigrationState:
+def read_change_state(stores: Stores, dataset: Dataset) -> MigrationState:
     """Return a table's state as it was last recorded."""
     with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
         return ledger.read_state(connection, dataset.name)[1]
@@ -142,7 +142,7 @@ def _with_lost_columns(hot: Connection, dataset: Dataset, state: MigrationState)
 
 def record_lost_columns(stores: Stores, dataset: Dataset) -> None:
     """Record which columns of the moved rows were dropped with the table, before adding them again hides it."""
-    field_ids = read_state(stores, dataset).facts.columns
+    field_ids = read_change_state(stores, dataset).facts.columns
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         lost_ids = find_lost_columns(connection, dataset, field_ids)
     # `put_state` is a compare-and-swap, which fails if another process has recorded a state meanwhile.
@@ -213,7 +213,7 @@ def record_changes(
     """Record the table's columns, the changes that `inspect_table` finds, and a new sample."""
     while True:
         layout = record_layout(stores, dataset)
-        old_state = read_state(stores, dataset)
+        old_state = read_change_state(stores, dataset)
         evidence = inspect_table(stores, dataset, layout, lock_timeout_ms)
         if not evidence.state.conversion.is_finished:
             return layout, evidence
@@ -266,7 +266,7 @@ def require_converted(
 
 def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> None:
     """Raise IncompatibleColumns if the table was replaced, until its owner keeps or discards the moved rows."""
-    state = read_state(stores, dataset)
+    state = read_change_state(stores, dataset)
     if state.is_replaced:
         cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
         raise errors.IncompatibleColumns(operation, dataset.name, cause, remedy)
@@ -274,7 +274,7 @@ def require_not_replaced(stores: Stores, dataset: Dataset, operation: str) -> No
 
 def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) -> None:
     """Warn if the rows that a move has trashed may be from before a migration."""
-    state = read_state(stores, dataset)
+    state = read_change_state(stores, dataset)
     if state.changes or move_id <= state.conversion.number:
         log.warning(
             "rows of %s return from the trash with their values from before a migration. %s", dataset.name, GUIDE

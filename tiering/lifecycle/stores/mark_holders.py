@@ -22,13 +22,13 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch_value, t
 if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
-PREFIX = "_marks/"
+MARKS_PREFIX = "_marks/"
 """Sorts before the lake's other keys, so a listing that contains a mark also contains the objects written before it."""
 
 WAIT_SECONDS = 5
 """How long to wait for a store that the caller can do without."""
 
-_KEY = re.compile(re.escape(PREFIX) + r"(\d{20}|declared)-([0-9a-f]{32})\.json")
+_KEY = re.compile(re.escape(MARKS_PREFIX) + r"(\d{20}|declared)-([0-9a-f]{32})\.json")
 _BYTES_MAX = 1 << 20
 
 
@@ -63,8 +63,8 @@ class LakeHolder:
     def read(self, first_number: int) -> HeldMarks:
         """Read the marks from their keys, without horizons and ids."""
         # Declarations sort after all numbered marks, so they are always part of the listing.
-        after = f"{PREFIX}{first_number:020d}" if first_number else ""
-        keys = [match for stat in self.objects.list(PREFIX, after=after) if (match := _KEY.fullmatch(stat.key))]
+        after = f"{MARKS_PREFIX}{first_number:020d}" if first_number else ""
+        keys = [match for stat in self.objects.list(MARKS_PREFIX, after=after) if (match := _KEY.fullmatch(stat.key))]
         marks = tuple(Mark(int(key[1]), key[2]) for key in keys if key[1] != "declared")
         # The lake is behind. Its older marks show how far.
         if first_number and not marks:
@@ -81,17 +81,17 @@ class LakeHolder:
 
     def declare(self, token: str, reason: str) -> None:
         """Add a declaration's object."""
-        self._put(f"{PREFIX}declared-{token}.json", {"reason": reason})
+        self._put(f"{MARKS_PREFIX}declared-{token}.json", {"reason": reason})
 
     def read_reason(self, token: str) -> str:
         """Read the reason of a declaration."""
-        document = self._get(f"{PREFIX}declared-{token}.json")
+        document = self._get(f"{MARKS_PREFIX}declared-{token}.json")
         return str(document.get("reason", "")) if isinstance(document, dict) else "no reason could be read"
 
     @staticmethod
     def key(mark: Mark) -> str:
         """Return the key of a mark's object."""
-        return f"{PREFIX}{mark.number:020d}-{mark.token}.json"
+        return f"{MARKS_PREFIX}{mark.number:020d}-{mark.token}.json"
 
     def _get(self, key: str) -> Any:
         with suppress(errors.NotFound, errors.CorruptCopy):

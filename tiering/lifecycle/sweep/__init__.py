@@ -7,5 +7,5 @@ destroyed when nothing refers to it and it is older than the grace period, by bo
 server's. Nothing is destroyed while the stores diverge. Read api.py first.
 """
 
-from tiering.lifecycle.sweep.api import sweep as sweep
+from tiering.lifecycle.sweep.api import run_sweep as run_sweep
 from tiering.lifecycle.sweep.run import SweepResult as SweepResult

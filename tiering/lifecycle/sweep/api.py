@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 Job = Callable[[], list[SweepResult]]
 
 
-def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[SweepResult]:
+def run_sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[SweepResult]:
     """Destroy everything that is no longer needed, and list it. Idempotent and safe to run concurrently.
 
     The list also has the copies that are kept beyond their undo window, with the reason. The undo window and the grace

@@ -112,7 +112,7 @@ def list_tiered_units(
     return sorted(chosen_units, key=lambda entry: entry.unit.begin)
 
 
-def untier(
+def untier_dataset(
     stores: Stores,
     dataset: Dataset,
     begin: datetime | None,

@@ -100,10 +100,10 @@ class DocumentUntier(UntierEffects):
 
 def _read_returning(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[RawBatch]:
     """Read a unit's documents. The warm ones of a cold unit changed during the export, and so come first."""
-    yield from collections.warm_collection(context).read(old_copy.unit)
+    yield from collections.warm_collection_of(context).read(old_copy.unit)
     if old_copy.tier is Tier.COLD:
         superseded_ids = {entry.key for entry in list_superseded(connection, context.dataset.name, old_copy.unit.begin)}
-        superseded_ids |= collections.warm_collection(context).read_ids(old_copy.unit)
+        superseded_ids |= collections.warm_collection_of(context).read_ids(old_copy.unit)
         for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
             yield collections.without_ids(batch, superseded_ids)
 
@@ -133,5 +133,5 @@ def _last_hot_move_id(stores: Stores, unit: Unit) -> int:
 def trash_warm_range(context: MoveContext, connection: Connection) -> None:
     """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
     context.record_trash(
-        connection, "documents", trash_location(collections.warm_collection(context), "warm", context.unit)
+        connection, "documents", trash_location(collections.warm_collection_of(context), "warm", context.unit)
     )

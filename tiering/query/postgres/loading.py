@@ -84,7 +84,7 @@ def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableSc
         only_for_identity=frozenset(() if unknown_names else dataset.key) - used_names,
         value_bounds=tuple(bound for bound in need.bounds if bound.column not in {*dataset.key, *unknown_names}),
     )
-    marks.require_readable(stores, dataset, scan.begin)
+    marks.require_reconciled_read(stores, dataset, scan.begin)
     return scan
 
 

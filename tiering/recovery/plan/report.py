@@ -65,7 +65,7 @@ def title_of(report: DrillReport) -> str:
     return f"Drill {f'tier {report.tier}, ' if report.tier else ''}{report.incident}: {result}"
 
 
-def summary_of(report: DrillReport) -> str:
+def summarize_drill(report: DrillReport) -> str:
     """Return the result in a few lines of plain text, for notifications."""
     lines = [title_of(report)]
     lines += [

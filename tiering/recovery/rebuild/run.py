@@ -77,11 +77,11 @@ class _RebuildJournal:
     backups: dict[str, str] = field(default_factory=dict)
 
     def save(self, directory: Path) -> None:
-        restored.write_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
+        restored.write_restore_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
 
     @classmethod
     def load(cls, directory: Path) -> _RebuildJournal | None:
-        saved = restored.read_journal(directory)
+        saved = restored.read_restore_journal(directory)
         return None if saved is None else TypeAdapter(_RebuildJournal).validate_python(saved)
 
 
@@ -121,7 +121,7 @@ def _is_same_request(plan: RebuildPlan, machine: RebuildMachine, target: datetim
     return is_same_cluster and (plan.target, plan.timeline) == (target, machine.timeline)
 
 
-def rebuild(
+def run_rebuild(
     machine: RebuildMachine,
     plan: RebuildPlan,
     actor: str,
@@ -154,7 +154,7 @@ def rebuild(
 
         # After a problem the journal stays, so that a rerun takes the backups that are missing.
         if not run.problems:
-            restored.finish_journal(machine.directory)
+            restored.finish_restore_journal(machine.directory)
     return RebuildResult(
         plan, journal.details, reconciled, journal.backups, tuple(journal.warnings), tuple(run.problems)
     )

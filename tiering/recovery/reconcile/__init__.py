@@ -5,4 +5,4 @@ the databases, and `iceberg.py` republishes the result. Nothing here destroys da
 to the trash for two weeks. docs/runbooks/reconcile.md has the rules.
 """
 
-from tiering.recovery.reconcile.api import reconcile as reconcile
+from tiering.recovery.reconcile.api import run_reconciliation as run_reconciliation

@@ -43,7 +43,7 @@ class EraseAgain(Protocol):
         """Apply the recorded erasures again, and describe what that changed."""
 
 
-def reconcile(
+def run_reconciliation(
     stores: Stores,
     now: datetime,
     actor: str,

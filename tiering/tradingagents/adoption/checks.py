@@ -70,7 +70,7 @@ class FailedCheck:
     examples: list[str]
 
 
-def check(stores: Stores, source: DocumentSource, progress: Callable[[int, str], None]) -> list[FailedCheck]:
+def check_adoption(stores: Stores, source: DocumentSource, progress: Callable[[int, str], None]) -> list[FailedCheck]:
     """Return the checks that fail on the datasets of this source, in any tier."""
     findings = []
     for dataset, problem, cases in _list_checks(stores, source):

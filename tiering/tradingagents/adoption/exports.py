@@ -103,7 +103,7 @@ def install_exported_datasets(stores: Stores, exported: ExportedCollections) -> 
     install_targets(stores, [name for name in dict.fromkeys(DATASET_OF.values()) if name in targets])
 
 
-def load(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:
+def load_export(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:
     """Load parsed documents. `on_conflict` applies to those that already exist with different values.
 
     Raises:

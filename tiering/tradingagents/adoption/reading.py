@@ -181,7 +181,9 @@ def open_reader(
     return PlatformReader(platform, decide_batches(read_bars), filters or {}, names)
 
 
-def survey(platform: DocumentSource, progress: Progress) -> tuple[list[CollectionStats], list[ConversionCounts]]:
+def survey_platform(
+    platform: DocumentSource, progress: Progress
+) -> tuple[list[CollectionStats], list[ConversionCounts]]:
     """Read and convert the whole source without writing. Return its collections and their conversion statistics."""
     collections = platform.collections()
     names = {stats.name for stats in collections}

@@ -48,7 +48,7 @@ Suspects = set[tuple[Any, ...]]
 """The values of rows' key columns, followed by that of the column in `FORMER`."""
 
 
-def rederive(
+def rederive_rows(
     stores: Stores, platform: PlatformServer, now: datetime, actor: str, progress: Progress, *, is_dry: bool = False
 ) -> tuple[list[ComparisonResult], list[Deleted]]:
     """Convert every document again, and correct the datasets in all tiers. It can be killed and run again.

@@ -148,7 +148,7 @@ class _DatasetSource:
             else:
                 yield name, document, values
 
-    def span(self, time_field: str) -> documents.Span | None:
+    def span(self, time_field: str) -> documents.DocumentSpan | None:
         """Return the earliest and latest timestamp, or None if there are no documents."""
         first = last = None
         for route in self.routes:
@@ -173,10 +173,10 @@ def _sync_documents(
     entries = source.without_duplicates(source.reader.first_articles(existing, span) if is_news else {})
     converted = ({"_id": old["_id"], "source_collection": name} | new for name, old, new in entries)
     if wanted:
-        written = documents.write(stores, dataset, converted, existing, wanted)
+        written = documents.write_documents(stores, dataset, converted, existing, wanted)
         expected = sum(count.usable - count.twice for count in source.counts)
         return ComparisonResult(dataset.name, expected, 0, written=written)
-    tally = documents.compare(dataset, converted, existing)
+    tally = documents.compare_documents(dataset, converted, existing)
     return ComparisonResult(dataset.name, tally.total(), tally[DocumentMatch.MISSING], tally[DocumentMatch.DIFFERENT])
 
 
