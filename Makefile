@@ -37,7 +37,7 @@ MINUTES ?= 20
 GB ?= 20
 DIR ?= /var/tmp
 ONLY ?=
-PURE := tests/test_tidy.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
+PURE := tests/test_tidy.py tests/test_doors.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
   tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
 T ?=
@@ -122,6 +122,7 @@ status: $(STAMP) ## show what is running
 check: $(TEST_STAMP) ## check format, lint, types, structure and the site, and run the tests without servers
 	@echo "== ruff format"; $(PY) -m ruff format --check --quiet .
 	echo "== ruff"; $(PY) -m ruff check --quiet .
+	echo "== imports"; $(VENV)/bin/lint-imports --no-cache --no-logo
 	echo "== mypy"; $(PY) -m mypy
 	echo "== the manual's site"; $(PY) -m mkdocs build --strict
 	echo "== structure, pure tests and compatibility with earlier releases"

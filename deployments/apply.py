@@ -26,7 +26,7 @@ from deployments.runs import reconcile, reconcile_worker
 from tiering import errors
 from tiering.config.prefect_api import BLOCK, TAG, Entry, PrefectServer, is_reference, read_mark
 from tiering.context import load_policies
-from tiering.embedded.processes import ServerCommand, inherited_environment, run_tool
+from tiering.embedded import ServerCommand, inherited_environment, run_tool
 from tiering.launch import command_of
 from tiering.model.text import one_line
 from tiering.settings import (

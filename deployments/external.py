@@ -13,8 +13,7 @@ from pathlib import Path
 
 from deployments.ownership import DEFAULT_POOL
 from tiering.config.prefect_api import AUTH_STRING, URL, PrefectServer, find_server, is_embedded
-from tiering.embedded.processes import is_running
-from tiering.embedded.state import StackState, write_private
+from tiering.embedded import StackState, is_running, write_private
 from tiering.settings import read_text, read_variables
 
 SERVER = "prefect-server"

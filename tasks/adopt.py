@@ -22,26 +22,24 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
+    from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, PlatformServer, Result
     from tiering.tradingagents.adoption.api import FollowRound
-    from tiering.tradingagents.adoption.reading import ConversionCounts
-    from tiering.tradingagents.adoption.stores.mongo import PlatformServer
-    from tiering.tradingagents.adoption.sync import ComparisonResult, Result
 
 
 @task(name="survey platform", **PLAN)
 @watch_progress()
 def survey() -> list[ConversionCounts]:
     """Read the whole source database without writing anything."""
-    from tiering.tradingagents.adoption import reading
+    from tiering.tradingagents.adoption import survey_platform
 
     with _open_platform() as platform:
-        return reading.survey_platform(platform, _ignore_progress)[1]
+        return survey_platform(platform, _ignore_progress)[1]
 
 
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
-    from tiering.lifecycle.retention.past_retention import log_past_retention
+    from tiering.lifecycle import log_past_retention
     from tiering.tradingagents.adoption import api
 
     with open_task_stores() as stores, _open_platform() as platform:
@@ -64,11 +62,11 @@ def follow() -> FollowRound | str:
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier. The task fails if they differ."""
-    from tiering.tradingagents.adoption import api, checks
+    from tiering.tradingagents.adoption import api, check_adoption
 
     with open_task_stores() as stores, _open_platform() as platform:
         results, counts = api.verify(stores, platform, _ignore_progress)
-        findings = checks.check_adoption(stores, platform, _ignore_progress)
+        findings = check_adoption(stores, platform, _ignore_progress)
     problems = [
         f"{result.dataset}: {result.missing:,} missing, {result.different:,} different"
         for result in results
@@ -79,7 +77,7 @@ def verify() -> Result:
 
 
 def _open_platform() -> closing[PlatformServer]:
-    from tiering.tradingagents.adoption.stores.mongo import platform_at
+    from tiering.tradingagents.adoption import platform_at
 
     return closing(platform_at(load_settings().platform_url))
 

@@ -23,9 +23,8 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
+    from tiering.backup import BackupSteps, RetentionResult
     from tiering.backup.api import LogGap
-    from tiering.backup.retention import RetentionResult
-    from tiering.backup.steps import BackupSteps
 
 FAILED_EVENT = "tiering.backup.failed"
 GAP_EVENT = "tiering.log.gap"
@@ -45,7 +44,7 @@ def why_outdated(store: StoreName, kind: BackupKind) -> str:
 @task(name="sources of backups", **PLAN)
 def list_sources(store: StoreName, source: str | None) -> list[str]:
     """Return the names of the servers to back up."""
-    from tiering.backup.steps import choose_sources
+    from tiering.backup import choose_sources
 
     return choose_sources(load_settings(), store, source)
 
@@ -130,8 +129,7 @@ def list_remarks(states: Iterable[State[Any]]) -> list[str]:
 
 
 def _open_steps(scheduled_at: datetime, *, awaits_expiry: bool = False) -> BackupSteps:
-    from tiering.backup import api
-    from tiering.backup.steps import BackupSteps
+    from tiering.backup import BackupSteps, api
 
     settings, catalogue = api.open_configured_catalogue()
     return BackupSteps(settings, replace(catalogue, awaits_expiry=awaits_expiry), scheduled_at)
@@ -174,16 +172,14 @@ def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
 @task(name="check monitor", **BOUNDED)
 def check_monitor_liveness() -> str:
     """Send a notification if the monitor has stopped, and fail with the problem as the result; else return ""."""
-    from tiering.monitor.liveness import wait_for_monitor
-    from tiering.recovery import notify
+    from tiering.monitor import wait_for_monitor
+    from tiering.recovery import Notice, send_notification
 
     settings = load_settings()
     problem = wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if problem:
         hint = "`tiering status` shows what is running, and `tiering up` starts what is not."
-        notify.send_notification(
-            settings.notify_urls, notify.Notice("MonitorSilent", f"{problem}. {hint}", is_good=False)
-        )
+        send_notification(settings.notify_urls, Notice("MonitorSilent", f"{problem}. {hint}", is_good=False))
     return failed_if(problem, problem)
 
 

@@ -34,8 +34,7 @@ from tiering.model.text import markdown
 
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
-    from tiering.recovery.drill import RecoveryDrill
-    from tiering.recovery.recover import RecoveryPlan
+    from tiering.recovery import RecoveryDrill, RecoveryPlan
 
 T = TypeVar("T")
 
@@ -111,7 +110,7 @@ def measure_rto_rpo() -> DrillReport:
 
 
 def _current_drill() -> RecoveryDrill:
-    from tiering.recovery.drill import RecoveryDrill
+    from tiering.recovery import RecoveryDrill
 
     return held_resource(RecoveryDrill)
 
@@ -146,8 +145,7 @@ def keep_evidence(report: DrillReport) -> str:
 @task(name="notify", task_run_name="notify", **BOUNDED)
 def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
     """Send a notification and return the outcome per channel. The task fails if a channel does."""
-    from tiering.recovery import api
-    from tiering.recovery.notify import Notice
+    from tiering.recovery import Notice, api
 
     outcomes = tuple((outcome.channel, outcome.problem) for outcome in api.send_notice(Notice(title, body, is_good)))
     return failed_if("; ".join(f"{channel}: {problem}" for channel, problem in outcomes if problem), outcomes)
@@ -155,7 +153,7 @@ def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, 
 
 def show_report(report: DrillReport, outcomes: tuple[tuple[str, str], ...], evidence: str) -> None:
     """Publish the drill's report."""
-    from tiering.recovery.plan.report import markdown_of
+    from tiering.recovery.plan import markdown_of
 
     key = artifact_key("drill", *([f"tier-{report.tier}"] if report.tier else []), report.incident)
     publish_page(markdown_of(report, outcomes, evidence), key, report.drill_id)
@@ -163,16 +161,16 @@ def show_report(report: DrillReport, outcomes: tuple[tuple[str, str], ...], evid
 
 def summary_of(report: DrillReport) -> tuple[str, str]:
     """Return the report's title and a short summary."""
-    from tiering.recovery.plan import report as drill_report
+    from tiering.recovery.plan import summarize_drill, title_of
 
-    return drill_report.title_of(report), drill_report.summarize_drill(report)
+    return title_of(report), summarize_drill(report)
 
 
 def failure_codes(report: DrillReport) -> tuple[str, ...]:
     """Return the codes of the report's defects and missed objectives."""
-    from tiering.recovery.plan import report as drill_report
+    from tiering.recovery import plan
 
-    return drill_report.failure_codes(report)
+    return plan.failure_codes(report)
 
 
 @task(name="choose destinations", task_run_name="choose destinations", **ONCE)
@@ -220,7 +218,7 @@ def begin_recovery(into: Mapping[str, str], plan: RecoveryPlan, approved_by: str
 @watch_progress()
 def recover_source(source: str) -> Recovered:
     """Restore one source to its destination."""
-    from tiering.recovery.recover import RecoveryRun
+    from tiering.recovery import RecoveryRun
 
     recovered = held_resource(RecoveryRun).restore(source)
     return failed_if("" if recovered.is_good else recovered.text, recovered)
@@ -231,8 +229,7 @@ def recover_source(source: str) -> Recovered:
 def finish_recovery(at: datetime, approved_by: str) -> RecoveryOutcome:
     """Reconcile the stores. The task is skipped if they are not the configured ones, or are not all running yet."""
     from tiering.erasure.api import reapply_erasures
-    from tiering.recovery import api
-    from tiering.recovery.recover import RecoveryRun
+    from tiering.recovery import RecoveryRun, api
 
     outcome = api.finish_recovery(held_resource(RecoveryRun), at, f"recover ({approved_by})", reapply_erasures)
     return outcome if outcome.reconciled else mark_skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)

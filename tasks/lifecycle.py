@@ -13,17 +13,16 @@ from tasks import report
 from tasks.options import EFFECT, PLAN
 from tasks.stores import open_task_stores
 from tiering import context
-from tiering.lifecycle.plan.moves import LateRows
-from tiering.lifecycle.plan.steps import MoveGroup as MoveGroup
-from tiering.lifecycle.plan.steps import MoveStep, StepFailed
-from tiering.lifecycle.plan.steps import group_of as group_of
+from tiering.lifecycle.plan import LateRows, MoveStep, StepFailed
+from tiering.lifecycle.plan import MoveGroup as MoveGroup
+from tiering.lifecycle.plan import group_of as group_of
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.space import BudgetWait, SpaceUsage
 from tiering.model.text import abbreviate, plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.steps import GroupOutcome
+    from tiering.lifecycle import GroupOutcome
 
 Upstream: TypeAlias = Any
 """A step's input: a `MoveGroup`, or the step before in `allow_failure`, which resolves to its group or error."""
@@ -42,12 +41,12 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
 def prepare_dataset(dataset: str, now: datetime, owner: str, forces_search: bool = False) -> None:
     """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
-    from tiering.lifecycle.install import install_schemas
-    from tiering.lifecycle.runs import in_place
+    from tiering import lifecycle
+    from tiering.lifecycle import install_schemas
 
     with open_task_stores() as stores:
         install_schemas(stores)  # a command asks for `tiering install`, but nobody is there to answer a schedule
-        if warning := in_place.prepare_dataset(stores, dataset, now, owner, forces_search=forces_search):
+        if warning := lifecycle.prepare_dataset(stores, dataset, now, owner, forces_search=forces_search):
             get_run_logger().warning("%s", warning)
 
 
@@ -57,11 +56,11 @@ def plan_moves(
 ) -> Plan:
     """Plan the moves that are due. Read-only. With `warns`, log a warning if the stores have diverged."""
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle.integrity import marks
+    from tiering.lifecycle.integrity import warn_if_diverged
 
     with open_task_stores() as stores:
         if warns:
-            marks.warn_if_diverged(stores)
+            warn_if_diverged(stores)
         definition = lifecycle.require_dataset(stores, dataset)
         return lifecycle.plan_dataset(stores, definition, now, transitions, late_rows, is_routine=True)
 
@@ -69,10 +68,10 @@ def plan_moves(
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
     """Record the plan's moves that fit into the budgets, and return them in groups for that many parallel `lanes`."""
-    from tiering.lifecycle.runs import in_place
+    from tiering.lifecycle import begin_groups
 
     with open_task_stores() as stores:
-        groups, warning = in_place.begin_groups(stores, plan, now, owner, lanes)
+        groups, warning = begin_groups(stores, plan, now, owner, lanes)
     if warning:
         get_run_logger().warning("%s", warning)
     return groups
@@ -81,7 +80,7 @@ def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveG
 @task(name="defer moves", task_run_name="defer moves of {plan.dataset}", **EFFECT)
 def defer_moves(plan: Plan) -> BudgetWait:
     """Leave moves that fit into no budget to a later run, and say why."""
-    from tiering.lifecycle.space.budget import record_wait
+    from tiering.lifecycle.space import record_wait
 
     with open_task_stores() as stores:
         wait = record_wait(stores, plan)
@@ -134,7 +133,7 @@ def _run_group_step(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
     Raises:
         StepFailed: the step failed for a unit. A retry repeats only the unfinished work.
     """
-    from tiering.lifecycle.steps import UnitsFailed, run_step
+    from tiering.lifecycle import UnitsFailed, run_step
 
     if not group.units:
         return Completed(name="Skipped", message="no unit is left for this step", data=group.after_step((), {}, {}))
@@ -162,10 +161,10 @@ def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
 @task(name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | None]:
     """Read the result or the progress of one dataset's moves, in the given order, and its disk space after them."""
-    from tiering.lifecycle.runs import in_place
-    from tiering.lifecycle.space.reclaim import read_usage
+    from tiering import lifecycle
+    from tiering.lifecycle.space import read_usage
 
     with open_task_stores() as stores:
-        receipts = in_place.take_receipts(stores, move_ids)
+        receipts = lifecycle.take_receipts(stores, move_ids)
         dataset = stores.policies.dataset(receipts[0].unit.dataset) if receipts else None
         return receipts, read_usage(stores, dataset) if dataset else None

@@ -11,7 +11,7 @@ import logging
 from prefect.exceptions import FailedRun
 
 from tiering.errors import TieringError
-from tiering.lifecycle.plan.steps import StepFailed
+from tiering.lifecycle.plan import StepFailed
 
 REPEATS = ("Task run failed with", "exited with unexpected exception")
 """Parts of Prefect's lines that say no more than the line with the run's final state."""

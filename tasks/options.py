@@ -15,7 +15,7 @@ from prefect.tasks import exponential_backoff
 
 from tasks.logs import shorten_errors
 from tiering.errors import LeaseHeld, TransientError
-from tiering.lifecycle.plan.steps import StepFailed
+from tiering.lifecycle.plan import StepFailed
 
 # Every process that runs a task imports this module.
 shorten_errors()

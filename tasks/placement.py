@@ -13,22 +13,22 @@ from tasks.stores import open_task_stores
 from tiering.model.text import format_time
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.plan.placement import PlacementDecision
-    from tiering.lifecycle.planning.placement import AppliedPlacement
+    from tiering.lifecycle.plan import PlacementDecision
+    from tiering.lifecycle.planning import AppliedPlacement
 
 
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> AppliedPlacement:
     """Score heat, age and importance, and record the resulting pins unless this is a dry run."""
-    from tiering.lifecycle import install
-    from tiering.lifecycle.planning import placement, survey
+    from tiering.lifecycle import install_dataset, install_schemas, planning
+    from tiering.lifecycle.planning import require_dataset
 
     with open_task_stores() as stores:
-        definition = survey.require_dataset(stores, dataset)
+        definition = require_dataset(stores, dataset)
         if not dry_run:
-            install.install_schemas(stores)
-            install.install_dataset(stores, definition)
-        return placement.place_dataset(stores, definition, now, owner, dry_run=dry_run)
+            install_schemas(stores)
+            install_dataset(stores, definition)
+        return planning.place_dataset(stores, definition, now, owner, dry_run=dry_run)
 
 
 def show_placement(applied: AppliedPlacement) -> None:

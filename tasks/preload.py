@@ -13,25 +13,25 @@ from tasks.options import EFFECT
 from tasks.stores import open_task_stores
 
 if TYPE_CHECKING:
-    from tiering.access.preload.model import TrainingResult
+    from tiering.access import TrainingResult
 
 
 @task(name="train preload", **EFFECT)
 def train(now: datetime, market: str) -> TrainingResult:
     """Train on the read log. The model is deployed only if it beats the baselines."""
-    from tiering.access.preload import model as preload_model
+    from tiering.access import train_model
 
     with open_task_stores() as stores:
-        return preload_model.train_model(stores, now, market=market)
+        return train_model(stores, now, market=market)
 
 
 @task(name="collect reads", **EFFECT)
 def collect_reads() -> int:
     """Store the reads that clients have logged since the last run."""
-    from tiering.access.preload import reads
+    from tiering import access
 
     with open_task_stores() as stores:
-        return reads.collect_reads(stores)
+        return access.collect_reads(stores)
 
 
 def show_training(training: TrainingResult) -> None:

@@ -20,11 +20,17 @@ from tasks.run_steps import TaskSteps
 from tasks.stores import open_task_stores
 from tiering import errors
 from tiering.context import load_policies, reuse_stores, select_families
-from tiering.lifecycle.plan.moves import FLOW_TRANSITIONS, LEAVING_HOT, plan_rounds
-from tiering.lifecycle.plan.run_report import RunReport
-from tiering.lifecycle.plan.steps import MoveGroup
-from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, require_zone
-from tiering.lifecycle.runs.run import MoveRun
+from tiering.lifecycle import MoveRun
+from tiering.lifecycle.plan import (
+    FLOW_TRANSITIONS,
+    LEAVING_HOT,
+    MoveGroup,
+    RunReport,
+    TimeRange,
+    Verdict,
+    plan_rounds,
+    require_zone,
+)
 from tiering.model import Dataset, Receipt, Transition
 from tiering.model.text import abbreviate, plural
 from tiering.settings import load_settings

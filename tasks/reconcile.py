@@ -22,7 +22,7 @@ def reconcile_stores(now: datetime, owner: str, dry_run: bool, accept_loss: bool
     The task fails if rows are lost.
     """
     from tiering.erasure.api import reapply_erasures
-    from tiering.recovery.reconcile import run_reconciliation
+    from tiering.recovery import run_reconciliation
 
     with open_current_stores() as stores:
         result = run_reconciliation(stores, now, owner, reapply_erasures, dry_run=dry_run, accept_loss=accept_loss)

@@ -20,8 +20,7 @@ from tiering.model.regions import Picture, Switch, SwitchPlan
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.regions.drill import FailoverDrill
-    from tiering.regions.failover import FailoverRun
+    from tiering.regions import FailoverDrill, FailoverRun
 
 log = logging.getLogger("tiering")
 
@@ -30,8 +29,7 @@ log = logging.getLogger("tiering")
 @watch_progress()
 def check_regions() -> Picture | None:
     """Collect the status that `tiering regions` shows. The task fails if anything needs attention."""
-    from tiering.regions.config import find_regions
-    from tiering.regions.status import collect_status
+    from tiering.regions import collect_status, find_regions
 
     settings = load_settings()
     policy = find_regions(settings)
@@ -61,8 +59,7 @@ def show_region_status(picture: Picture) -> None:
 @watch_progress()
 def plan_switch(to: str | None) -> SwitchPlan | None:
     """Plan a failover to a region, by default the policy's primary. The task fails if the failover is refused."""
-    from tiering.regions.config import find_regions
-    from tiering.regions.failover import plan_switch
+    from tiering.regions import find_regions, plan_switch
 
     settings = load_settings()
     policy = find_regions(settings)
@@ -80,7 +77,7 @@ def begin_switch(plan: SwitchPlan, approved_by: str, owner: str) -> tuple[tuple[
     A plan that was approved as a switchover is refused if it would now lose data. This task and the following ones run
     without Prefect's server, whose database may be among those that are fenced.
     """
-    from tiering.regions.failover import open_approved_switch
+    from tiering.regions import open_approved_switch
 
     run = hold_resource(open_approved_switch(load_settings(), plan, approved_by, owner, log.info))
     run.approve()
@@ -128,8 +125,7 @@ def announce() -> Switch:
 @watch_progress()
 def reconcile(done: Switch) -> Switch:
     """Reconcile the new primary's stores. The task fails if that has to be done later."""
-    from tiering.regions.config import read_region_policy
-    from tiering.regions.reconcile import reconcile_region
+    from tiering.regions import read_region_policy, reconcile_region
 
     settings = load_settings()
     reconciled = reconcile_region(settings, read_region_policy(settings.policies), done.to, done.approved_by, log.info)
@@ -138,7 +134,7 @@ def reconcile(done: Switch) -> Switch:
 
 
 def _current_failover() -> FailoverRun:
-    from tiering.regions.failover import FailoverRun
+    from tiering.regions import FailoverRun
 
     return held_resource(FailoverRun)
 
@@ -147,9 +143,9 @@ def _current_failover() -> FailoverRun:
 @watch_progress()
 def open_drill(now: datetime) -> bool:
     """Open a drill of the failover to the next region; return whether there is such a region."""
-    from tiering.regions import drill
+    from tiering import regions
 
-    if hold_resource(drill.open_drill(load_settings(), now)) is None:
+    if hold_resource(regions.open_drill(load_settings(), now)) is None:
         return mark_skipped("there is only one region", False)
     return True
 
@@ -204,6 +200,6 @@ def measure_rto_rpo() -> DrillReport:
 
 
 def _current_drill() -> FailoverDrill:
-    from tiering.regions.drill import FailoverDrill
+    from tiering.regions import FailoverDrill
 
     return held_resource(FailoverDrill)

@@ -15,8 +15,8 @@ from tiering.model.text import plural
 from tiering.policy.spans import add_span, parse_span
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
-    from tiering.lifecycle.plan.rehydrate import RequestedUnit
+    from tiering.lifecycle.maintenance import RehydrationResult
+    from tiering.lifecycle.plan import RequestedUnit
 
 
 def expiry_of_copies(now: datetime, keep_for: str) -> datetime:
@@ -27,22 +27,22 @@ def expiry_of_copies(now: datetime, keep_for: str) -> datetime:
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **EFFECT)
 def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
     """Plan what to do for each unit in the range, and prepare the warm table."""
-    from tiering.lifecycle.maintenance import rehydrate
-    from tiering.lifecycle.planning import survey
+    from tiering.lifecycle.maintenance import prepare_rehydration
+    from tiering.lifecycle.planning import require_dataset
 
     with open_task_stores() as stores:
-        return rehydrate.prepare_rehydration(stores, survey.require_dataset(stores, dataset), begin, end)
+        return prepare_rehydration(stores, require_dataset(stores, dataset), begin, end)
 
 
 @task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
 def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, until: datetime, owner: str) -> RehydrationResult:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
-    from tiering.lifecycle.maintenance import rehydrate
-    from tiering.lifecycle.planning import survey
+    from tiering.lifecycle import maintenance
+    from tiering.lifecycle.planning import require_dataset
 
     with open_task_stores() as stores:
-        dataset = survey.require_dataset(stores, unit.unit.dataset)
-        return rehydrate.rehydrate_unit(stores, dataset, unit, now, until, owner)
+        dataset = require_dataset(stores, unit.unit.dataset)
+        return maintenance.rehydrate_unit(stores, dataset, unit, now, until, owner)
 
 
 def show_rehydrated(dataset: str, units: Sequence[RehydrationResult]) -> None:

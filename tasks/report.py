@@ -13,8 +13,8 @@ from tiering.model.text import Link, markdown, one_line, plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
+    from tiering.lifecycle import SweepResult
     from tiering.lifecycle.checkpoints import CheckpointReport
-    from tiering.lifecycle.sweep import SweepResult
 
 STAYS_MAX = 50
 NEED_ATTENTION = ("quarantined", "overlap", "leased", "held", "family")
@@ -65,13 +65,13 @@ def show_receipts(
     space: SpaceUsage | None = None,
 ) -> None:
     """Publish each unit's result, problems first, and the time spent in each step."""
-    from tiering.lifecycle.integrity import validation_results
+    from tiering.lifecycle.integrity import data_docs_url, result_page
 
-    index = validation_results.data_docs_url(load_settings())
+    index = data_docs_url(load_settings())
     has_links = index and any(receipt.has_validation for receipt in receipts)
 
     def result_of(receipt: Receipt) -> Link | str:
-        page = validation_results.result_page(receipt.unit.name, receipt.transition)
+        page = result_page(receipt.unit.name, receipt.transition)
         return Link("Data Docs", f"{index}{page}") if receipt.has_validation else ""
 
     rows: list[dict[str, Any]] = [
@@ -101,19 +101,17 @@ def show_receipts(
 
 def show_quarantine(report: CheckpointReport) -> None:
     """Publish why a unit failed its checkpoint, with a link to its result. A report on personal data has no samples."""
-    from tiering.lifecycle.integrity import validation_results
+    from tiering.lifecycle.integrity import NO_DATA_DOCS_LINK, data_docs_url, result_page
 
     unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
-    url = validation_results.data_docs_url(load_settings(), validation_results.result_page(unit))
+    url = data_docs_url(load_settings(), result_page(unit))
     hint = f"`tiering results show {unit}` prints the validation result with its sample rows."
     lines = [
         f"# {markdown(report.subject)} is in quarantine",
         "",
         f"Checkpoint at {report.stage}, nothing was moved.",
         "",
-        f"{Link('Open the result in Data Docs', url)}. {hint}"
-        if url
-        else f"{hint} {validation_results.NO_DATA_DOCS_LINK}",
+        f"{Link('Open the result in Data Docs', url)}. {hint}" if url else f"{hint} {NO_DATA_DOCS_LINK}",
         "",
     ]
     for failure in report.failures:

@@ -15,7 +15,7 @@ from tasks.stores import open_task_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.lake.deep_archive import RestoreChange
+    from tiering.lifecycle.lake import RestoreChange
     from tiering.stores.ledger.objects import ObjectRecord
 
 AVAILABLE_EVENT = "tiering.object.available"
@@ -34,25 +34,25 @@ def request_restores(
     speed: str,
 ) -> list[ObjectRecord]:
     """Request the restore of the Deep Archive objects of a dataset, a range or a prefix."""
-    from tiering.lifecycle.lake import deep_archive
-    from tiering.lifecycle.planning import survey
+    from tiering.lifecycle import lake
+    from tiering.lifecycle.lake import find_objects, require_selection
+    from tiering.lifecycle.planning import require_dataset
 
-    deep_archive.require_selection(dataset, prefix)
+    require_selection(dataset, prefix)
     with open_task_stores() as stores:
-        definition = survey.require_dataset(stores, dataset) if dataset else None
-        objects = deep_archive.find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
-        return deep_archive.request_restores(stores, objects, now, owner, days=days, speed=speed)
+        definition = require_dataset(stores, dataset) if dataset else None
+        objects = find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
+        return lake.request_restores(stores, objects, now, owner, days=days, speed=speed)
 
 
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[RestoreChange]:
     """Poll each restore in progress once."""
-    from tiering.lifecycle import install
-    from tiering.lifecycle.lake import deep_archive
+    from tiering.lifecycle import install_schemas, lake
 
     with open_task_stores() as stores:
-        install.install_schemas(stores)
-        return deep_archive.poll_restores(stores, now, owner)
+        install_schemas(stores)
+        return lake.poll_restores(stores, now, owner)
 
 
 def report_changes(changes: Sequence[RestoreChange]) -> None:

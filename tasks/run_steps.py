@@ -16,9 +16,8 @@ from tasks import artifacts, lifecycle, report
 from tasks.backlog import can_hand_over, continue_backlog
 from tasks.logs import is_self_explanatory
 from tiering.context import load_policies, reuse_stores, select_families
-from tiering.lifecycle.plan.moves import FLOW_TRANSITIONS, LateRows
-from tiering.lifecycle.plan.steps import MoveGroup
-from tiering.lifecycle.runs.run import MoveRun
+from tiering.lifecycle import MoveRun
+from tiering.lifecycle.plan import FLOW_TRANSITIONS, LateRows, MoveGroup
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.results import MoveResult
 from tiering.model.space import BudgetWait

@@ -13,7 +13,7 @@ from prefect.context import FlowRunContext
 from prefect.futures import PrefectFuture
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 
-from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.plan import MoveStep
 from tiering.settings import load_settings
 
 

@@ -14,7 +14,7 @@ from tiering.model.scrub import ScrubReport
 @task(name="scrub lake", **EFFECT)
 def scrub_lake(owner: str, dataset: str | None, budget_gib: float, dry_run: bool) -> ScrubReport:
     """Check the lake's objects and repair them. The task fails if damage remains."""
-    from tiering.recovery.scrub import run_scrub
+    from tiering.recovery import run_scrub
 
     with open_task_stores() as stores:
         report = run_scrub(stores, owner, dataset=dataset, budget_gib=budget_gib, dry_run=dry_run)

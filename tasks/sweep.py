@@ -11,13 +11,13 @@ from tasks.options import EFFECT
 from tasks.stores import open_task_stores
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.sweep import SweepResult
+    from tiering.lifecycle import SweepResult
 
 
 @task(name="sweep copies", **EFFECT)
 def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[SweepResult]:
     """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
-    from tiering.lifecycle.sweep import run_sweep
+    from tiering.lifecycle import run_sweep
 
     with open_task_stores() as stores:
         return run_sweep(stores, now, owner, dry_run=dry_run)

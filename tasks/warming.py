@@ -19,14 +19,12 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.access.preload.plan.model import KeyPrediction
-    from tiering.access.warm.warming import WarmingResult
+    from tiering.access import KeyPrediction, WarmingResult
 
 
 def market_closed_reason(market: str, now: datetime) -> str:
     """Return why a market needs no warming today; empty on a trading day."""
-    from tiering.access.plan.calendars import sessions_for
-    from tiering.access.plan.warming import closed_reason
+    from tiering.access.plan import closed_reason, sessions_for
 
     return closed_reason(market, sessions_for(market, now), now)
 
@@ -34,10 +32,10 @@ def market_closed_reason(market: str, now: datetime) -> str:
 @task(name="predict keys", **PLAN)
 def predict_keys(now: datetime) -> tuple[KeyPrediction, ...]:
     """Predict the next reads with the deployed model; empty if there is none."""
-    from tiering.access.preload import model as preload_model
+    from tiering.access import predict_reads
 
     with open_task_stores() as stores:
-        return preload_model.predict_reads(stores, now)
+        return predict_reads(stores, now)
 
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)
@@ -46,13 +44,13 @@ def warm_market(
     market: str, mode: str, now: datetime, predicted: Sequence[KeyPrediction], dry_run: bool
 ) -> WarmingResult:
     """Load the keys that are worth their memory, and fail if one cannot be. A retry loads only those still missing."""
-    from tiering.access.plan.warming import Mode
-    from tiering.access.warm import warming
+    from tiering import access
+    from tiering.access.plan import Mode
 
     settings = load_settings()
     advance = start_progress(artifact_key("warm-cache", mode, market, "progress"), f"{mode} {market}")
     policies = load_policies(settings.policies)
-    result = warming.warm_market(
+    result = access.warm_market(
         settings, policies, market, Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=advance
     )
     problem = f"{plural(len(result.failed), 'key')}, the first {result.failed[0].left_out}" if result.failed else ""

@@ -30,7 +30,7 @@ from tiering.settings import load_watchdog_settings
 from tiering.stores import activity
 
 if TYPE_CHECKING:
-    from tiering.monitor.watchdog import ProgressWatchdog
+    from tiering.monitor import ProgressWatchdog
 
 log = logging.getLogger("tiering")
 
@@ -59,7 +59,7 @@ def watch_progress() -> Iterator[None]:
 @functools.lru_cache(maxsize=256)
 def _watchdog_of(run_id: UUID, attempt: int) -> ProgressWatchdog | None:
     """Return the watchdog of one attempt of a run in this process, or None if the setting disables it."""
-    from tiering.monitor.watchdog import ProgressWatchdog
+    from tiering.monitor import ProgressWatchdog
 
     if not (seconds := load_watchdog_settings().no_progress_seconds):
         return None
@@ -87,7 +87,7 @@ def _exit_in_context(context: Context, error: NoProgress, task_runs: Mapping[str
 
 def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     """Fail the run and exit. The stores treat that like any killed run."""
-    from tiering.embedded.processes import find_descendants, send_signal
+    from tiering.embedded import find_descendants, send_signal
 
     state = functools.partial(Failed, message=f"NoProgress: {error}")
     try:

@@ -1,4 +1,6 @@
-"""Check the architecture against the syntax trees: import order, driver confinement, purity, and who may delete.
+"""Check the architecture against the syntax trees: driver confinement, purity, and who may delete.
+
+The rules for imports between our own packages are in .importlinter.
 
 Every failure names file, line and remedy. To allow an exception, add it to EXCEPTIONS with its reason; an exception
 that is no longer needed fails too. Each rule is itself tested on a planted violation.
@@ -13,37 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_of, sources
+from tests.support.sources import TEST_CODE, Source, docstring_of, sources
 
-# A package of the library imports only packages that come earlier in this list.
-ORDER = (
-    *("model", "errors", "hooks"),
-    *("launch", "process", "compat", "config", "settings", "sql", "policy", "stores", "context"),
-    *("embedded", "lifecycle", "query", "lake_service", "deletion", "backup", "onboarding", "recovery", "access"),
-    *("ingest", "erasure", "scaling", "regions", "monitor", "tradingagents", "kernels", "cli"),
-)
-LIBRARY = tuple(f"tiering.{package}" for package in ORDER)
-# Path (the longest match counts) → what it may import from this project.
-MAY_IMPORT = {
-    **{f"tiering/{package}": LIBRARY[: place + 1] for place, package in enumerate(ORDER)},
-    "tiering": ("tiering.model", "tiering.errors"),
-    # The commands that start the whole platform are implemented in deployments/.
-    "tiering/cli/startup.py": (*LIBRARY, "deployments"),
-    "tiering/cli/schedules.py": (*LIBRARY, "deployments"),
-    "tiering/hooks/interface.py": ("tiering.model", "tiering.stores"),  # the stores only as a type
-    "tiering/hooks/registry.py": LIBRARY[:-1],  # the engine's only way to tiering.tradingagents
-    "tasks": (*LIBRARY[:-1], "tasks"),
-    "flows": ("tiering.model", "tasks", "flows"),
-    "deployments": (
-        *(package for package in LIBRARY[:-1] if package != "tiering.tradingagents"),
-        "tasks",
-        "flows",
-        "deployments",
-    ),
-    "deployments/bringup.py": LIBRARY,  # a released alias of three commands
-    "deployments/runtime/engine.py": ("tiering.launch", "deployments.runtime.lateness"),  # starts for every run
-    **dict.fromkeys(TEST_CODE, TOP_LEVEL),
-}
 DRIVERS = (
     "psycopg2",
     "asyncpg",
@@ -69,9 +42,11 @@ THIRD_PARTY = {
     "great_expectations": (("tiering/lifecycle/checkpoints", *TEST_CODE), "validate through the checkpoints package"),
     "prefect": (("tasks", "flows", "deployments", *TEST_CODE), "the library never imports Prefect: wrap it in tasks/"),
     "prefect.artifacts": (("tasks/artifacts.py", *TEST_CODE), "publish through it, so that user text is escaped"),
+    **dict.fromkeys(TEST_CODE, (TEST_CODE, "it is not installed with the product")),
     "prefect_dask": (("tasks", *TEST_CODE), "choose the task runner in tasks/runner.py"),
 }
 PURE_HOOKS = ("trading_names", "dataset_traits")
+VALUES = ("tiering.model", "tiering.errors")
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
               "delete_objects", "delete_one", "delete_many")  # fmt: skip
@@ -196,10 +171,13 @@ Finding = tuple[int, str]
 """Line, and what is wrong with its remedy."""
 
 
-def _length(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Count the lines of a body; its docstring is free."""
+def _length(source: Source, function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
+    """Count the lines of code in a body. Its docstring, comments and blank lines are free."""
     body = function.body[1:] if docstring_of(function) else function.body
-    return (body[-1].end_lineno or 0) - body[0].lineno + 1 if body else 0
+    if not body:
+        return 0
+    lines = source.text.split("\n")[body[0].lineno - 1 : body[-1].end_lineno]
+    return len([line for line in lines if line.strip() and not line.lstrip().startswith("#")])
 
 
 def _longest(name: str, known: Iterator[str] | dict[str, object]) -> str | None:
@@ -207,14 +185,11 @@ def _longest(name: str, known: Iterator[str] | dict[str, object]) -> str | None:
 
 
 def imports(source: Source) -> Iterator[Finding]:
-    """A package imports only those below it, and drivers stay in their adapters."""
-    package = max((path for path in MAY_IMPORT if source.within(path)), key=len)
+    """Drivers stay in their adapters, and Prefect at the edge."""
     for line, name in source.imports():
         outside = _longest(name, THIRD_PARTY)  # type: ignore[arg-type]
         if name.startswith("."):
             yield line, f"relative import of {name}: write the full path"
-        elif name.split(".")[0] in TOP_LEVEL and not _longest(name, iter(MAY_IMPORT[package])):
-            yield line, f"{package} may not import {name}, only {', '.join(MAY_IMPORT[package])}"
         elif outside and not source.within(*THIRD_PARTY[outside][0]):
             yield line, f"{name} belongs to {', '.join(THIRD_PARTY[outside][0])}: {THIRD_PARTY[outside][1]}"
 
@@ -231,7 +206,7 @@ def pure(source: Source) -> Iterator[Finding]:
     if not _is_pure(source.path.removesuffix(".py").replace("/", ".")):
         return
     for line, name in source.imports():
-        is_effect = name.startswith("tiering.") and not _is_pure(name) and not _longest(name, iter(LIBRARY[:2]))
+        is_effect = name.startswith("tiering.") and not _is_pure(name) and not _longest(name, iter(VALUES))
         if is_effect or name.split(".")[0] in (*IMPURE, *DRIVERS) or ".random" in name:
             yield line, f"a pure module may not import {name}: take the value (`now`, `seed`, text) as an argument"
     for node in source.attributes("now", "utcnow", "today", "random"):
@@ -288,7 +263,7 @@ def thin(source: Source) -> Iterator[Finding]:
 def sizes(source: Source) -> Iterator[Finding]:
     """Functions stay within their size limit."""
     for function in source.functions:
-        if (lines := _length(function)) > FUNCTION_LINES_MAX:
+        if (lines := _length(source, function)) > FUNCTION_LINES_MAX:
             yield function.lineno, f"{function.name} has {lines} lines, over {FUNCTION_LINES_MAX}: name its parts"
 
 
@@ -355,31 +330,6 @@ RULES: tuple[Callable[[Source], Iterator[Finding]], ...] = (
 )  # fmt: skip
 
 
-def _children(folder: str) -> dict[str, set[str]]:
-    """Build the import graph of a folder's direct children."""
-    known = {source.path.removesuffix("/__init__.py").removesuffix(".py").replace("/", ".") for source in sources()}
-    graph: dict[str, set[str]] = {}
-    for source in (one for one in sources() if one.path.startswith(f"{folder}/")):
-        mine = source.path.removeprefix(f"{folder}/").split("/")[0].removesuffix(".py")
-        for _, name in source.imports():
-            while name not in known and "." in name:
-                name = name.rpartition(".")[0]
-            path = name.replace(".", "/")
-            if path.startswith(f"{folder}/") and (other := path.removeprefix(f"{folder}/").split("/")[0]) != mine:
-                graph.setdefault(mine, set()).add(other)
-    return graph
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("folder", sorted({str(f.parent.relative_to(ROOT)) for f in (ROOT / "tiering").rglob("*.py")}))
-def test_no_folder_has_an_import_cycle(folder: str) -> None:
-    graph = _children(folder)
-    graph.pop("hooks", None)  # its purpose is to call a package above it
-    while leaves := {one for one, others in graph.items() if not others & graph.keys()}:
-        graph = {one: others for one, others in graph.items() if one not in leaves}
-    assert not graph, f"{folder}: these import each other in a circle: {graph}; move what both need below them"
-
-
 def test_no_module_repeats_the_name_of_its_package() -> None:
     paths = [Path(source.path) for source in sources() if not source.path.endswith("__init__.py")]
     assert not [str(path) for path in paths if path.stem in path.parts]
@@ -400,20 +350,12 @@ def test_every_source_file_follows_the_rule(rule: Callable[[Source], Iterator[Fi
 
 
 PLANTED = [
-    (imports, "tiering/policy/a.py", "from tiering.stores import tables"),
-    (imports, "tiering/stores/a.py", "from tiering.lifecycle.plan.moves import plan"),
-    (imports, "tiering/lifecycle/a.py", "from tiering.access import open_access"),
-    (imports, "tiering/monitor/a.py", "from tiering.tradingagents.gateway import api"),
-    (imports, "deployments/a.py", "from tiering.tradingagents.gateway import api"),
-    (imports, "tiering/unlisted/a.py", "from tiering.stores import tables"),
+    (imports, "tiering/backup/a.py", "from tests.support import wait"),
     (imports, "tiering/backup/a.py", "import psycopg2"),
     (imports, "tiering/backup/a.py", "from psycopg2.extensions import cursor"),
     (imports, "tiering/backup/a.py", "def f():\n    import great_expectations as gx"),
     (imports, "tiering/backup/a.py", "from . import work"),
     (imports, "tiering/cli/lifecycle/moves.py", "from prefect import flow"),
-    (imports, "flows/a.py", "from tiering import lifecycle"),
-    (imports, "deployments/runtime/a.py", "from tiering.cli.main import main"),
-    (imports, "flows/a.py", "import tiering.embedded"),
     (imports, "tasks/a.py", "from prefect.artifacts import create_markdown_artifact"),
     (pure, "tiering/backup/plan/a.py", "from datetime import datetime\nx = datetime.now()"),
     (pure, "tiering/backup/plan/a.py", "from tiering.backup.catalogue import Catalogue"),

@@ -1,7 +1,8 @@
 """Storage tiering and recovery for PostgreSQL, MongoDB, Redis and S3.
 
 There is one package per feature; CONTRIBUTING.md lists them, and which may import which. Inside a feature, `plan`
-holds the pure decisions, `stores` the adapters that only this feature uses, and `api` what commands and tasks call.
+holds the pure decisions, and `stores` the adapters that only this feature uses. Other packages import only its door:
+`api.py`, and the names that an `__init__.pyi` lists.
 
 Applications import this package; it never imports Prefect.
 """

@@ -17,9 +17,8 @@ from typing import Any
 import numpy as np
 from numba import types
 
-from tiering.backup.stores.postgres import base_backup
-from tiering.backup.vault import chunking
-from tiering.erasure.stores.name_kernel import NameIndex
+from tiering.backup import gear_table, receive_payloads, split_chunks
+from tiering.erasure import NameIndex
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.bson.typed import to_lake_batch
@@ -100,12 +99,12 @@ def warm_documents() -> None:
 
 def warm_chunking() -> None:
     """Compile the kernel that splits files into chunks."""
-    assert list(chunking.split_chunks([b"x"], chunking.gear_table(b""))) == [b"x"]
+    assert list(split_chunks([b"x"], gear_table(b""))) == [b"x"]
 
 
 def warm_backup() -> None:
     """Compile the kernel that receives a base backup."""
-    _compile((base_backup.receive_payloads, (_VECTOR, _VECTOR, _BYTES)))
+    _compile((receive_payloads, (_VECTOR, _VECTOR, _BYTES)))
 
 
 def warm_erasure() -> None:

@@ -25,7 +25,7 @@ JOINED_DAYS = 90
 JOINED_MONTHS = 3
 
 
-def measure_sweep(ground: BenchmarkContext) -> Iterator[Row]:
+def run_sweep_group(ground: BenchmarkContext) -> Iterator[Row]:
     """Sweep lakes in which all objects but one are needed."""
     counts = ground.size((30, 300), (1_000, 10_000, 100_000))
     yield in_step("growth.sweep_cpu_s", {count: measure_sweep(ground, count) for count in counts}, "lake objects")
@@ -77,4 +77,4 @@ def measure_compact(ground: BenchmarkContext, days: int) -> float:
 
 SWEEP = ("growth.sweep_cpu_s",)
 COMPACT = ("growth.compact_cpu_s",)
-GROUPS = (Group(SWEEP, measure_sweep, full_only=SWEEP), Group(COMPACT, measure_compaction, full_only=COMPACT))
+GROUPS = (Group(SWEEP, run_sweep_group, full_only=SWEEP), Group(COMPACT, measure_compaction, full_only=COMPACT))

@@ -12,7 +12,7 @@ from deployments.demo.report import DemoFailed
 from tiering.erasure import api as erasure
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents import hot_collection
 from tiering.model import StorageClass, Tier, Unit
 from tiering.model.text import plural
 from tiering.query.api import query
@@ -32,7 +32,7 @@ def insert_late_news(stores: Stores, unit: Unit) -> None:
 
 
 def _insert_document(stores: Stores, unit: Unit, document: dict[str, Any], name: bytes) -> None:
-    location = locations.hot_collection(stores, lifecycle.require_dataset(stores, unit.dataset))
+    location = hot_collection(stores, lifecycle.require_dataset(stores, unit.dataset))
     identity = name.ljust(12, b".")
     record = {"_id": identity, location.time_field.name: unit.begin + timedelta(hours=9)} | document
     if location.documents.insert_missing(location.collection, encode_documents([record])) != 1:

@@ -13,8 +13,7 @@ from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
 from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import run_fsck
-from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
+from tiering.lifecycle import install_dataset, install_tables, prepare_units, run_fsck
 from tiering.model import Form, Receipt, Tier, Unit
 from tiering.model.text import plural
 from tiering.query.api import query

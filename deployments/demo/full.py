@@ -12,9 +12,9 @@ from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, 
 from deployments.demo.report import DemoReport
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
+from tiering.lifecycle import accept_expiries
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.compliance import holds
-from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.compliance import lift_hold, place_hold
 from tiering.model.text import plural
 
 LATE_ROWS = 25
@@ -32,7 +32,7 @@ def play(demo: Demo) -> None:
     before, with_late = _run_transitions(demo, expected, report)
     later = demo.now + timedelta(days=3)  # past the undo window and the grace period
     for dataset in demo.stores.policies.datasets:  # years expired in one run, which is unusual but intended
-        unusual_expiry.accept_expiries(demo.stores, dataset, "demo")
+        accept_expiries(demo.stores, dataset, "demo")
     _run_wave(demo, report, [("sweep", "all")], later)
 
     step("Query the index bars and compare them with the source files")
@@ -83,7 +83,7 @@ def _run_transitions(
     step("Add faults: a low above its high, a sentiment of 7.5, a legal hold past the retention")
     data.corrupt_bar(stores, bad_bars)
     classes.insert_invalid_news(stores, bad_news)
-    holds.place_hold(stores, held.dataset, held.begin, "demo: case 12/2026", "demo")
+    place_hold(stores, held.dataset, held.begin, "demo: case 12/2026", "demo")
     say(f"invalid: {bad_bars.name}, {bad_news.name}; held: {held.name}")
     before = data.take_inventory(stores)
     say(f"inventory: {before.rows:,} rows and documents in {len(before.groups):,} hours")
@@ -103,7 +103,7 @@ def _run_transitions(
     lifecycle.release_unit(stores, bad_bars, "demo", "demo: the low is as the exchange sent it")
     lifecycle.release_unit(stores, bad_news, "demo", "demo: this source uses another scale")
     with_late = data.take_inventory(stores)
-    holds.lift_hold(stores, held.dataset, held.begin, "demo: case closed", "demo")
+    lift_hold(stores, held.dataset, held.begin, "demo: case closed", "demo")
     for wave in RELEASED:
         _run_wave(demo, report, wave, demo.now)
     data.require_merged(stores, expected.late)

@@ -12,8 +12,8 @@ from deployments.demo.terminal import say
 from tiering.access import SESSION, SyncAccess, open_sync_access
 from tiering.context import load_policies
 from tiering.model.text import plural
+from tiering.scaling import RedisStore
 from tiering.scaling import api as scaling
-from tiering.scaling.redis import RedisStore
 from tiering.settings import Settings
 
 USERS = 300

@@ -12,21 +12,29 @@ from typing import Any
 from deployments.demo import terminal
 from deployments.demo.report import DemoFailed
 from deployments.demo.terminal import say
+from tiering.backup import (
+    Catalogue,
+    WalReceiver,
+    database_of,
+    open_catalogue,
+    stream_oplog,
+    take_mongo_backup,
+    take_postgres_backup,
+    take_redis_backup,
+)
 from tiering.backup.api import backups_of
-from tiering.backup.catalogue import Catalogue, open_catalogue
-from tiering.backup.mongo import oplog
-from tiering.backup.mongo import take as backup_mongo
-from tiering.backup.postgres import take as backup_postgres
-from tiering.backup.postgres.wal.stream import WalReceiver
-from tiering.backup.redis import take as backup_redis
-from tiering.backup.sources import database_of
-from tiering.embedded.progress import WaitProgress
+from tiering.embedded import WaitProgress
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_number
 from tiering.model.text import format_bytes
-from tiering.recovery import baseline, evidence
+from tiering.recovery import (
+    HeartbeatWriter,
+    open_beat_ledgers,
+    read_evidence_history,
+    signers_of,
+    store_if_changed,
+    take_baseline,
+)
 from tiering.recovery.api import site_of
-from tiering.recovery.evidence import signers_of
-from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.settings import Settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores
@@ -46,7 +54,7 @@ def open_restored_database(catalogue: Catalogue, settings: Settings, target: dat
 
 def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]:
     """Verify the signed report of the drill; print and return what it measured for each component."""
-    reports = evidence.read_evidence_history(catalogue.vault, [signer.public_key for signer in signers_of(settings)])
+    reports = read_evidence_history(catalogue.vault, [signer.public_key for signer in signers_of(settings)])
     if not reports or not all(document["passed"] for _, document in reports):
         raise DemoFailed("the backup bucket has no signed report of a drill that passed")
     components: list[dict[str, Any]] = reports[-1][1]["measured"]
@@ -96,14 +104,14 @@ def run_archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> It
     """Run the heartbeat and the archivers in this process, as `tiering heartbeat` and `tiering stream` do."""
     catalogue = open_catalogue(settings)
     site = site_of(settings, read_policies(settings.policies))
-    baseline.store_if_changed(catalogue.vault, baseline.take_baseline(stores, site, datetime.now(UTC)))
+    store_if_changed(catalogue.vault, take_baseline(stores, site, datetime.now(UTC)))
     stop = threading.Event()
     receiver = WalReceiver(catalogue, settings.hot_pg_url, "main")
     threads = [threading.Thread(target=receiver.run, args=(stop,), daemon=True)]
     if with_oplog:
         arguments = (catalogue, settings.hot_mongo_url, "main")
         options = {"clock": _now, "stop": stop}
-        threads.append(threading.Thread(target=oplog.stream_oplog, args=arguments, kwargs=options, daemon=True))
+        threads.append(threading.Thread(target=stream_oplog, args=arguments, kwargs=options, daemon=True))
     with ExitStack() as exit_stack:
         heartbeat = exit_stack.enter_context(HeartbeatWriter(open_beat_ledgers(stores)))
         for thread in threads:
@@ -124,15 +132,9 @@ def back_up(archive: ArchivingPlatform) -> None:
     settings = archive.settings
     assert settings.hot_mongo_url is not None
     assert settings.redis_url is not None
-    say(
-        _describe_backup(
-            backup_postgres.take_postgres_backup(
-                archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now()
-            )
-        )
-    )
-    say(_describe_backup(backup_mongo.take_mongo_backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
-    say(_describe_backup(backup_redis.take_redis_backup(archive.catalogue, settings.redis_url, "main", _now())))
+    say(_describe_backup(take_postgres_backup(archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now())))
+    say(_describe_backup(take_mongo_backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
+    say(_describe_backup(take_redis_backup(archive.catalogue, settings.redis_url, "main", _now())))
 
 
 def _now() -> datetime:

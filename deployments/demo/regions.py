@@ -10,18 +10,13 @@ from pathlib import Path
 
 from deployments.demo.report import DemoFailed
 from deployments.demo.terminal import say
-from tiering.embedded import Stack
-from tiering.embedded.progress import WaitProgress
-from tiering.embedded.regions import RegionStack
+from tiering.embedded import RegionStack, Stack, WaitProgress
 from tiering.errors import HeldError, TieringError
 from tiering.model.regions import RegionPolicy, Role, Switch
 from tiering.policy.parser import parse_policies
 from tiering.policy.regions import parse_regions
-from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
-from tiering.regions.candidate import open_candidate
-from tiering.regions.embedded import require_primary, start_embedded_regions
-from tiering.regions.failover import open_failover
-from tiering.regions.status import collect_status
+from tiering.recovery import HeartbeatWriter, open_beat_ledgers
+from tiering.regions import collect_status, open_candidate, open_failover, require_primary, start_embedded_regions
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import MongoServer

@@ -15,10 +15,7 @@ from deployments.demo import data, terminal
 from deployments.demo.report import DemoFailed
 from deployments.runtime import bringup
 from tiering.context import load_policies
-from tiering.embedded import Stack
-from tiering.embedded.errors import read_log_tail
-from tiering.embedded.processes import is_running
-from tiering.embedded.progress import WaitProgress
+from tiering.embedded import Stack, WaitProgress, is_running, read_log_tail
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 

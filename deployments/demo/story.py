@@ -19,9 +19,7 @@ from deployments.external import find_external
 from deployments.runtime import bringup, interrupts
 from deployments.runtime.prefect_settings import QUERY_SECONDS
 from deployments.runtime.summary import activate_command
-from tiering.embedded import Stack, find_given_services
-from tiering.embedded.processes import is_running, stop_process
-from tiering.embedded.stack import Report, ignore_report
+from tiering.embedded import Report, Stack, find_given_services, ignore_report, is_running, stop_process
 from tiering.errors import TieringError
 from tiering.settings import BackupLocation
 

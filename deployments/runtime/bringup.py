@@ -44,25 +44,30 @@ from deployments.runtime.prefect_settings import (
     minimal_ca_bundle,
 )
 from tiering import launch
-from tiering.backup.migration import back_up_migrated
+from tiering.backup import back_up_migrated
 from tiering.config.prefect_api import URL, PrefectServer, ui_address
-from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
-from tiering.embedded.ports import reclaim_port
-from tiering.embedded.processes import (
+from tiering.embedded import (
+    SERVICES,
+    Report,
     ServerCommand,
+    Stack,
+    WaitProgress,
+    configured_scratch_dir,
     find_descendants,
+    find_given_services,
+    find_unused_services,
+    ignore_report,
     inherited_environment,
     is_listening,
     is_running,
+    reclaim_port,
+    remove_abandoned,
+    require_restored,
     run_tool,
     spawn,
     stop_process,
     wait_ready,
 )
-from tiering.embedded.progress import WaitProgress
-from tiering.embedded.restored import require_restored
-from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
-from tiering.embedded.stack import Report, ignore_report
 from tiering.errors import PolicyError, TransientError
 from tiering.policy.backups import parse_strategy
 from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
@@ -147,7 +152,7 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     for directory in remove_abandoned(configured_scratch_dir(project / ".env")):
         report("scratch", f"removed {directory}, which a killed process left")
     if stack.regions():
-        from tiering.regions.embedded import require_primary
+        from tiering.regions import require_primary
 
         require_primary(stack, project / ".env", report)
     stack.up(partial(stack.write_env, project / ".env", given=given))

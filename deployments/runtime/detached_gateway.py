@@ -13,10 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from tiering.embedded.errors import StackError
-from tiering.embedded.processes import ServerCommand, is_running, spawn, stop_process, wait_ready
-from tiering.embedded.stack import Report
-from tiering.embedded.state import StackState
+from tiering.embedded import Report, ServerCommand, StackError, StackState, is_running, spawn, stop_process, wait_ready
 from tiering.launch import command_of
 
 NAME = "gateway"

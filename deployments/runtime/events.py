@@ -9,8 +9,7 @@ from prefect.events import emit_event
 
 from deployments.runs import start_run
 from tiering.model.text import one_line
-from tiering.monitor.plan.alerts import BY_NAME, AlertStates
-from tiering.monitor.plan.notices import Notification
+from tiering.monitor.plan import BY_NAME, AlertStates, Notification
 
 REPLICATION = "replication/all"
 

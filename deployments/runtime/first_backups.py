@@ -12,8 +12,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 from deployments.changes import CREATED, ServerChange
-from tiering.backup import api
-from tiering.backup.sources import sources_to_back_up
+from tiering.backup import api, sources_to_back_up
 from tiering.config.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.errors import TieringError
 from tiering.model.backup import StoreName

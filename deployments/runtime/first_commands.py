@@ -49,7 +49,7 @@ def is_installed() -> bool:
 
 def _may_have_data(datasets: Sequence[Dataset]) -> bool:
     """Return whether a dataset has rows in any tier, or cannot be read. Test data must not be mixed with real data."""
-    from tiering.lifecycle.planning.survey import survey_dataset
+    from tiering.lifecycle.planning import survey_dataset
     from tiering.stores.opening import open_stores
 
     try:

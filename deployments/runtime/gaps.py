@@ -10,8 +10,7 @@ from typing_extensions import override
 from deployments.runs import start_run
 from deployments.runtime.first_backups import FirstBackups
 from flows.backup import ARCHIVE_LAG_MAX
-from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, open_catalogue
+from tiering.backup import Catalogue, api, open_catalogue
 from tiering.errors import TieringError
 from tiering.process.service import Reporter, Service
 from tiering.settings import Settings, load_settings

@@ -13,7 +13,7 @@ from typing_extensions import override
 from deployments.runs import current_server
 from deployments.runtime.logs import rotate_logs
 from deployments.runtime.lost_runs import LostRuns
-from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
+from tiering.embedded import configured_scratch_dir, remove_abandoned
 from tiering.errors import TieringError
 from tiering.process.service import Reporter, Service
 from tiering.settings import read_variables

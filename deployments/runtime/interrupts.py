@@ -37,7 +37,7 @@ def ignore_interrupts() -> None:
 
 def stop_children() -> None:
     """Stop all descendants of this process, including any that were started but not yet recorded."""
-    from tiering.embedded.processes import find_descendants, stop_process
+    from tiering.embedded import find_descendants, stop_process
 
     for process in find_descendants(os.getpid()):
         stop_process(process, signal.SIGTERM, GRACE_SECONDS)

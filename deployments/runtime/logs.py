@@ -10,7 +10,7 @@ import os
 import shutil
 from pathlib import Path
 
-from tiering.embedded.stack import REGIONS
+from tiering.embedded import REGIONS
 
 SIZE_BYTES_MAX = 10 << 20
 COPIES = 2

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tiering.embedded.ports import reclaim_port
-from tiering.embedded.state import StackState, write_private
+from tiering.embedded import StackState, reclaim_port, write_private
 from tiering.process.service import parse_address
 from tiering.settings import read_variables
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import certifi
 
-from tiering.embedded.state import write_private
+from tiering.embedded import write_private
 
 # No outbound requests: disables server and client telemetry, and promotions in the UI.
 QUIET = {

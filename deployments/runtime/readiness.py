@@ -16,9 +16,7 @@ from deployments.external import WorkerTarget, find_external, worker_name
 from deployments.runtime.bringup import FORK_SERVER, WORKERS, client_environment
 from deployments.runtime.service_status import ServiceStatus, read_statuses
 from tiering.config.prefect_api import PrefectServer
-from tiering.embedded import Stack
-from tiering.embedded.processes import ProcessIdentity, is_running
-from tiering.embedded.progress import WaitProgress
+from tiering.embedded import ProcessIdentity, Stack, WaitProgress, is_running
 from tiering.errors import TieringError
 
 IDLE_SECONDS_MAX = 30.0

@@ -21,10 +21,7 @@ from pathlib import Path
 from deployments.external import WorkerTarget
 from deployments.runtime import bringup
 from deployments.runtime.pause import pause_pool
-from tiering.embedded import SERVICES, Stack, find_given_services
-from tiering.embedded.errors import StackError, read_log_tail
-from tiering.embedded.stack import Report
-from tiering.embedded.state import generate_key
+from tiering.embedded import SERVICES, Report, Stack, StackError, find_given_services, generate_key, read_log_tail
 from tiering.errors import TieringError
 from tiering.launch import command_of
 from tiering.settings import load_recovery_settings

@@ -8,8 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tiering.embedded.processes import ProcessIdentity, is_running, read_start_token
-from tiering.embedded.state import write_private
+from tiering.embedded import ProcessIdentity, is_running, read_start_token, write_private
 
 FILE = "services.json"
 

@@ -36,16 +36,15 @@ def make_service(name: str, log: Reporter) -> Service:
     """Create the service of this name, importing only what it needs."""
     match name:
         case "postgresql-log":
-            from tiering.backup.archiver import ArchiverSupervisor
-            from tiering.backup.postgres.service import WalArchiveService
+            from tiering.backup import ArchiverSupervisor, WalArchiveService
 
             return ArchiverSupervisor(log, StoreName.POSTGRESQL, lambda: WalArchiveService(log))
         case "mongodb-log":
-            from tiering.backup.archiver import ArchiverSupervisor
+            from tiering.backup import ArchiverSupervisor
 
             return ArchiverSupervisor(log, StoreName.MONGODB, lambda: _make_oplog_service(log))
         case "heartbeat":
-            from tiering.recovery.heartbeat import HeartbeatService
+            from tiering.recovery import HeartbeatService
 
             return HeartbeatService(log)
         case "monitor":
@@ -54,7 +53,7 @@ def make_service(name: str, log: Reporter) -> Service:
 
             return Monitor(log, also=emit_alert_events)
         case "mirror":
-            from tiering.regions.mirrors import MirrorService
+            from tiering.regions import MirrorService
 
             return MirrorService(log, waits=True)
         case "gateway":
@@ -62,7 +61,7 @@ def make_service(name: str, log: Reporter) -> Service:
 
             return make_gateway_service(log)
         case "lake-service":
-            from tiering.lake_service.service import LakeService
+            from tiering.lake_service import LakeService
 
             return LakeService(log)
         case "housekeeping":
@@ -76,7 +75,7 @@ def make_service(name: str, log: Reporter) -> Service:
 
 
 def _make_oplog_service(log: Reporter) -> Service:
-    from tiering.backup.mongo.service import OplogArchiveService
+    from tiering.backup import OplogArchiveService
 
     return OplogArchiveService(log)
 

@@ -10,9 +10,7 @@ from deployments import external
 from deployments.runtime import bringup
 from tiering import errors
 from tiering.config.prefect_api import is_reference
-from tiering.embedded import find_given_services
-from tiering.embedded.processes import is_running
-from tiering.embedded.state import StackState
+from tiering.embedded import StackState, find_given_services, is_running
 from tiering.settings import ENV_FILE, read_variables
 
 

@@ -15,8 +15,7 @@ from deployments.runtime import interrupts
 from tiering import errors, launch
 
 if TYPE_CHECKING:
-    from tiering.embedded.processes import ProcessIdentity
-    from tiering.embedded.stack import Report
+    from tiering.embedded import ProcessIdentity, Report
 
 SPACE_BYTES = 3_000_000_000
 FULL_BYTES = 50_000_000
@@ -27,7 +26,7 @@ LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
 
 def _start_compiling(log: Path, report: Report) -> ProcessIdentity | None:
     """Compile the numba kernels in the background, so that the first flow runs do not each compile them."""
-    from tiering.embedded.processes import ServerCommand, inherited_environment, spawn
+    from tiering.embedded import ServerCommand, inherited_environment, spawn
 
     if any(Path(launch.__file__).parent.glob(LAST_KERNEL)):
         return None
@@ -60,8 +59,7 @@ def start_platform(directory: Path, report: Report) -> object:
     """Start whatever is not running, with the working directory as the project; return the duration of each phase."""
     with _stop_on_failure(directory, report):
         from deployments.runtime import bringup
-        from tiering.embedded import Stack
-        from tiering.embedded.processes import is_running, wait_ready
+        from tiering.embedded import Stack, is_running, wait_ready
 
         log = Stack(directory).directory / "logs" / "kernels.log"
         compiler = _start_compiling(log, report)

@@ -32,10 +32,7 @@ from pathlib import Path
 from deployments.runtime import bringup
 from deployments.runtime.interrupts import SIGNALS
 from deployments.runtime.restart import keep_running, log_to_stderr
-from tiering.embedded import Stack
-from tiering.embedded.errors import StackError
-from tiering.embedded.expected_processes import open_expected_stack, read_status
-from tiering.embedded.processes import ProcessIdentity, read_start_token
+from tiering.embedded import ProcessIdentity, Stack, StackError, open_expected_stack, read_start_token, read_status
 from tiering.launch import command_of
 from tiering.process.waiting import wait_while
 

@@ -7,7 +7,7 @@ import pwd
 import sys
 from pathlib import Path
 
-from tiering.embedded.processes import inherited_environment
+from tiering.embedded import inherited_environment
 from tiering.errors import BadArgument
 from tiering.settings import read_variables
 

@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.access.column_types import ColumnType
 from tiering.access.plan.row_keys import KeyColumn, RowKeys
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
-from tiering.lifecycle.plan.placement import hot_until
+from tiering.lifecycle.plan import hot_until
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier
 from tiering.model.definition import Definition
 from tiering.model.table_time import time_of

@@ -43,17 +43,21 @@ class Extra:
             hint = f"Install the client's wheel as `tiering-client[{self.name}]`, and restart. {alternative}"
             raise errors.MissingExtra(operation, subject, cause, hint.strip())
 
-    def module(self, name: str) -> Any:
-        """Return a module that is imported at the first use of an attribute, which may raise MissingExtra."""
-        module = _DeferredModule(self, name)
+    def module(self, name: str, *exports: str) -> Any:
+        """Return a module that is imported at the first use of an attribute, which may raise MissingExtra.
+
+        A package imports its exports lazily. List those that are used, so that `load` imports them too.
+        """
+        module = _DeferredModule(self, name, exports)
         _deferred_modules.append(module)
         return module
 
 
 class _DeferredModule:
-    def __init__(self, extra: Extra, name: str) -> None:
+    def __init__(self, extra: Extra, name: str, exports: tuple[str, ...]) -> None:
         self._extra = extra
         self._name = name
+        self._exports = exports
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute.startswith("_"):  # debuggers and `inspect` probe for such names
@@ -67,7 +71,10 @@ def load(module: Any) -> ModuleType:
     """Import a result of `Extra.module` now, at a time or in a thread that can wait for it. Raises MissingExtra."""
     module._extra.require("import", module._name)
     with delay_forks():
-        return import_module(module._name)
+        imported = import_module(module._name)
+        for export in module._exports:
+            getattr(imported, export)
+    return imported
 
 
 def preload(extras: Collection[Extra]) -> None:

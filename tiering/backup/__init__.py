@@ -3,3 +3,7 @@
 Start with `interface.py`, which each store implements in `<store>/backups.py`. Commands and tasks call `api.py`.
 `catalogue.py` describes the layout of the bucket, and `vault/` the encrypted object format.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TypeVar
 
-from tiering.embedded.processes import has_exited, identify_self
+from tiering.embedded import has_exited, identify_self
 from tiering.errors import AlreadyExists, KeyMissing, LeaseHeld, NoProgress, PermanentError, TransientError
 from tiering.stores.activity import ignore_this_thread, record_store_call
 from tiering.stores.epochs import CLOSED, HELD, EpochLog, RecordStore

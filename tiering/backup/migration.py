@@ -5,9 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tiering.embedded import Stack
-from tiering.embedded.migration.secantus import needs_backup, record_backup
-from tiering.embedded.stack import Report
+from tiering.embedded import Report, Stack, needs_backup, record_backup
 from tiering.errors import TieringError
 from tiering.settings import load_settings
 

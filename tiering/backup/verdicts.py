@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tiering import errors
-from tiering.embedded.errors import StackError
+from tiering.embedded import StackError
 
 _INCONCLUSIVE_ERRORS = (
     errors.TransientError,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering import errors
-from tiering.access.plan.warming import Mode, mode_at
+from tiering.access.plan import Mode, mode_at
 from tiering.cli import output
 from tiering.cli.common import At, Json, parse_time_option
 from tiering.context import open_current_stores
@@ -18,8 +18,7 @@ from tiering.model.text import format_time, plural
 if TYPE_CHECKING:
     from pydantic import SecretStr
 
-    from tiering.access.preload.plan.model import KeyPrediction
-    from tiering.access.warm.warming import WarmingResult
+    from tiering.access import KeyPrediction, WarmingResult
     from tiering.stores.opening import Stores
 
 MARKETS = ("CN", "HK", "US")
@@ -49,7 +48,7 @@ def warm(
         tiering warm --dry-run
         tiering warm --market HK --mode pre-market
     """
-    from tiering.access.warm.warming import warm_market
+    from tiering.access import warm_market
     from tiering.settings import load_settings
 
     if market is not None and market not in MARKETS:
@@ -74,10 +73,10 @@ def warm(
 
 
 def _predict_keys(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
-    from tiering.access.preload import model as preload_model
+    from tiering.access import predict_reads
 
     try:
-        return preload_model.predict_reads(stores, now)
+        return predict_reads(stores, now)
     except errors.TieringError as exc:
         output.note(f"no predictions: {exc}")
         return ()
@@ -110,10 +109,10 @@ def train(at: At = None, as_json: Json = False) -> None:
     Examples:
         tiering preload train
     """
-    from tiering.access.preload import model as preload_model
+    from tiering.access import train_model
 
     with open_current_stores() as stores:
-        training = preload_model.train_model(stores, parse_time_option(at))
+        training = train_model(stores, parse_time_option(at))
     output.emit(training, as_json)
     output.note(str(training))
 
@@ -125,12 +124,12 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
     Examples:
         tiering preload show --at 2026-11-23T09:30+08:00
     """
-    from tiering.access.preload import model as preload_model
+    from tiering.access import latest_training, predict_reads
 
     now = parse_time_option(at)
     with open_current_stores() as stores:
-        training = preload_model.latest_training(stores)
-        predictions = preload_model.predict_reads(stores, now)
+        training = latest_training(stores)
+        predictions = predict_reads(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in predictions]
     title = f"keys expected at {format_time(now)}"
     output.emit(
@@ -146,9 +145,9 @@ def show_sessions(as_json: Json = False) -> None:
     Examples:
         tiering sessions show
     """
-    from tiering.access import rebalance
+    from tiering.access import list_range_groups
 
-    ranges = rebalance.list_range_groups(_redis_url())
+    ranges = list_range_groups(_redis_url())
     headers = ["ranges", "tags", "slots", "master", "keys"]
     rows = [(f"{s.first}–{s.last}", " – ".join(s.tags), "–".join(map(str, s.slots)), s.master, s.keys) for s in ranges]
     output.emit({"stretches": ranges}, as_json, output.Table("sessions", headers, rows))
@@ -169,9 +168,9 @@ def rebalance(
         tiering sessions rebalance --dry-run
         tiering sessions rebalance --seconds 60
     """
-    from tiering.access import rebalance
+    from tiering.access import rebalance_cache
 
-    result = rebalance.rebalance_cache(_redis_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
+    result = rebalance_cache(_redis_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
     rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in result.shifts]
     title = "ranges to move" if dry_run else f"ranges moved ({plural(result.keys, 'key')})"
     table = output.Table(title, ["range", "slot", "from", "to", result.measure], rows)

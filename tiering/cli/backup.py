@@ -17,9 +17,8 @@ from tiering.model.backup import CLOCK_AHEAD_MAX, BackupKind, StoreName
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
+    from tiering.backup import BackupSteps, Catalogue
     from tiering.backup.api import ArchiveState
-    from tiering.backup.catalogue import Catalogue
-    from tiering.backup.steps import BackupSteps
     from tiering.model.backup import CatalogueEntry
     from tiering.policy.backups import BackupDue
     from tiering.settings import Settings
@@ -48,7 +47,7 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     """
     if context.invoked_subcommand is not None:
         return
-    from tiering.backup.overview import read_backup_overview
+    from tiering.backup import read_backup_overview
 
     now = datetime.now(UTC)
     overview = read_backup_overview(store, now)
@@ -180,9 +179,7 @@ def backup(
         tiering backup postgresql
         tiering backup postgresql --kind incremental --no-prove
     """
-    from tiering.backup import api
-    from tiering.backup.sources import MAIN
-    from tiering.backup.steps import BackupSteps, choose_sources
+    from tiering.backup import MAIN, BackupSteps, api, choose_sources
 
     settings, catalogue = api.open_configured_catalogue()
     steps = BackupSteps(settings, catalogue)
@@ -235,8 +232,7 @@ def verify(
         tiering verify --store redis --prove
         tiering verify 20261123T020000Z-full-0a1b2c
     """
-    from tiering.backup import api
-    from tiering.backup.steps import BackupSteps
+    from tiering.backup import BackupSteps, api
 
     settings, catalogue = api.open_configured_catalogue()
     steps = BackupSteps(settings, catalogue, reads_all=True)
@@ -289,8 +285,7 @@ def restore(
         tiering restore --store postgresql --to 2026-11-22T09:41Z --into /srv/pg
         tiering restore --store mongodb --to latest --into env:RESTORE_URL
     """
-    from tiering.backup import api
-    from tiering.backup.interface import RestoreRequest
+    from tiering.backup import RestoreRequest, api
     from tiering.settings import load_url
 
     _check_target(to)
@@ -358,7 +353,7 @@ def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table
 
 def _find_pauses(due: list[BackupDue]) -> dict[BackupDue, str]:
     """Say what keeps each of these backups from starting, for those that are paused in Prefect."""
-    from tiering.monitor.schedules import read_pause_causes
+    from tiering.monitor import read_pause_causes
 
     causes = read_pause_causes()
     deployments = {item: f"backup/{item.store}-{item.kind}".replace("_", "-") for item in due}
@@ -398,8 +393,8 @@ def stream_postgresql(
         tiering stream postgresql
         tiering stream postgresql --source warm --no-full
     """
+    from tiering.backup import WalArchiveService
     from tiering.backup.api import check_archiving_policy
-    from tiering.backup.postgres.service import WalArchiveService
 
     service = WalArchiveService(output.note, source, slot, name, full)
     check_archiving_policy(StoreName.POSTGRESQL, output.note)
@@ -419,8 +414,8 @@ def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json 
         tiering stream mongodb
         tiering stream mongodb --source warm --no-full
     """
+    from tiering.backup import OplogArchiveService
     from tiering.backup.api import check_archiving_policy
-    from tiering.backup.mongo.service import OplogArchiveService
 
     service = OplogArchiveService(output.note, source, full)
     check_archiving_policy(StoreName.MONGODB, output.note)
@@ -440,8 +435,7 @@ def wal_push(
     Examples:
         tiering wal-push pg_wal/000000010000000000000002
     """
-    from tiering.backup.catalogue import open_catalogue
-    from tiering.backup.postgres.wal.stream import push_wal_file
+    from tiering.backup import open_catalogue, push_wal_file
 
     summary = push_wal_file(open_catalogue(), source, path)
     output.emit(
@@ -463,8 +457,7 @@ def wal_fetch(
     Examples:
         tiering wal-fetch 000000010000000000000002 pg_wal/RECOVERYXLOG
     """
-    from tiering.backup.catalogue import open_catalogue
-    from tiering.backup.postgres.wal.fetch import ABORT_RECOVERY, fetch_wal_file
+    from tiering.backup import ABORT_RECOVERY, fetch_wal_file, open_catalogue
 
     try:
         is_delivered = fetch_wal_file(open_catalogue(), source, name, path)

@@ -21,7 +21,7 @@ def init(as_json: Json = False) -> None:
     Examples:
         tiering backups init
     """
-    from tiering.onboarding.buckets import prepare_backup_location
+    from tiering.onboarding import prepare_backup_location
 
     document = {"location": prepare_backup_location()}
     output.emit(document, as_json, output.record_table("ready for backups", document))
@@ -40,7 +40,7 @@ def copy(
     Examples:
         tiering backups copy location.env
     """
-    from tiering.backup import location
+    from tiering.backup import copy_backups
     from tiering.settings import load_backup_location, load_recovery_settings
     from tiering.stores.objects.backups import open_backup_location
 
@@ -48,7 +48,7 @@ def copy(
     source = open_backup_location(settings)
     target = open_backup_location(load_backup_location(to, settings))
     with output.progress("copying objects") as advance:
-        result = location.copy_backups(source, target, settings.scratch_dir, advance)
+        result = copy_backups(source, target, settings.scratch_dir, advance)
     locations = {"from": source.location(""), "to": target.location("")}
     counts = {"objects": result.objects, "size": format_bytes(result.size_bytes), "already there": result.present}
     output.emit(locations | output.plain(result), as_json, output.record_table("copied", locations | counts))

@@ -65,7 +65,7 @@ def parse_unit(stores: Stores, text: str) -> Unit:
         raise errors.BadArgument("read unit name", text, f"{parts[1]!r} is not a date", hint) from None
     bounds = unit_bounds(begin, dataset.unit)
     if bounds[0] != begin:
-        from tiering.lifecycle.planning.survey import read_grid
+        from tiering.lifecycle.planning import read_grid
 
         with suppress(errors.NotFound):  # without a ledger there are no other units
             for known in read_grid(stores, dataset).known:  # a user's partitions may begin at local midnight

@@ -11,9 +11,8 @@ from tiering.cli import output
 from tiering.context import load_policies
 from tiering.model import Tier
 from tiering.model.text import format_bytes
-from tiering.monitor.data_map import collect_maps
-from tiering.monitor.plan.attention import data_issues
-from tiering.monitor.plan.data_map import SYMBOLS, TIERS, DatasetMap
+from tiering.monitor import collect_maps
+from tiering.monitor.plan import SYMBOLS, TIERS, DatasetMap, data_issues
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
 

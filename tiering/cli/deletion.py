@@ -15,8 +15,8 @@ from tiering.deletion.plan import Deleted, span_of
 from tiering.model.text import format_time, plural
 
 if TYPE_CHECKING:
+    from tiering.deletion import DeleteCondition
     from tiering.deletion.api import SelectedRows
-    from tiering.deletion.condition import DeleteCondition
 
 EXAMPLES = 5
 UNITS_SHOWN_MAX = 40
@@ -48,10 +48,9 @@ def delete(
         tiering delete market_bars --where "symbol = 'APPL'" --dry-run
         tiering delete market_bars --where "symbol = 'APPL'" --reason "typo"
     """
-    from tiering.deletion import api
-    from tiering.deletion.condition import build_condition
-    from tiering.lifecycle.integrity import marks
-    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.deletion import api, build_condition
+    from tiering.lifecycle.integrity import warn_if_diverged
+    from tiering.lifecycle.planning import require_dataset
 
     if not where.strip():
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
@@ -68,7 +67,7 @@ def delete(
             )
         api.require_unprotected(stores, selection, now)
         if dry_run:
-            marks.warn_if_diverged(stores)
+            warn_if_diverged(stores)
             _show_preview(condition, selection, as_json)
             return
         if result.row_count and not yes and is_interactive():
@@ -101,18 +100,18 @@ def discard(
         tiering discard acme_events --dry-run
         tiering discard acme_events --reason "contract ended"
     """
-    from tiering.lifecycle.maintenance import discard
-    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.lifecycle.maintenance import discard_dataset, plan_discard
+    from tiering.lifecycle.planning import require_dataset
 
     now = parse_time_option(at)
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset)
-        units = discard.plan_discard(stores, target, now)
+        units = plan_discard(stores, target, now)
         if not dry_run:
             if units and not yes and is_interactive():
                 confirm_deletion(f"Discard {plural(len(units), 'unit')} of {dataset}?")
             with output.progress(f"discard {dataset}") as advance:
-                units = discard.discard_dataset(stores, target, now, actor(), reason, lambda unit: advance(1, unit))
+                units = discard_dataset(stores, target, now, actor(), reason, lambda unit: advance(1, unit))
     rows = [{"unit": unit.unit.name, "tier": unit.tier, "rows": unit.row_count + unit.late_count} for unit in units]
     title = "would be discarded" if dry_run else "discarded"
     table = output.Table(title, ["unit", "tier", "rows"], map(dict.values, rows))

@@ -17,9 +17,7 @@ from tiering.cli.common import Json
 from tiering.model.text import one_line, plural
 
 if TYPE_CHECKING:
-    from tiering.embedded import Stack
-    from tiering.embedded.install.lock import PackageLock
-    from tiering.embedded.stack import Report
+    from tiering.embedded import PackageLock, Report, Stack
 
 stack_app = typer.Typer(help="Start and stop the embedded servers, without Prefect.", no_args_is_help=True)
 servers_app = typer.Typer(help="Install and verify the programs of the embedded servers.", no_args_is_help=True)
@@ -59,8 +57,8 @@ def up(
         tiering stack up
         tiering stack up --regions 2
     """
-    from tiering.backup.location import warn_about_backup_location
-    from tiering.regions.embedded import start_stack
+    from tiering.backup import warn_about_backup_location
+    from tiering.regions import start_stack
 
     with show_progress(REDUNDANT_REPORTS) as report:
         stack = start_stack(directory, env, regions, report)
@@ -94,7 +92,7 @@ def stop(server: Server, directory: Directory = DEFAULT_DIRECTORY, as_json: Json
         tiering stack stop postgres
         tiering stack stop redis-2
     """
-    from tiering.embedded.expected_processes import find_stack_servers
+    from tiering.embedded import find_stack_servers
 
     with show_progress(REDUNDANT_REPORTS) as report:
         stack, servers = find_stack_servers("stop", server, directory, report)
@@ -113,8 +111,8 @@ def start(
     Examples:
         tiering stack start postgres
     """
-    from tiering.embedded.expected_processes import find_stack_servers
-    from tiering.regions.embedded import resume_servers
+    from tiering.embedded import find_stack_servers
+    from tiering.regions import resume_servers
 
     with show_progress(REDUNDANT_REPORTS) as report:
         stack, servers = find_stack_servers("start", server, directory, report)
@@ -144,7 +142,7 @@ def show_progress(hidden: re.Pattern[str] = PROGRESS_REPORTS) -> Iterator[Report
 
     Reports that match `hidden` get no line. On a terminal they appear beside a spinner until the next one arrives.
     """
-    from tiering.embedded.install import NOTICE, PROGRESS
+    from tiering.embedded import NOTICE, PROGRESS
 
     if not sys.stderr.isatty():
         yield lambda service, text: None if hidden.fullmatch(text) else output.note(f"{service}: {text}")
@@ -181,7 +179,7 @@ def _server_state(is_up: bool, is_stopped: bool) -> str:
 
 def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[str, Any], output.Table]:
     """Return the state of the servers as a JSON document and as a table; `with_prefect` lists all that `up` runs."""
-    from tiering.embedded.expected_processes import read_status
+    from tiering.embedded import read_status
 
     stacks = [("", stack), *((f"{region.directory.name}/", region) for region in stack.regions())]
     rows = [
@@ -216,16 +214,15 @@ def install(
         tiering servers install
         tiering servers install --download-to /media/usb/servers
     """
-    from tiering.embedded import install as installer
-    from tiering.embedded.install.cache import INSTALLED_LOCK
-    from tiering.embedded.install.lock import read_lock
+    from tiering import embedded
+    from tiering.embedded import INSTALLED_LOCK, install_servers, read_lock
 
     with show_progress() as report:
         if download_to:
             directory = download_to.absolute()
-            lock = installer.download_to(download_to, report)
+            lock = embedded.download_to(download_to, report)
         else:
-            directory = installer.install_servers(report)
+            directory = install_servers(report)
             lock = read_lock(directory.parent / INSTALLED_LOCK)
     _show_lock(lock, "directory", directory, as_json)
 
@@ -242,10 +239,10 @@ def verify(
     Examples:
         tiering servers verify --repair
     """
-    from tiering.embedded import install as installer
+    from tiering.embedded import verify_servers
 
     with show_progress() as report:
-        result = installer.verify_servers(report, repair)
+        result = verify_servers(report, repair)
     verdict = f"{len(result.damaged):,} {'repaired' if result.repaired else 'damaged'}"
     summary = f"{result.directory}: {plural(result.files, 'file')}, {verdict}"
     output.emit_text(result, as_json, "\n".join([*result.damaged, summary]))
@@ -267,8 +264,7 @@ def lock(
     Examples:
         tiering servers lock osx-arm64.json --platform osx-arm64
     """
-    from tiering.embedded.install.conda import solve
-    from tiering.embedded.install.lock import current_platform
+    from tiering.embedded import current_platform, solve
     from tiering.settings import load_server_settings
 
     if (platform := platform or current_platform()) not in PLATFORMS:

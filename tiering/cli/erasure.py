@@ -18,8 +18,8 @@ from tiering.erasure.plan import PEOPLE_MAX, SCAN_MEGABYTES_PER_SECOND, DataSubj
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
+    from tiering.erasure import ErasureProof
     from tiering.erasure.api import ErasurePlan
-    from tiering.erasure.verification import ErasureProof
     from tiering.stores.opening import Stores
 
 Users = Annotated[
@@ -93,7 +93,7 @@ def erase(
 
 
 def _read_people(users: Sequence[str], users_file: Path | None) -> list[DataSubject]:
-    from tiering.erasure.id_list import parse_id_list
+    from tiering.erasure import parse_id_list
 
     if "-" in users and users_file == Path("-"):
         raise typer.BadParameter("only one of --user and --users-from can read stdin")
@@ -132,7 +132,7 @@ def _show_reports(reports: Sequence[_PersonReport], as_json: bool, *, is_list: b
 def _erase(
     stores: Stores, people: Sequence[DataSubject], reason: str, now: datetime, except_locked: bool, scan_rate: int
 ) -> list[_PersonReport]:
-    from tiering.erasure.request import run_erasure_request
+    from tiering.erasure import run_erasure_request
 
     try:
         certificates = run_erasure_request(

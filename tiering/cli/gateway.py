@@ -30,7 +30,7 @@ def serve(
         tiering gateway
     """
     if context.invoked_subcommand is None:
-        from tiering.tradingagents.gateway.service import Gateway
+        from tiering.tradingagents.gateway import Gateway
 
         document = run_in_foreground(Gateway(output.note, listen))
         output.emit(document, as_json, output.record_table("", document))
@@ -117,8 +117,7 @@ def rebuild(
     """
     from tiering.context import open_current_stores
     from tiering.settings import load_settings
-    from tiering.tradingagents.gateway import api
-    from tiering.tradingagents.gateway.rebuild import RebuildOptions
+    from tiering.tradingagents.gateway import RebuildOptions, api
 
     if complete and dumped_at is not None:
         raise typer.BadParameter("give only one of them", param_hint="--dumped-at and --complete")
@@ -141,8 +140,8 @@ def status(as_json: Json = False) -> None:
         tiering gateway status
     """
     from tiering.settings import load_settings
-    from tiering.tradingagents.gateway.status import read_gateway_status
-    from tiering.tradingagents.stubs.plan.comparison import REBUILD_HINT
+    from tiering.tradingagents.gateway import read_gateway_status
+    from tiering.tradingagents.stubs import REBUILD_HINT
 
     state = read_gateway_status(load_settings())
     gateway = output.record_table(

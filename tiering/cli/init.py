@@ -20,8 +20,8 @@ from tiering.policy.spans import parse_span
 if TYPE_CHECKING:
     from pydantic import SecretStr
 
-    from tiering.onboarding.existing_policy import ExistingPolicy
-    from tiering.onboarding.plan.candidates import SavingEstimate, TieringCandidate
+    from tiering.onboarding import ExistingPolicy
+    from tiering.onboarding.plan import SavingEstimate, TieringCandidate
 
 URLS = ("TIERING_HOT_PG_URL", "TIERING_HOT_MONGO_URL")
 
@@ -65,10 +65,8 @@ def init(
         tiering init --time-column orders=placed_at
         tiering init orders --add-to policies.yaml
     """
-    from tiering.onboarding.existing_policy import ExistingPolicy
-    from tiering.onboarding.init import inspect_databases
-    from tiering.onboarding.plan.candidates import estimate_saving
-    from tiering.onboarding.plan.draft import draft_policy
+    from tiering.onboarding import ExistingPolicy, inspect_databases
+    from tiering.onboarding.plan import draft_policy, estimate_saving
 
     now = parse_time_option(at)
     age = parse_span(after)
@@ -125,7 +123,7 @@ def _check_addition(context: typer.Context, names: list[str] | None) -> None:
 def _show_added(
     existing: ExistingPolicy, candidates: list[TieringCandidate], added: list[str], now: datetime, as_json: bool
 ) -> None:
-    from tiering.onboarding.plan.candidates import estimate_saving
+    from tiering.onboarding.plan import estimate_saving
 
     file = existing.policies.file
     prices = existing.policies.prices

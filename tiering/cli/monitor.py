@@ -27,8 +27,8 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     Examples:
         tiering doctor
     """
-    from tiering.monitor.doctor import examine_installation
-    from tiering.monitor.plan.doctor import DoctorVerdict
+    from tiering.monitor import examine_installation
+    from tiering.monitor.plan import DoctorVerdict
 
     with output.progress("checking") as advance:
         remarks = examine_installation(directory, lambda server: advance(1, server))
@@ -72,7 +72,7 @@ def health(as_json: Json = False) -> None:
         tiering health
         tiering health --json
     """
-    from tiering.monitor.health import check_health
+    from tiering.monitor import check_health
     from tiering.settings import load_settings
 
     report = check_health(load_settings())
@@ -102,7 +102,7 @@ def list_alerts(as_json: Json = False) -> None:
     Examples:
         tiering alerts list
     """
-    from tiering.monitor.silencing import describe_alerts
+    from tiering.monitor import describe_alerts
 
     alerts = describe_alerts()
     headers = ["alert", "severity", "fires when", "silenced until", "reason"]
@@ -125,7 +125,7 @@ def silence_alert(
     Examples:
         tiering alerts silence StorageFills --for 2d --reason "new disk on Monday"
     """
-    from tiering.monitor.silencing import silence_alert
+    from tiering.monitor import silence_alert
 
     until = silence_alert(name, datetime.now(UTC), lasts, reason, actor())
     output.emit(
@@ -144,7 +144,7 @@ def send_test(as_json: Json = False) -> None:
     Examples:
         tiering alerts test
     """
-    from tiering.recovery.notify import Notice, send_notification
+    from tiering.recovery import Notice, send_notification
     from tiering.settings import load_settings
 
     urls = load_settings().notify_urls
@@ -168,7 +168,7 @@ def write_rules(as_json: Json = False) -> None:
     Examples:
         tiering alerts rules > alerts.yaml
     """
-    from tiering.monitor.plan.rules import write_rules
+    from tiering.monitor.plan import write_rules
 
     text = write_rules()
     output.emit_text({"rules": text}, as_json, text.rstrip())
@@ -181,7 +181,7 @@ def write_dashboard(as_json: Json = False) -> None:
     Examples:
         tiering alerts dashboard > tiering.json
     """
-    from tiering.monitor.plan.dashboard import write_dashboard
+    from tiering.monitor.plan import write_dashboard
 
     text = write_dashboard()
     output.emit_text({"dashboard": text}, as_json, text.rstrip())

@@ -17,7 +17,7 @@ from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.untier.api import TieredUnit
+    from tiering.lifecycle import TieredUnit
 
 
 def untier(
@@ -46,9 +46,8 @@ def untier(
         tiering untier market_bars --from 2024-01-01 --to 2024-02-01
         tiering untier market_bars --resume-tiering
     """
-    from tiering.lifecycle.planning.survey import require_dataset
-    from tiering.lifecycle.untier import api as untier
-    from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
+    from tiering.lifecycle import find_subscriber_conflicts, list_tiered_units, resume_tiering, untier_dataset
+    from tiering.lifecycle.planning import require_dataset
     from tiering.settings import load_settings
     from tiering.tradingagents.gateway.api import windows_of
 
@@ -65,17 +64,17 @@ def untier(
         target = require_dataset(stores, dataset)
         bounds = _parse_bound(target, begin, "--from"), _parse_bound(target, end, "--to")
         if resume:
-            ranges = untier.resume_tiering(stores, target, *bounds, actor())
+            ranges = resume_tiering(stores, target, *bounds, actor())
             kept = [(_finite_bound(first), _finite_bound(last)) for first, last in ranges]
             output.emit({"kept": kept}, as_json, output.Table("still kept hot", ["from", "to"], kept))
             return
         if dry_run:
-            units = untier.list_tiered_units(stores, target, *bounds)
+            units = list_tiered_units(stores, target, *bounds)
             conflicts = find_subscriber_conflicts(stores, target, [entry.unit for entry in units if entry.row_count])
             output.notes(f"It would be refused: {conflict.cause}. {conflict.remedy}" for conflict in conflicts)
         else:
             with output.progress(f"untier {dataset}") as advance:
-                units = untier.untier_dataset(
+                units = untier_dataset(
                     stores, target, *bounds, now, actor(), lambda unit, total: advance(1, unit, total)
                 )
     _emit_units({"dry_run": dry_run}, "would come back" if dry_run else "brought back", units, as_json)
@@ -107,9 +106,9 @@ def withheld(
         tiering withheld market_bars --where "volume < 0" --set "volume = 0"
         tiering withheld market_bars --where true --drop
     """
-    from tiering.lifecycle.planning.survey import require_dataset
-    from tiering.lifecycle.untier.withheld import change_withheld, read_withheld
-    from tiering.query.export.files import format_of, write_file
+    from tiering.lifecycle import change_withheld, read_withheld
+    from tiering.lifecycle.planning import require_dataset
+    from tiering.query import format_of, write_file
 
     is_change = drops or assignments is not None
     if [drops, assignments is not None, out is not None].count(True) > 1:

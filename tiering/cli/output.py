@@ -30,7 +30,7 @@ PIPE_COLUMNS = 200
 
 def exit_code(error: errors.TieringError) -> int:
     """Return 2 for an error in the arguments or the configuration, and 1 for any other."""
-    from tiering.query.plan.syntax import BadQuery
+    from tiering.query.plan import BadQuery
 
     is_usage = isinstance(error, errors.SettingsError | errors.PolicyError | errors.BadArgument | BadQuery)
     return BAD_ARGUMENTS if is_usage else FAILED

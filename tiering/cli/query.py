@@ -18,8 +18,7 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from tiering.query.export.files import ExportFormat
-    from tiering.query.export.spool import ResultSpool
+    from tiering.query import ExportFormat, ResultSpool
     from tiering.stores.opening import Stores
 
 STDOUT = Path("-")
@@ -69,7 +68,7 @@ def query(
         tiering query "SELECT * FROM market_bars" --out bars.parquet
         tiering query "SELECT age(max(ts)) FROM market_bars" --engine postgres
     """
-    from tiering.query.export.spool import open_spool
+    from tiering.query import open_spool
 
     form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
@@ -98,8 +97,8 @@ def _run_query(
 
         now = parse_time_option(None)
         if engine is QueryEngine.POSTGRES:
+            from tiering.query import QueryOptions
             from tiering.query.postgres import api as postgres
-            from tiering.query.postgres.loading import QueryOptions
 
             result = postgres.query(stores, text, QueryOptions(now, warnings.append, progress, memory, temp_mb_max))
         else:
@@ -120,7 +119,7 @@ def _run_query(
 
 def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
     """Check the options of --out before the query runs."""
-    from tiering.query.export.files import ExportFormat, format_of
+    from tiering.query import ExportFormat, format_of
 
     if path == STDOUT and as_json:
         raise typer.BadParameter("cannot be combined with `--out -`, which also writes to stdout", param_hint="--json")
@@ -138,13 +137,13 @@ def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool
 def _export_result(
     result: pa.Table | ResultSpool, path: Path, form: ExportFormat, as_json: bool, extra: dict[str, Any]
 ) -> None:
-    from tiering.query.export import files
+    from tiering.query import write_file, write_stream
 
     if path == STDOUT:
-        guarded_cells = files.write_stream(result, sys.stdout.buffer, form, "stdout")
+        guarded_cells = write_stream(result, sys.stdout.buffer, form, "stdout")
         sys.stdout.flush()
     else:
-        guarded_cells = files.write_file(result, path, form)
+        guarded_cells = write_file(result, path, form)
         summary = {"file": str(path), "row_count": result.num_rows}
         document = summary | {"format": form.name, "guarded_cells": guarded_cells} | extra
         output.emit(document, as_json, output.record_table("written", summary))
@@ -157,7 +156,7 @@ def _export_result(
 
 
 def _print_result(result: pa.Table, limit: int, as_json: bool, extra: dict[str, Any]) -> None:
-    from tiering.query.export.values import exact_text, python_values, readable_values
+    from tiering.query import exact_text, python_values, readable_values
 
     names = result.column_names
     if as_json:

@@ -17,7 +17,7 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tiering.recovery.rebuild.plan import RebuildPlan
+    from tiering.recovery import RebuildPlan
 
 
 def rebuild(
@@ -46,14 +46,14 @@ def rebuild(
     """
     target = None if to == "latest" else parse_time_option(to, "--to")
     from tiering.erasure.api import reapply_erasures
-    from tiering.recovery.rebuild import run
+    from tiering.recovery import open_machine, plan_rebuild, run_rebuild
 
     with show_progress(REDUNDANT_REPORTS) as report:
-        machine = run.open_machine(directory, report, timeline, cluster)
-        plan = run.plan_rebuild(machine, target)
+        machine = open_machine(directory, report, timeline, cluster)
+        plan = plan_rebuild(machine, target)
         if not dry_run:
             begin = partial(start_platform, directory, report) if start else None
-            result = run.run_rebuild(machine, plan, actor(), reapply_erasures, begin)
+            result = run_rebuild(machine, plan, actor(), reapply_erasures, begin)
     notes = plan.notes if dry_run else plan.notes + result.warnings
     document: dict[str, object] = {"to": plan.target or "latest", "dry_run": dry_run, "notes": notes}
     for note in notes:
@@ -83,7 +83,7 @@ def _step_rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, 
 
 
 def _steps_table(title: str, plan: RebuildPlan) -> output.Table:
-    from tiering.recovery.rebuild.plan import format_point
+    from tiering.recovery import format_point
 
     rows = [(step.name, format_point(step.at), step.destination) for step in plan.steps]
     return output.Table(title, ["store", "as of", "destination"], rows)

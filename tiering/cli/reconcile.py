@@ -34,11 +34,11 @@ def reconcile(
         tiering reconcile
     """
     from tiering.erasure.api import reapply_erasures
-    from tiering.recovery import reconcile
+    from tiering.recovery import run_reconciliation
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("reconciling") as advance:
-        result = reconcile.run_reconciliation(
+        result = run_reconciliation(
             stores,
             now,
             actor(),

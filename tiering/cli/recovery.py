@@ -52,32 +52,31 @@ def drill(
             --check "SELECT 1 FROM hot.positions WHERE quantity < 0"
         tiering drill --regions
     """
-    from tiering.recovery import api
-    from tiering.recovery.notify import Notice
-    from tiering.recovery.plan import report as drill_report
+    from tiering.recovery import Notice, api
+    from tiering.recovery.plan import actions_of, document_of, summarize_drill, title_of
 
     now = parse_time_option(at or None)
     with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
         report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, now, check)
         advance(1, "done", 1)
     evidence_key = api.store_evidence(report, evidence)
-    title = drill_report.title_of(report)
-    body = drill_report.summarize_drill(report)
+    title = title_of(report)
+    body = summarize_drill(report)
     notices = api.send_notice(Notice(title, body, report.passed))
-    document = drill_report.document_of(report) | {"evidence": evidence_key, "told": notices}
+    document = document_of(report) | {"evidence": evidence_key, "told": notices}
     output.emit(document, as_json, *_drill_tables(report, title))
     for notice in notices:
         if notice.problem:
             output.note(f"could not notify {notice.channel}: {notice.problem}")
     output.note(f"{title}. Evidence: {evidence_key}")
     if not report.passed:
-        for action in drill_report.actions_of(report):
+        for action in actions_of(report):
             output.note(f"next: {action}")
         raise typer.Exit(output.FAILED)
 
 
 def _drill_regions(now: datetime) -> DrillReport:
-    from tiering.regions.drill import drill_regions
+    from tiering.regions import drill_regions
     from tiering.settings import load_settings
 
     if report := drill_regions(load_settings(), now):
@@ -168,11 +167,11 @@ def verify_evidence(
     Examples:
         tiering evidence verify build/drill.json
     """
-    from tiering.recovery import api, evidence
+    from tiering.recovery import api, verify_evidence_record
 
     trusted = [public_key] if public_key else api.trusted_keys()
     try:
-        document = evidence.verify_evidence_record(file.read_bytes(), trusted)
+        document = verify_evidence_record(file.read_bytes(), trusted)
     except OSError as exc:
         raise typer.BadParameter(f"{file}: {exc.strerror}") from exc
     except errors.CorruptCopy as exc:
@@ -231,7 +230,7 @@ def heartbeat(
         tiering heartbeat
         tiering heartbeat --seconds 60
     """
-    from tiering.recovery.heartbeat import HeartbeatService
+    from tiering.recovery import HeartbeatService
 
     service = HeartbeatService(output.note, new_chain, math.inf if seconds is None else seconds)
     document = run_in_foreground(service)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pydantic import SecretStr
 
     from tiering.model.regions import Copy, Picture
-    from tiering.regions.mirrors import MirrorService
+    from tiering.regions import MirrorService
 
 SHOWN_MAX = 1_000
 
@@ -45,8 +45,7 @@ def regions(
         tiering regions
         tiering regions --lost /srv/old-primary
     """
-    from tiering.regions.config import read_region_policy
-    from tiering.regions.status import collect_status
+    from tiering.regions import collect_status, read_region_policy
     from tiering.settings import load_settings
 
     settings = load_settings()
@@ -57,7 +56,7 @@ def regions(
 
 
 def _show_lost_rows(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
-    from tiering.regions.loss import count_lost_rows
+    from tiering.regions import count_lost_rows
 
     losses = count_lost_rows(directory, servers)
     headers = ["database", "table", "inserted", "updated", "deleted"]
@@ -107,8 +106,7 @@ def failback(
 
 
 def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.regions.config import read_region_policy
-    from tiering.regions.failover import plan_switch, run_switch
+    from tiering.regions import plan_switch, read_region_policy, run_switch
     from tiering.settings import load_settings
 
     settings = load_settings()
@@ -128,7 +126,7 @@ def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: 
 
 
 def _abort_failover(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.regions.abort import abort_failover
+    from tiering.regions import abort_failover
     from tiering.settings import load_settings
 
     plan = abort_failover(load_settings(), to, approve, confirm, output.note, dry_run=dry_run)
@@ -200,7 +198,7 @@ def mirror(
         tiering mirror --once
         tiering mirror --compare --read
     """
-    from tiering.regions.mirrors import MirrorService
+    from tiering.regions import MirrorService
 
     if (once and compare) or (read and not compare):
         raise typer.BadParameter("--once cannot be combined with --compare, and --read requires --compare")
@@ -254,7 +252,7 @@ def guard(as_json: Json = False) -> None:
     Examples:
         tiering guard
     """
-    from tiering.regions.guard import RegionGuard
+    from tiering.regions import RegionGuard
 
     document = run_in_foreground(RegionGuard(output.note))
     output.emit(document, as_json, output.record_table("", document))

@@ -31,10 +31,10 @@ def scrub(
         tiering scrub
         tiering scrub --dataset market_bars --budget-gib inf
     """
-    from tiering.recovery import scrub
+    from tiering.recovery import run_scrub
 
     with open_current_stores() as stores, output.progress("scrubbing") as advance:
-        report = scrub.run_scrub(
+        report = run_scrub(
             stores,
             actor(),
             dataset=dataset,

@@ -19,7 +19,7 @@ from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory, describe_servers,
 from tiering.launch import PROJECT, command_of, prefer_our_packages
 
 if TYPE_CHECKING:
-    from tiering.embedded.stack import Report
+    from tiering.embedded import Report
 
 prefer_our_packages()  # the working directory may have a package named `deployments`
 
@@ -71,7 +71,7 @@ def up(
         timings = startup.start_platform(directory, report)
         problems = startup.wait_for_services(directory, report)
     from deployments.runtime import bringup, summary
-    from tiering.backup.location import warn_about_backup_location
+    from tiering.backup import warn_about_backup_location
 
     stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
     output.note(summary.next_steps(directory, stop))
@@ -144,7 +144,7 @@ def status(
         tiering status --check
     """
     from tiering.cli.data_map import print_maps, read_maps, to_document
-    from tiering.embedded.expected_processes import open_expected_stack
+    from tiering.embedded import open_expected_stack
 
     document, servers = describe_servers(open_expected_stack(directory), with_prefect=True)
     down = [row["server"] for row in document["servers"] if not row["up"]]
@@ -187,7 +187,7 @@ def deploy(
         tiering deploy --pool tiering
         tiering deploy --reset expire/news-data
     """
-    from tiering.monitor.orchestration import check_deployed_server
+    from tiering.monitor import check_deployed_server
     from tiering.settings import require_prefect_server
 
     if pool is not None and (not pool.strip() or re.search(r"[/%&><]|^prefect", pool, re.IGNORECASE)):

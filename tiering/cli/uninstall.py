@@ -24,15 +24,15 @@ def uninstall(
     Examples:
         tiering uninstall --dry-run
     """
-    from tiering.onboarding import uninstall
+    from tiering.onboarding import find_uninstall_obstacles, is_installed, run_uninstall
     from tiering.settings import load_settings
-    from tiering.tradingagents.gateway.status import may_have_trimmed_documents
+    from tiering.tradingagents.gateway import may_have_trimmed_documents
 
     with open_current_stores() as stores:
-        if not uninstall.is_installed(stores):
+        if not is_installed(stores):
             output.emit_text({"removed": False, "obstacles": [], "left": []}, as_json, "Nothing is installed.")
             return
-        obstacles = uninstall.find_uninstall_obstacles(stores)
+        obstacles = find_uninstall_obstacles(stores)
         if may_have_trimmed_documents(load_settings(), stores):
             obstacles.append("Documents may be trimmed. With TIERING_PLATFORM_URL set, run `tiering gateway recall`.")
         if obstacles or dry_run:
@@ -43,7 +43,7 @@ def uninstall(
         if not yes and is_interactive():
             confirm_deletion("Delete the ledger, the audit trail and the trash?")
         with output.progress("uninstall"):
-            leftovers = uninstall.run_uninstall(stores, actor())
+            leftovers = run_uninstall(stores, actor())
     output.emit_text(
         {"removed": True, "obstacles": [], "left": leftovers},
         as_json,

@@ -3,3 +3,7 @@
 Read api.py first, then unit.py (the steps for one unit) and tables.py or documents.py. condition.py finds the keys
 that a SQL condition selects, and undo.py gives deleted rows back.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

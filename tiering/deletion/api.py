@@ -20,13 +20,12 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_cop
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.registry import require_deletable_rows
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.schema.columns import record_layout
+from tiering.lifecycle import invalidate_cache, kind_of
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.integrity import advance_marks, require_reconciled, stores_of
+from tiering.lifecycle.lake import require_all_readable
+from tiering.lifecycle.plan import has_deleted_rows
+from tiering.lifecycle.schema import record_layout
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import EARLIEST, LATEST, add_span
@@ -155,10 +154,10 @@ def delete(
         CommitConflict, LeaseHeld: rows kept changing, or another run kept a unit. Other units may be done.
     """
     dataset = selection.dataset
-    needs = marks.stores_of(stores, selection.dataset)
-    marks.require_reconciled(stores, "delete", needs)
+    needs = stores_of(stores, selection.dataset)
+    require_reconciled(stores, "delete", needs)
     require_unprotected(stores, selection, now)
-    readable.require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
+    require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     if not selection.keys:
         if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
@@ -174,7 +173,7 @@ def delete(
         with stores.warm.transaction("delete from", dataset.name) as connection:
             details = {"delete": request.number, "rows": counts.total(), "reason": reason}
             append_audit(connection, actor, "delete-done", dataset.name, None, details)
-        marks.advance_marks(stores, needs)
+        advance_marks(stores, needs)
     finally:
         invalidate_cache(stores)
     result = selection.summary(counts)

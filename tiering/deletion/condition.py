@@ -14,15 +14,14 @@ import pyarrow as pa
 from typing_extensions import override
 
 from tiering.deletion.plan import SelectedKeys, Span, table_time
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema import read_layout
 from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model.table_time import time_axis, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
+from tiering.query import QueryOptions, quote_identifier
 from tiering.query.api import query
-from tiering.query.engine import quote_identifier
-from tiering.query.plan.syntax import BadQuery
+from tiering.query.plan import BadQuery
 from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
-from tiering.query.postgres.loading import QueryOptions
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.mongo.versions import read_collation

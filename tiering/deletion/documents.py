@@ -17,21 +17,31 @@ from tiering.deletion import plan
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection
-from tiering.lifecycle.documents import collections, locations, trash, warm_to_cold
-from tiering.lifecycle.documents.collections import without_ids
-from tiering.lifecycle.documents.conflicts import ConflictFinder
-from tiering.lifecycle.documents.locations import DatasetCollection
-from tiering.lifecycle.documents.rewrite import read_kept_documents
-from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.lake import lake_file, readable
-from tiering.lifecycle.move_context import MoveContext, require_no_hold
-from tiering.lifecycle.schema.columns import ColumnLayout
+from tiering.lifecycle import MoveContext, kind_of, require_no_hold
+from tiering.lifecycle.documents import (
+    ConflictFinder,
+    DatasetCollection,
+    DocumentWarmToCold,
+    find_unchanged_keys,
+    hold_lease,
+    hot_collection,
+    hot_collection_of,
+    open_trash,
+    read_file_batches,
+    read_kept_documents,
+    trash_location,
+    warm_collection,
+    warm_collection_of,
+    without_ids,
+    write_document_file,
+)
+from tiering.lifecycle.lake import is_deep_archived, publish_object, require_readable, withdraw_object
+from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import overlaps_any, unit_bounds
-from tiering.query.engine import open_engine, quote_literal
-from tiering.query.stores import duck
+from tiering.query import connect_to_files, map_errors, open_engine, quote_literal
 from tiering.stores.bson.batches import RawBatch, document_digests, document_keys
 from tiering.stores.bson.id_texts import comparable_texts, is_among
 from tiering.stores.bson.keys import id_key
@@ -47,7 +57,7 @@ from tiering.stores.opening import Stores
 def _trash_collection(context: MoveContext) -> DatasetCollection:
     """Return the collection that keeps the deleted documents of all the delete's units."""
     return replace(
-        collections.hot_collection_of(context),
+        hot_collection_of(context),
         collection=f"trash_{context.dataset.name}_{context.record.details.delete_number}_deleted",
     )
 
@@ -66,11 +76,7 @@ class DocumentDeletion(DeletionEffects):
     def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
         """Refuse if a selected document, or a moved one in the range, is in conflict: the condition saw only a part."""
         conflicting_keys = ConflictFinder(stores, dataset).conflicting_keys(
-            [
-                key
-                for batch in _find_by_ids(locations.hot_collection(stores, dataset), keys)
-                for key in document_keys(batch)
-            ]
+            [key for batch in _find_by_ids(hot_collection(stores, dataset), keys) for key in document_keys(batch)]
         )
         finder = ConflictFinder(stores, dataset, [span])
         units = {record.unit for record in finder.records if overlaps_any(record.unit.begin, record.unit.end, [span])}
@@ -87,15 +93,13 @@ class DocumentDeletion(DeletionEffects):
 
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
         """Return the store and the location of the unit's deleted documents."""
-        return "documents", trash.trash_location(
+        return "documents", trash_location(
             _trash_collection(context), "hot", None if plan.is_undated(context.unit) else context.unit
         )
 
     def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the unit's hot and warm documents that have these `_id`s."""
-        sides = (
-            side(request.stores, request.dataset) for side in (locations.hot_collection, locations.warm_collection)
-        )
+        sides = (side(request.stores, request.dataset) for side in (hot_collection, warm_collection))
         batches = (
             _filter_by_unit(request.dataset, unit, batch) for place in sides for batch in _find_by_ids(place, keys)
         )
@@ -108,10 +112,10 @@ class DocumentDeletion(DeletionEffects):
         """
         begin_by_id = {key: target.unit.begin for target in targets if target.versions for key in target.keys}
         records = stores.ledger.units(dataset.name, fingerprints=False) if begin_by_id else []
-        cold = [record for record in records if record.tier is Tier.COLD and not readable.is_deep_archived(record)]
+        cold = [record for record in records if record.tier is Tier.COLD and not is_deep_archived(record)]
         for unit, file_ids in find_in_files(stores, cold, begin_by_id).items():
             other_ids = [key for key in file_ids if begin_by_id[key] != unit.begin]
-            sides = (locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset))
+            sides = (hot_collection(stores, dataset), warm_collection(stores, dataset))
             newer_ids = [
                 key for place in sides for batch in _find_by_ids(place, other_ids) for key in document_keys(batch)
             ]
@@ -128,14 +132,14 @@ class DocumentDeletion(DeletionEffects):
         """
         if old_copy.tier is Tier.COLD:
             return _rewrite_file(context, target, old_copy)
-        warm = collections.warm_collection_of(context)
+        warm = warm_collection_of(context)
         if not any(
             len(_filter_by_unit(context.dataset, context.unit, batch)) for batch in _find_by_ids(warm, target.keys)
         ):
             return None
         context = context.with_record(context.advance_and_commit(State.COPIED, target=warm.collection))
         with (
-            collections.hold_lease(context),
+            hold_lease(context),
             context.stores.warm.transaction("delete from", str(context.unit)) as connection,
         ):
             require_no_hold(context, connection, "delete from")  # they go now, not at the commit
@@ -147,10 +151,10 @@ class DocumentDeletion(DeletionEffects):
         if old_copy.tier is Tier.COLD:
             kind_of(context.dataset).read_copies.forget(context.stores, connection, context.dataset, context.unit.begin)
             if context.record.row_count:
-                return lake_file.publish_object(context, connection, replaces=old_copy)
-            lake_file.withdraw_object(context, connection, old_copy)
+                return publish_object(context, connection, replaces=old_copy)
+            withdraw_object(context, connection, old_copy)
             clear_superseded(connection, context.unit)
-        warm = collections.warm_collection_of(context)
+        warm = warm_collection_of(context)
         count = warm.count(context.unit)  # of a cold unit, those that changed during its export
         if count:
             size = warm.documents.size_bytes(warm.collection, count)
@@ -164,7 +168,7 @@ class DocumentDeletion(DeletionEffects):
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the documents that have not changed to the trash, those left in the warm collection first."""
         count = _remove_warm_documents(context, connection, target)
-        hot = collections.hot_collection_of(context)
+        hot = hot_collection_of(context)
         if target.home:
             _recount_warm_unit(context, connection, target.unit)
         for batch in _find_by_ids(hot, target.keys):
@@ -174,19 +178,19 @@ class DocumentDeletion(DeletionEffects):
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no documents left. If so, its copy becomes trash."""
-        warm = collections.warm_collection_of(context)
-        if collections.hot_collection_of(context).count(context.unit):
+        warm = warm_collection_of(context)
+        if hot_collection_of(context).count(context.unit):
             return False
         if warm.count(context.unit):
-            context.record_trash(connection, "documents", trash.trash_location(warm, "warm", context.unit))
+            context.record_trash(connection, "documents", trash_location(warm, "warm", context.unit))
         return True
 
     def restore_deleted_rows(
         self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
     ) -> int:
         """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
-        place = trash.open_trash(context.stores, context.dataset, item)
-        hot = collections.hot_collection_of(context)
+        place = open_trash(context.stores, context.dataset, item)
+        hot = hot_collection_of(context)
         if place is None:  # the delete was killed before it removed any
             return 0
         old_format = context.record.details.time_format, context.record.details.time_zone
@@ -197,7 +201,7 @@ class DocumentDeletion(DeletionEffects):
         if record and record.tier is Tier.COLD:
             stored_ids = {
                 key
-                for batch in collections.read_file_batches(context.stores, context.dataset, record)
+                for batch in read_file_batches(context.stores, context.dataset, record)
                 for key in document_keys(batch)
             }
             stored_ids -= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
@@ -205,7 +209,7 @@ class DocumentDeletion(DeletionEffects):
         for batch in place.read_undated() if plan.is_undated(context.unit) else place.read(context.unit):
             if len(
                 missing_batch := without_ids(
-                    without_ids(batch, stored_ids), _ids_in(collections.warm_collection_of(context), batch)
+                    without_ids(batch, stored_ids), _ids_in(warm_collection_of(context), batch)
                 )
             ):
                 count += hot.documents.insert_missing(hot.collection, missing_batch)
@@ -245,26 +249,22 @@ def _unchanged_documents(batch: RawBatch, target: DeleteSelection) -> RawBatch:
 def _rewrite_file(context: MoveContext, target: DeleteSelection, old_copy: UnitRecord) -> tuple[MoveRecord, int] | None:
     stores = context.stores
     dataset = context.dataset
-    readable.require_readable(stores, old_copy, context.now)
+    require_readable(stores, old_copy, context.now)
     with stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
         moved_ids = {entry.key for entry in list_superseded(connection, dataset.name, context.unit.begin)}
     removed_count = 0
     count = 0
-    for full_batch in collections.read_file_batches(stores, dataset, old_copy):
+    for full_batch in read_file_batches(stores, dataset, old_copy):
         if len(batch := _filter_by_ids(full_batch, target.keys)):
             removed_count += len(batch)
-            newer_ids = _ids_in(collections.hot_collection_of(context), batch) | _ids_in(
-                collections.warm_collection_of(context), batch
-            )
+            newer_ids = _ids_in(hot_collection_of(context), batch) | _ids_in(warm_collection_of(context), batch)
             count += _copy_to_trash(context, without_ids(batch, moved_ids | newer_ids))
     if not removed_count:
         return None
     if removed_count == old_copy.row_count:
         return context.with_record(context.advance_and_commit(State.COPIED)).mark_verified(row_count=0), count
-    context = context.with_record(
-        warm_to_cold.write_document_file(context, read_kept_documents(context, old_copy, target.keys))
-    )
-    return warm_to_cold.DocumentWarmToCold().verify(context), count
+    context = context.with_record(write_document_file(context, read_kept_documents(context, old_copy, target.keys)))
+    return DocumentWarmToCold().verify(context), count
 
 
 def _copy_to_trash(context: MoveContext, batch: RawBatch) -> int:
@@ -279,8 +279,8 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 
     A hidden one may be in another unit, if the hot version has another time. That unit is counted again.
     """
-    hot = collections.hot_collection_of(context)
-    warm = collections.warm_collection_of(context)
+    hot = hot_collection_of(context)
+    warm = warm_collection_of(context)
     count = 0
     for batch in _find_by_ids(warm, target.keys):
         hot_ids = set[bytes]()
@@ -301,7 +301,7 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
         for old_versions in (_filter_by_ids(in_unit, hot_ids), strays):
             if len(old_versions):
                 warm.documents.remove_unchanged(warm.collection, old_versions)
-                if collections.find_unchanged_keys(warm, document_keys(old_versions), old_versions):
+                if find_unchanged_keys(warm, document_keys(old_versions), old_versions):
                     cause = "another transaction has locked the older versions of its documents"
                     raise errors.CommitConflict("delete from", context.unit.name, cause, "Run it again.")
         for unit in other_units:
@@ -317,7 +317,7 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit) -> None:
     for record in read_units(connection, unit.dataset, unit.begin, fingerprints=False):
         if record.tier is Tier.WARM:
-            takeover.recount_unit(connection, record.unit, collections.warm_collection_of(context).count(record.unit))
+            takeover.recount_unit(connection, record.unit, warm_collection_of(context).count(record.unit))
 
 
 def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[bytes]) -> dict[Unit, list[bytes]]:
@@ -326,8 +326,8 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
         return {}
     by_location = {record.location: record.unit for record in cold}
     ids_by_unit = dict[Unit, list[bytes]]()
-    with open_engine(stores, "512MB", 2) as engine, duck.map_errors("search", cold[0].unit.dataset):
-        duck.connect_to_files(engine, stores.objects, by_location)
+    with open_engine(stores, "512MB", 2) as engine, map_errors("search", cold[0].unit.dataset):
+        connect_to_files(engine, stores.objects, by_location)
         wanted = comparable_texts(pa.array(map(format_id, keys), pa.string()))
         engine.register("wanted", pa.table({"_id": wanted}))
         quoted_locations = ", ".join(map(quote_literal, by_location))

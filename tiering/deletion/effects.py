@@ -10,8 +10,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection
-from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.schema.columns import ColumnLayout
+from tiering.lifecycle import MoveContext
+from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from tiering.lifecycle.plan.grid import UnitGrid
+from tiering.lifecycle.plan import UnitGrid
 from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EARLIEST, LATEST
 

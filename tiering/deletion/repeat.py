@@ -9,8 +9,8 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import UnitRows
 from tiering.deletion.tables import TableDeletion
 from tiering.deletion.unit import delete_from_unit
-from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.schema.columns import record_layout
+from tiering.lifecycle import MoveContext
+from tiering.lifecycle.schema import record_layout
 from tiering.model import Dataset
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import MoveRecord

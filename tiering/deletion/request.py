@@ -6,8 +6,8 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass
 from datetime import datetime
 
-from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.schema.columns import ColumnLayout
+from tiering.lifecycle import MoveContext
+from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.opening import Stores

@@ -14,19 +14,30 @@ from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
-from tiering.lifecycle.install import install_dataset
-from tiering.lifecycle.lake import lake_file
-from tiering.lifecycle.lake.rewrite import open_rewrite, write_verified_file
-from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints
-from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults
-from tiering.lifecycle.schema.dropped_tables import require_table_for_return
-from tiering.lifecycle.schema.table_layout import require_deletable
-from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
-from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.lifecycle.tables.cold_matches import find_positions, select_positions
-from tiering.lifecycle.tables.stage import WRITE_BYTES, Stage
-from tiering.lifecycle.tables.stored_unit import open_stored_unit
-from tiering.lifecycle.tables.undo import map_trashed_columns
+from tiering.lifecycle import MoveContext, fingerprint_relation, install_dataset, require_equal_fingerprints
+from tiering.lifecycle.lake import open_rewrite, warm_relation, write_verified_file
+from tiering.lifecycle.schema import (
+    ColumnLayout,
+    initial_defaults,
+    require_converted,
+    require_deletable,
+    require_table_for_return,
+    warn_of_unconverted_trash,
+)
+from tiering.lifecycle.tables import (
+    WRITE_BYTES,
+    Stage,
+    analyze_stage,
+    create_stage,
+    find_positions,
+    map_trashed_columns,
+    open_stored_unit,
+    select_positions,
+    stage_kept_rows,
+    swap_unit_copy,
+    trash_sealed_table,
+    withdraw_unit,
+)
 from tiering.model import Column, Dataset, Fingerprint, State, Tier, Unit
 from tiering.model.migration import ChangeKind
 from tiering.stores.arrow.sizes import row_sizes
@@ -92,7 +103,7 @@ class TableDeletion(DeletionEffects):
             The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
         """
         context = context.with_record(context.advance_and_commit(State.SEALED, bytes_before=old_copy.size_bytes))
-        deleted_rows = hot_to_warm.create_stage(context, partitions.stage_table(context.unit, "late"))
+        deleted_rows = create_stage(context, partitions.stage_table(context.unit, "late"))
         rewrite = _rewrite_cold_unit if old_copy.tier is Tier.COLD else _rewrite_warm_unit
         record = rewrite(context, target, old_copy, deleted_rows)
         if record is None:
@@ -106,9 +117,9 @@ class TableDeletion(DeletionEffects):
         stage = partitions.stage_table(context.unit, "rows")
         _unit_rows(context, connection).drop_stage(partitions.stage_table(context.unit, "late"))
         if context.record.row_count:
-            return merge.swap_unit_copy(context, connection, old_copy, stage)
+            return swap_unit_copy(context, connection, old_copy, stage)
         _unit_rows(context, connection).drop_stage(stage)
-        merge.withdraw_unit(context, connection, old_copy)
+        withdraw_unit(context, connection, old_copy)
         return context.record
 
     def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
@@ -127,7 +138,7 @@ class TableDeletion(DeletionEffects):
             if partitions.has_rows(hot, sealed):
                 return False
             trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
-            hot_to_warm.trash_sealed_table(hot, context.dataset.name, sealed, trash)
+            trash_sealed_table(hot, context.dataset.name, sealed, trash)
             late_guard.remove_unit(hot, context.unit)
             context.record_trash(connection, "hot", trash)
             return True
@@ -197,7 +208,7 @@ def _rewrite_warm_unit(
     context: MoveContext, target: DeleteSelection, old_copy: UnitRecord, deleted_rows: Stage
 ) -> MoveRecord | None:
     columns = context.stored_columns()
-    relation = lake_file.warm_relation(context, columns)
+    relation = warm_relation(context, columns)
     split = split_relation(context.stores.warm, relation, str(context.unit))
     deleted_count = 0
     with _connect_with_keys(context, target) as connection:
@@ -209,8 +220,8 @@ def _rewrite_warm_unit(
                 split.require_unchanged(connection)
     if not deleted_count:
         return None
-    stage, row_count = merge.stage_kept_rows(context, old_copy, deleted_rows.table)
-    merge.analyze_stage(stage)
+    stage, row_count = stage_kept_rows(context, old_copy, deleted_rows.table)
+    analyze_stage(stage)
     context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
     _verify_parts(
         context, _fingerprint(context, relation), _fingerprint(context, identifier(stage.table)), deleted_rows

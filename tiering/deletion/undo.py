@@ -14,17 +14,19 @@ from functools import cache, partial
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.unit import deletion_effects_of
+from tiering.lifecycle import (
+    MoveContext,
+    UndoableMove,
+    block_erasures,
+    invalidate_cache,
+    prepare_units,
+    retry_while_moving,
+)
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install
-from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.retries import retry_while_moving
-from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.schema.value_changes import read_change_state, require_not_replaced
-from tiering.lifecycle.undo.undo_requests import UndoableMove, block_erasures
+from tiering.lifecycle.integrity import require_reconciled, stores_of
+from tiering.lifecycle.lake import require_readable
+from tiering.lifecycle.plan import has_deleted_rows
+from tiering.lifecycle.schema import read_change_state, record_layout, require_not_replaced
 from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash
@@ -77,8 +79,8 @@ def undo_deletes(
         NotReconciled: the stores diverge after a restore or failover.
         LeaseHeld, HeldError: an erasure is running, or is unfinished.
     """
-    needs = marks.stores_of(stores, dataset)
-    marks.require_reconciled(stores, "undo", needs)
+    needs = stores_of(stores, dataset)
+    require_reconciled(stores, "undo", needs)
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     read_layout = cache(partial(record_layout, stores, actor=actor))
     deletion_effects_of(dataset).prepare(stores, dataset, read_layout)
@@ -100,7 +102,7 @@ def undo_deletes(
                 progress(entry.unit)
         finally:
             invalidate_cache(stores)
-    install.prepare_units(stores, dataset, now)
+    prepare_units(stores, dataset, now)
     return results
 
 
@@ -116,7 +118,7 @@ def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
         takeover.take_unit(connection, unit, "undo")
         record = read_unit(connection, unit)
         if record:
-            readable.require_readable(stores, record, context.now)
+            require_readable(stores, record, context.now)
         count = deletion_effects_of(context.dataset).restore_deleted_rows(context, connection, item, record)
         takeover.mark_rows_restored(connection, context.record)
         context.audit(connection, "undo", delete=context.record.details.delete_number, rows=count, reason=reason)

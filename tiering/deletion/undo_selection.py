@@ -10,14 +10,8 @@ from datetime import datetime
 from tiering import errors
 from tiering.context import select_datasets
 from tiering.deletion.undo import list_deletes, undo_deletes
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.undo.undo_requests import (
-    UndoableMove,
-    cancel_expiries,
-    list_undoable,
-    nothing_to_undo_error,
-    undo_moves,
-)
+from tiering.lifecycle import UndoableMove, cancel_expiries, list_undoable, nothing_to_undo_error, undo_moves
+from tiering.lifecycle.integrity import warn_if_diverged
 from tiering.model import Dataset, Transition, Unit
 from tiering.stores.opening import Stores
 
@@ -52,7 +46,7 @@ class UndoSelection:
 def preview_undo(stores: Stores, selection: UndoSelection, now: datetime) -> list[UndoableMove]:
     """List the selected moves. Read-only; raises as `undo_selected`."""
     moves = _select_moves(stores, selection, now)
-    marks.warn_if_diverged(stores)
+    warn_if_diverged(stores)
     return moves
 
 

@@ -18,13 +18,10 @@ from tiering.deletion.documents import DocumentDeletion
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.tables import TableDeletion
+from tiering.lifecycle import MoveContext, cancel_if_abandoned, cancel_move, kind_of, require_no_hold, retry_patiently
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.move_context import MoveContext, require_no_hold
-from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.retries import retry_patiently
+from tiering.lifecycle.integrity import guard_move, stores_of
+from tiering.lifecycle.plan import LAKE
 from tiering.model import Dataset, State, Tier, TimeFormat, Transition
 from tiering.model.kinds import select_by_kind
 from tiering.stores.ledger import takeover
@@ -62,7 +59,7 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
             retry_patiently(kind_of(context.dataset).forget_emptied_unit, request.stores, request.dataset, target.unit)
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
-            marks.guard_move(request.stores, "delete", marks.stores_of(request.stores, request.dataset), advances=True)
+            guard_move(request.stores, "delete", stores_of(request.stores, request.dataset), advances=True)
         count += retry_patiently(_delete_hot_rows, context, replace(target, home=unit_record))
     return count
 
@@ -119,8 +116,8 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     """Take the unit to its next generation. Return how many rows readers have lost, and the unit's new record."""
     stores = context.stores
     effects = deletion_effects_of(context.dataset)
-    needs = marks.stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
-    marks.guard_move(stores, "delete", needs, advances=False)
+    needs = stores_of(stores, context.dataset) | ({LAKE} if old_copy.tier is Tier.COLD else set())
+    guard_move(stores, "delete", needs, advances=False)
     result = effects.rewrite_unit(context, target, old_copy)
     if result is None:  # only the hot tier has these keys
         context.advance_and_commit(State.COMMITTED)
@@ -128,7 +125,7 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     record, count = result
     context = context.with_record(record)
     if needs:
-        marks.guard_move(stores, "delete", needs, advances=True)
+        guard_move(stores, "delete", needs, advances=True)
 
     def commit() -> UnitRecord | None:
         with context.commit() as connection:

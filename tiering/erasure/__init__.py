@@ -4,3 +4,7 @@ Start with api.py, then rounds.py. tables.py, documents.py, lake.py and regions.
 verification.py verifies, certificate.py records, and search.py finds erased people again by their hashes.
 locator.py keeps a run from scanning a table or a lake file for the same rows twice.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

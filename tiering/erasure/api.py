@@ -34,10 +34,10 @@ from tiering.erasure.verification import ErasureProof
 from tiering.erasure.verification import TraceSearch as TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.hooks.registry import wait_for_adoption
-from tiering.lifecycle.compliance import erased
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.compliance import ErasureRegistry, ErasureRequest, keyed_hash
+from tiering.lifecycle.compliance import read_erased_objects, read_registry, synchronize_records
+from tiering.lifecycle.integrity import require_reconciled
+from tiering.lifecycle.lake import require_datasets_readable
+from tiering.lifecycle.plan import ErasureRegistry, ErasureRequest, keyed_hash
 from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
@@ -84,8 +84,8 @@ def erase_people(
         LeaseHeld: a move or a round of `tiering adopt` did not finish in time, or another erasure is running. Retry.
     """
     with _lock_erasures(stores):
-        marks.require_reconciled(stores, "erase")
-        readable.require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
+        require_reconciled(stores, "erase")
+        require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
         locator = RowLocator(list(dict.fromkeys(people)), scan_rate)
         plans = plan_erasures(stores, locator)
         if any(plan.obstacles for plan in plans.values()) and not except_locked:
@@ -96,8 +96,8 @@ def erase_people(
 
         # Holds, locks and conflicts are refused before this first write. Erasures that a restored ledger has lost are
         # put back before new ones are opened, so that an open erasure is resumed.
-        erased.synchronize_records(stores)
-        old_registry = erased.read_registry(stores, is_synchronized=True)
+        synchronize_records(stores)
+        old_registry = read_registry(stores, is_synchronized=True)
         certificate.restore_erasure_rows(stores, old_registry, actor)
 
         # A later reapplication erases only rows dated up to `until`, because the ID may be reused. Rows that exist now
@@ -178,8 +178,8 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
         A sentence for each thing that was applied again, or that cannot be yet.
     """
     if not dry_run:
-        erased.synchronize_records(stores)
-    registry = erased.read_registry(stores, is_synchronized=not dry_run)
+        synchronize_records(stores)
+    registry = read_registry(stores, is_synchronized=not dry_run)
     if not registry.requests:
         return []
     with _lock_erasures(stores):
@@ -187,7 +187,7 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
         if not dry_run:
             erasure_ledger.forget_scanned_pieces(stores.warm)
         messages = certificate.restore_erasure_rows(stores, registry, actor, dry_run=dry_run)
-        erased_keys = erased.read_erased_objects(stores, is_synchronized=not dry_run)
+        erased_keys = read_erased_objects(stores, is_synchronized=not dry_run)
         search_result = search.search_stores(stores, registry, erased_keys)
         # In a dry run, the ledger still names the objects that erasures have replaced.
         missing_places = [
@@ -221,8 +221,8 @@ def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
         LeaseHeld: an erasure is running.
     """
     with _lock_erasures(stores):
-        marks.require_reconciled(stores, "finish erasures")
-        erased.synchronize_records(stores)
+        require_reconciled(stores, "finish erasures")
+        synchronize_records(stores)
         return _finish_erasures(stores, now, actor, None)
 
 
@@ -267,7 +267,7 @@ def _reapply_together(
             person: certificate.open_erasure(stores, replace(requests[person], asked_by=actor)) for person in plans
         }
         remaining = rounds.run_rounds(stores, plans, locator, erasures, now, actor, WAIT_SECONDS, skipped_keys)
-        purge_result = _purge_regions(stores, erased.read_registry(stores, is_synchronized=True), erasures.values())
+        purge_result = _purge_regions(stores, read_registry(stores, is_synchronized=True), erasures.values())
         for person, erasure in erasures.items():
             proof = asdict(ErasureProof.from_search(remaining[person].found))
             outstanding = [*missing_places, *purge_result.outstanding(erasure.request.subject_hash)]
@@ -297,7 +297,7 @@ def _datasets_with_manifest_hits(stores: Stores, proofs: Sequence[ErasureProof])
 def _purge_regions(
     stores: Stores, registry: ErasureRegistry, erasures: Collection[RunningErasure]
 ) -> regions.PurgeResult:
-    purge_result = regions.purge_regions(stores, registry, erased.read_erased_objects(stores, is_synchronized=True))
+    purge_result = regions.purge_regions(stores, registry, read_erased_objects(stores, is_synchronized=True))
     for erasure in erasures:
         erasure_ledger.record_regions(stores.warm, erasure.erasure_id, purge_result.deleted)
     return purge_result
@@ -337,9 +337,9 @@ def _finish_erasures(
     certificates = erasure_ledger.list_unfinished_certificates(stores.warm)
     if not certificates:
         return []
-    registry = erased.read_registry(stores, is_synchronized=True)
+    registry = read_registry(stores, is_synchronized=True)
     purge_result = regions.purge_regions(
-        stores, registry, erased.read_erased_objects(stores, is_synchronized=True), dry_run=dry_run
+        stores, registry, read_erased_objects(stores, is_synchronized=True), dry_run=dry_run
     )
     requests = {request.subject_hash: request for request in registry.requests}
     region_names = {stores.region, *stores.open_regions()}

@@ -15,9 +15,8 @@ from typing import Any
 
 from tiering import errors
 from tiering.erasure.plan import OUT_OF_REACH, OutstandingPlace, RunningErasure, certificate_text
-from tiering.lifecycle.compliance import compliance_records
-from tiering.lifecycle.compliance.audit import anchor_head
-from tiering.lifecycle.plan.compliance import ErasureCertificate, ErasureRegistry, ErasureRequest
+from tiering.lifecycle.compliance import add_compliance_records, anchor_head, read_compliance_records
+from tiering.lifecycle.plan import ErasureCertificate, ErasureRegistry, ErasureRequest
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.compliance import ErasureRow, erasure_rows, server_time
 from tiering.stores.ledger.units import append_audit
@@ -48,7 +47,7 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
         )
 
     # The compliance record goes first, because the ledger's row can be rebuilt from it after a crash or restore.
-    compliance_records.add_compliance_records(stores, [request], requires_lake=True)
+    add_compliance_records(stores, [request], requires_lake=True)
     if row is None:
         erasure_ledger.put_erasure(stores.warm, _open_row(request), request.asked_by, "erase-begun")
     first_id = next((row.erasure_id for row in rows if row.closed_at), None)
@@ -99,9 +98,7 @@ def issue_certificate(
                 connection, actor, "erase-unfinished", "", None, {"erasure": erasure.erasure_id, "sha256": sha256}
             )
     else:
-        compliance_records.add_compliance_records(
-            stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)]
-        )
+        add_compliance_records(stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)])
         erasure_ledger.close_erasure(stores.warm, erasure.erasure_id, certificate, sha256, actor)
     anchor_head(stores, now)
     log.info("erased erasure=%d places=%d hits=%d", erasure.erasure_id, len(places), len(proof["hits"]))
@@ -116,7 +113,7 @@ def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, 
     unclosed_keys = [key for key in requests if key not in rows or rows[key].closed_at is None]
     records: Sequence[ErasureCertificate] = []
     if unclosed_keys:
-        records = compliance_records.read_compliance_records(stores, ErasureCertificate, is_synchronized=not dry_run)
+        records = read_compliance_records(stores, ErasureCertificate, is_synchronized=not dry_run)
     certificates = {(record.subject_hash, record.opened_at): record.certificate for record in records}
     lost_keys = [key for key in unclosed_keys if key not in rows or key in certificates]
 

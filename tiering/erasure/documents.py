@@ -15,9 +15,8 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores.lake import SubjectMatcher
-from tiering.lifecycle.documents.conflicts import ConflictFinder
-from tiering.lifecycle.documents.ownership import read_ownership
-from tiering.lifecycle.plan.compliance import subject_path
+from tiering.lifecycle.documents import ConflictFinder, read_ownership
+from tiering.lifecycle.plan import subject_path
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_time import time_field

@@ -22,11 +22,10 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, RunningErasures, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores.lake import SubjectMatcher
-from tiering.lifecycle.compliance import compliance_records
-from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, swap_cold, write_lake_file
-from tiering.lifecycle.lake.rewrite import FileRewrite, verify_new_file
-from tiering.lifecycle.plan.compliance import ErasedObjects
+from tiering.lifecycle import kind_of
+from tiering.lifecycle.compliance import add_compliance_records
+from tiering.lifecycle.lake import FileRewrite, lake_key, open_lake_file, swap_cold, verify_new_file, write_lake_file
+from tiering.lifecycle.plan import ErasedObjects
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import plural
 from tiering.stores.lake.commit import lock_publisher
@@ -302,9 +301,7 @@ def purge_old_objects(
         if successors:
             # The record applies to the objects whichever person it names, so any request will do.
             request = next(iter(erasures.values())).request
-            compliance_records.add_compliance_records(
-                stores, [ErasedObjects(request.subject_hash, successors)], requires_lake=True
-            )
+            add_compliance_records(stores, [ErasedObjects(request.subject_hash, successors)], requires_lake=True)
 
         stores.objects.delete([stores.key(place) for place in old_locations])
         stores.objects.delete_versions(manifests)

@@ -14,7 +14,7 @@ from mmap import mmap
 from typing import Any
 
 from tiering.errors import PermanentError
-from tiering.lifecycle.plan.compliance import ErasureRequest
+from tiering.lifecycle.plan import ErasureRequest
 from tiering.model.text import one_line, plural
 
 SHORT_NAME_BYTES_MAX = 5

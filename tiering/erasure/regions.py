@@ -19,7 +19,7 @@ from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
 from tiering.erasure.search import erased_names_in, subject_datasets
-from tiering.lifecycle.plan.compliance import ErasureRegistry
+from tiering.lifecycle.plan import ErasureRegistry
 from tiering.model import Dataset, Tier
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket

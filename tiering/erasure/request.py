@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.access.write.rejected import erase_from_files
+from tiering.access import erase_from_files
 from tiering.context import backup_retention_days
 from tiering.erasure.api import erase_people
 from tiering.erasure.plan import DataSubject

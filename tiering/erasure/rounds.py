@@ -16,7 +16,7 @@ from itertools import chain
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tiering import errors
-from tiering.access.plan.sessions import all_user_keys
+from tiering.access.plan import all_user_keys
 from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
 from tiering.erasure.locator import RowLocator
@@ -24,10 +24,10 @@ from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows, Runni
 from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle import invalidate_cache
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.integrity import advance_marks
+from tiering.lifecycle.planning import read_grid
 from tiering.model import Dataset, State
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due_time, unit_bounds
@@ -157,7 +157,7 @@ def run_rounds(
 
     A high-water mark is written before and after, so that a restore of any store to an earlier point is noticed.
     """
-    marks.advance_marks(stores)
+    advance_marks(stores)
     for _ in range(ROUNDS_MAX):
         for person, erasure in erasures.items():
             _record_found_places(stores, erasure, plans[person])
@@ -183,7 +183,7 @@ def run_rounds(
 
     # This also covers cached results that do not name the person, and reads that were in progress.
     invalidate_cache(stores)
-    marks.advance_marks(stores)
+    advance_marks(stores)
 
     changed_tables: set[str] = set()
     for person, erasure in erasures.items():

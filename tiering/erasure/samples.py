@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from tiering.erasure.plan import RunningErasure
 from tiering.erasure.search import subject_datasets
-from tiering.lifecycle.plan.compliance import ErasureRegistry
+from tiering.lifecycle.plan import ErasureRegistry
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger import validations

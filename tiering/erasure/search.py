@@ -19,9 +19,8 @@ from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import OutstandingPlace, Subjects, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.lifecycle.lake.readable import UNREADABLE_CLASS
-from tiering.lifecycle.plan.compliance import ErasureRegistry
-from tiering.lifecycle.plan.storage_class import nearest_class
+from tiering.lifecycle.lake import UNREADABLE_CLASS
+from tiering.lifecycle.plan import ErasureRegistry, nearest_class
 from tiering.model import Dataset
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.ledger import erasures as erasure_ledger

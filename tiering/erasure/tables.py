@@ -30,7 +30,7 @@ from tiering.erasure.stores.postgres import (
     statistics_mentions,
     vacuum_and_analyze,
 )
-from tiering.lifecycle.planning.survey import read_grid
+from tiering.lifecycle.planning import read_grid
 from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EPOCH, unit_bounds
 from tiering.stores.ledger import erasures as erasure_ledger

@@ -25,11 +25,10 @@ from tiering.erasure.stores.postgres import (
     erasure_condition,
     remove_rows,
 )
-from tiering.lifecycle.move_context import require_equal_fingerprints
-from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.schema.columns import warm_columns
-from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
-from tiering.lifecycle.tables.merge import swap_warm
+from tiering.lifecycle import require_equal_fingerprints
+from tiering.lifecycle.plan import plan_columns
+from tiering.lifecycle.schema import unguard_emptied_unit, warm_columns
+from tiering.lifecycle.tables import swap_warm
 from tiering.model import Dataset, Fingerprint, Tier, Unit
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json

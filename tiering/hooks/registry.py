@@ -13,8 +13,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from tiering.hooks.interface import DatasetTraits, SampleData
+from tiering.tradingagents.plan import ORIGINALS, is_originals
 from tiering.tradingagents.plan import trading_names as trading_names
-from tiering.tradingagents.plan.originals import ORIGINALS, is_originals
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -47,7 +47,7 @@ def dataset_traits(name: str, key: object) -> DatasetTraits:
 def require_deletable_rows(stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime) -> None:
     """Before a deletion: raise HeldError if one of the rows is the only copy of a trimmed document."""
     if keys and is_originals(dataset.name, dataset.key):
-        from tiering.tradingagents.stubs.deletion import require_untrimmed
+        from tiering.tradingagents.stubs import require_untrimmed
 
         require_untrimmed(stores, dataset, keys, now)
 
@@ -58,7 +58,7 @@ def wait_for_adoption(stores: Stores, wait_seconds: float) -> None:
     Raises:
         LeaseHeld: the round did not end in time.
     """
-    from tiering.tradingagents.originals.store import lock_originals
+    from tiering.tradingagents.originals import lock_originals
 
     with lock_originals(stores, wait_seconds):
         pass
@@ -66,19 +66,19 @@ def wait_for_adoption(stores: Stores, wait_seconds: float) -> None:
 
 def verify_restored_mongo(url: SecretStr, backup_id: str, now: datetime) -> None:
     """After the test restore of a backup: raise VerificationError unless the server's stubs have their originals."""
-    from tiering.tradingagents.stubs.stores.server import open_stubs
+    from tiering.tradingagents.stubs import open_stubs
 
     with open_stubs(url) as stubs:
         if stubs.namespaces():
             # Imported only here, because a backup without stubs needs no query engine.
-            from tiering.tradingagents.stubs.check import require_resolvable
+            from tiering.tradingagents.stubs import require_resolvable
 
             require_resolvable(stubs, backup_id, now)
 
 
 def postgres_recovery_warnings(at: datetime) -> list[str]:
     """For the plan of a recovery: warn of the trimmed documents whose only copy was saved after its target."""
-    from tiering.tradingagents.gateway.rescue import warn_of_later_originals
+    from tiering.tradingagents.gateway import warn_of_later_originals
 
     return warn_of_later_originals(at)
 
@@ -88,7 +88,7 @@ def before_postgres_recovery(settings: Settings, stack_dir: Path | None, at: dat
 
     `stack_dir` is the embedded stack whose PostgreSQL may be started for this.
     """
-    from tiering.tradingagents.gateway.rescue import recall_later_originals
+    from tiering.tradingagents.gateway import recall_later_originals
 
     recall_later_originals(settings, stack_dir, at)
 
@@ -99,7 +99,7 @@ def reconcile_platform(
     """At the end of a reconciliation: record the stubs that the ledger lacks, and return the lost trimmed documents."""
     if ORIGINALS in unrepaired_datasets:
         return []  # the pending repair may bring the missing originals back
-    from tiering.tradingagents.stubs.check import reconcile_stubs
+    from tiering.tradingagents.stubs import reconcile_stubs
 
     return reconcile_stubs(stores, now, dry_run=dry_run)
 
@@ -109,14 +109,14 @@ def reconcile_platform(
 
 def platform_followed_until(stores: Stores) -> datetime | None:
     """Return when the last complete round of `tiering adopt follow` began; None unless the platform is followed."""
-    from tiering.tradingagents.originals.stores.ledger import followed_until
+    from tiering.tradingagents.originals import followed_until
 
     return followed_until(stores)
 
 
 def open_gateway_collector(settings: Settings, stores: Stores) -> AbstractContextManager[Callable[[], Sample]]:
     """Open the monitor's collector of the gateway's metrics. It needs TIERING_PLATFORM_URL."""
-    from tiering.tradingagents.gateway.status import open_collector
+    from tiering.tradingagents.gateway import open_collector
 
     return open_collector(settings, stores)
 
@@ -126,14 +126,14 @@ def open_gateway_collector(settings: Settings, stores: Stores) -> AbstractContex
 
 def make_gateway_service(report: Reporter) -> Service:
     """Create the gateway as a background service of `tiering up`."""
-    from tiering.tradingagents.gateway.service import Gateway
+    from tiering.tradingagents.gateway import Gateway
 
     return Gateway(report)
 
 
 def make_sample_data(symbols: int, days: int, seed: int) -> SampleData:
     """Return what `tiering seed` generates with these options."""
+    from tiering.tradingagents.seed import TradingSampleData
     from tiering.tradingagents.seed.api import SeedScale
-    from tiering.tradingagents.seed.contents import TradingSampleData
 
     return TradingSampleData(SeedScale(symbols, days, seed=seed))

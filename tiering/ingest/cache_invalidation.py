@@ -12,9 +12,8 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.access.invalidation import PLAIN_KEY_TYPES, affected_keys, row_key
-from tiering.access.stores.cache.client import CacheClient
-from tiering.lifecycle.cache import invalidate_cache
+from tiering.access import PLAIN_KEY_TYPES, CacheClient, affected_keys, row_key
+from tiering.lifecycle import invalidate_cache
 from tiering.model import Dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions

@@ -12,13 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from tiering.access.stores.mongo import unpack_documents
+from tiering.access import unpack_documents
 from tiering.ingest.cache_invalidation import invalidate_on_exit
-from tiering.lifecycle.documents import locations
-from tiering.lifecycle.documents.conflicts import whole_digest
+from tiering.lifecycle.documents import hot_collection, whole_digest
 from tiering.model import Dataset
+from tiering.query import quote_identifier
 from tiering.query.api import query
-from tiering.query.engine import quote_identifier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document
@@ -66,7 +65,7 @@ def write_documents(
     wanted: frozenset[DocumentMatch],
 ) -> int:
     """Write the documents whose comparison result is in `wanted`, and return their number."""
-    hot = locations.hot_collection(stores, dataset)
+    hot = hot_collection(stores, dataset)
     written = 0
     with invalidate_on_exit(stores, dataset) as changed_keys:
         for batch, ids in _encode_batches(dataset, documents):

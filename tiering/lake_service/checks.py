@@ -11,9 +11,16 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.lake_service.plan.statements import CountRows, SliceScan
 from tiering.lake_service.plan.wire import Refusal, SqlState
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.schema import value_changes
-from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.schema import (
+    ColumnLayout,
+    describe_changes,
+    describe_unfinished,
+    inspect_table,
+    is_altered,
+    read_change_state,
+    read_layout,
+)
 from tiering.model import ColdRows, Column, Dataset, Tier, Unit
 from tiering.model.migration import MigrationState
 from tiering.stores.ledger.records import UnitRecord
@@ -51,9 +58,9 @@ class ServedTable:
         changes = self.migration.changes
         columns = {c.field_id: c for c in self.layout.live if c.field_id in field_ids or c.name == dataset.time_column}
         if not self.migration.conversion.is_finished:
-            raise errors.IncompatibleColumns("read", dataset.name, *value_changes.describe_unfinished(dataset))
+            raise errors.IncompatibleColumns("read", dataset.name, *describe_unfinished(dataset))
         if any(change.field_id in (0, *columns) for change in changes):
-            cause, remedy = value_changes.describe_changes(dataset, self.layout, changes)
+            cause, remedy = describe_changes(dataset, self.layout, changes)
             raise errors.IncompatibleColumns("read", dataset.name, cause, remedy)
         if unknown_ids := set(field_ids) - columns.keys():
             cause = f"{dataset.name} has no column with field id {min(unknown_ids)}"
@@ -69,10 +76,10 @@ def describe_table(stores: Stores, name: str) -> ServedTable:
         raise Refusal(SqlState.UNDEFINED_TABLE, f"the policy has no dataset {name} with `cold_rows: read`", hint)
     require_definition(stores, dataset)
     layout = read_layout(stores, dataset)
-    migration = value_changes.read_change_state(stores, dataset)
-    if migration.facts.columns and value_changes.is_altered(stores, dataset, migration):
+    migration = read_change_state(stores, dataset)
+    if migration.facts.columns and is_altered(stores, dataset, migration):
         # The reader may hold or block this lock while it waits for us, a deadlock that PostgreSQL cannot see.
-        migration = value_changes.inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state
+        migration = inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state
     with stores.warm.transaction("read", name, read_only=True) as connection:
         return ServedTable(dataset, layout, migration, read_token(connection, name))
 

@@ -6,8 +6,7 @@ import threading
 from contextlib import ExitStack, suppress
 
 from tiering import errors
-from tiering.query.engine import open_engine
-from tiering.query.stores import duck
+from tiering.query import connect_to_lake, map_errors, open_engine
 from tiering.stores.opening import Stores
 
 # The caches of metadata cannot be emptied, and a footer has values of rows that may be erased.
@@ -24,7 +23,7 @@ class Engine:
         self.has_failed = False
         with ExitStack() as cleanup:
             self.connection = cleanup.enter_context(open_engine(stores, f"{memory_bytes}B", threads=1))
-            duck.connect_to_lake(self.connection, stores.objects)
+            connect_to_lake(self.connection, stores.objects)
             self.connection.execute(_SETTINGS)
             if not self.credentials.is_renewable:  # else botocore makes the requests
                 self.connection.execute("SET httpfs_connection_caching = true")
@@ -52,7 +51,7 @@ class EnginePool:
 
     def give_back(self, engine: Engine) -> None:
         """Keep an engine for the next reader, or else close it."""
-        with self._lock, suppress(errors.TieringError), duck.map_errors("reset", "DuckDB"):
+        with self._lock, suppress(errors.TieringError), map_errors("reset", "DuckDB"):
             if not (engine.has_failed or self._is_closed):
                 engine.connection.execute(_FORGET_FILES)
                 self._idle.append(engine)

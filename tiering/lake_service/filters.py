@@ -11,8 +11,7 @@ from tiering.lake_service.plan.hints import Hint
 from tiering.lake_service.plan.statements import ListedFile
 from tiering.model import Column, Dataset, Kind
 from tiering.model.table_time import time_of
-from tiering.query.engine import BoundFilter, DatasetScan, quote_identifier, quote_literal
-from tiering.query.key_ranges import may_match
+from tiering.query import BoundFilter, DatasetScan, may_match, quote_identifier, quote_literal
 from tiering.stores.postgres.slices import has_plain_equality
 
 _TIME_KINDS = (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE)

@@ -16,23 +16,25 @@ from tiering.lake_service.engines import Engine, EnginePool
 from tiering.lake_service.filters import bind_hints, filter_condition, skip_by_time
 from tiering.lake_service.limits import POLL_SECONDS, Cancellation, ServiceUsage, out_of_memory
 from tiering.lake_service.plan.statements import SliceScan
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.lake import readable
+from tiering.lifecycle.integrity import require_reconciled_read
+from tiering.lifecycle.lake import require_all_readable, require_objects_exist
 from tiering.model import Column, Kind
 from tiering.model.table_time import time_literal
-from tiering.query.damage import explain_failure
-from tiering.query.engine import (
+from tiering.query import (
+    COMPACT_HINT,
     KINDS_WITH_SPECIALS,
+    SESSION_SETTINGS,
     BoundFilter,
+    TableScan,
+    choose_files,
     exact_member,
+    explain_failure,
+    map_stream_errors,
     quote_identifier,
     read_parquet_call,
+    skip_by_key,
+    stream_result,
 )
-from tiering.query.key_ranges import skip_by_key
-from tiering.query.kinds import TableScan
-from tiering.query.lake import choose_files
-from tiering.query.stores import duck
-from tiering.query.stores.streaming import stream_result
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
@@ -84,7 +86,7 @@ class SliceReader:
         if request.dataset not in self._tables:
             self._tables[request.dataset] = describe_table(stores, request.dataset)
         table = self._tables[request.dataset]
-        marks.require_reconciled_read(stores, table.dataset, request.begin)
+        require_reconciled_read(stores, table.dataset, request.begin)
         if not request.files or not all(hint.texts for hint in hints):
             return
         table.require_token(request)
@@ -112,12 +114,12 @@ class SliceReader:
         records = find_units(self._stores, replace(request, files=files))
         with self._stores.warm.transaction("read", request.dataset, read_only=True) as connection:
             records = skip_by_key(connection, scan, records)
-        readable.require_all_readable(self._stores, records, datetime.now(UTC))
+        require_all_readable(self._stores, records, datetime.now(UTC))
         return records
 
     def _stream(self, engine: Engine, statement: str, types: Sequence[str]) -> Batches:
         with closing(engine.connection.cursor()) as connection:
-            connection.execute(f"{duck.SESSION_SETTINGS}; SET streaming_buffer_size = '1B'")
+            connection.execute(f"{SESSION_SETTINGS}; SET streaming_buffer_size = '1B'")
             batches = stream_result(connection, statement, types=types)
             while True:
                 with self._cancellation.interrupting(connection.interrupt):
@@ -131,16 +133,16 @@ class SliceReader:
     def _diagnose_errors(self, engine: Engine, scan: TableScan, records: Sequence[UnitRecord]) -> Iterator[None]:
         """Name the missing or damaged object, or the limit, behind an error of DuckDB."""
         try:
-            with duck.map_stream_errors("read", scan.dataset.name):
+            with map_stream_errors("read", scan.dataset.name):
                 yield
         except errors.StoreFull as exc:
             raise out_of_memory(
-                f"reading {scan.dataset.name} needs more memory than a reader has", duck.COMPACT_HINT
+                f"reading {scan.dataset.name} needs more memory than a reader has", COMPACT_HINT
             ) from exc
         except (errors.StoreUnavailable, errors.PermanentError) as exc:
             engine.has_failed = True  # DuckDB is unusable after an internal error, which a damaged file can cause
             if "404" in exc.cause:
-                readable.require_objects_exist(self._stores, records)
+                require_objects_exist(self._stores, records)
             explain_failure(self._stores, [scan], exc)
             raise
 

@@ -24,3 +24,7 @@ A table's unit goes from the warm tier to the lake through:
 A hot table has one of three layouts (schema/table_layout.py): partitions that tiering manages, the owner's partitions,
 or ordinary rows. Each has its own seal (tables/seal.py).
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

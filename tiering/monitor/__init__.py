@@ -16,3 +16,7 @@ Rejected alternatives:
 - Test restores in the services' process: it has neither the worker's scratch space nor its mounts, and a failure would
   have no run to look at.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -16,11 +16,9 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.access.plan import EXCHANGES, sessions_for
+from tiering.backup import open_catalogue, open_vault, sources_of
 from tiering.backup.api import backed_up_stores
-from tiering.backup.catalogue import open_catalogue
-from tiering.backup.sources import sources_of
-from tiering.backup.vault.opening import open_vault
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
 from tiering.hooks.registry import open_gateway_collector, trading_names
@@ -54,9 +52,8 @@ from tiering.monitor.stores.collectors import (
 )
 from tiering.monitor.web import MonitorServer
 from tiering.process.service import Reporter, Service
-from tiering.recovery.evidence import last_passed_at, signers_of
-from tiering.recovery.notify import Notice
-from tiering.regions.status import open_lag_collector
+from tiering.recovery import Notice, last_passed_at, signers_of
+from tiering.regions import open_lag_collector
 from tiering.settings import Settings, load_prefect_server, load_settings, read_variables
 from tiering.stores.ledger.silences import list_silences
 from tiering.stores.mongo.server.connection import MongoServer

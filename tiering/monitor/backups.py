@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, ListedBackup, parse_start_time
-from tiering.backup.sources import sources_of, sources_to_back_up
+from tiering.backup import Catalogue, ListedBackup, api, parse_start_time, sources_of, sources_to_back_up
 from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
 from tiering.monitor.plan.coverage import backup_age_max

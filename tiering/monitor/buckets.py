@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from tiering import errors
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
-from tiering.onboarding.buckets import EXPIRY_HINT, describe_expiry, probe_store, used_buckets
+from tiering.onboarding import EXPIRY_HINT, describe_expiry, probe_store, used_buckets
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE

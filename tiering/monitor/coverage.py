@@ -8,16 +8,14 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 
 from tiering import errors
+from tiering.backup import Catalogue, open_catalogue, shared_disk_warning, sources_to_back_up
 from tiering.backup.api import backups_of
-from tiering.backup.catalogue import Catalogue, open_catalogue
-from tiering.backup.location import shared_disk_warning
-from tiering.backup.sources import sources_to_back_up
 from tiering.model.backup import StoreStrategy
 from tiering.model.recovery import Objective
 from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage, TierDrill
 from tiering.policy.backups import parse_strategy
 from tiering.policy.recovery import find_objectives
-from tiering.recovery.evidence import newest_by_tier, signers_of
+from tiering.recovery import newest_by_tier, signers_of
 from tiering.settings import Settings, read_policies, read_variables
 
 

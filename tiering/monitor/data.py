@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.access.plan import EXCHANGES, sessions_for
 from tiering.hooks.registry import platform_followed_until, trading_names
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.schema.table_layout import find_family_obstacles
+from tiering.lifecycle.integrity import record_divergences
+from tiering.lifecycle.schema import find_family_obstacles
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
@@ -115,7 +115,7 @@ def collect_damage(stores: Stores) -> Sample:
 
 def collect_divergences(stores: Stores) -> Sample:
     """Compare the stores' high-water marks with the ledger. A divergence is recorded, so it lasts until reconciled."""
-    return Sample({Series("divergences"): float(len(marks.record_divergences(stores)))})
+    return Sample({Series("divergences"): float(len(record_divergences(stores)))})
 
 
 def _row_age_seconds(newest: datetime, market: str, now: datetime) -> float:

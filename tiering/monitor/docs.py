@@ -17,8 +17,8 @@ from urllib.parse import parse_qsl, unquote, urlencode
 from tiering import errors
 from tiering.context import load_policies
 from tiering.context.suite_files import load_suite
-from tiering.lifecycle.checkpoints import data_docs
-from tiering.lifecycle.integrity import validation_results
+from tiering.lifecycle.checkpoints import render_expectations, render_overview, render_results
+from tiering.lifecycle.integrity import DATA_DOCS_PATH, StoredResult, read_result
 from tiering.monitor.pages.rendering import render_multiline
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
@@ -68,7 +68,7 @@ class DataDocs:
                 return HTML, self._index_page(root, options).encode()
             case ["validations", dataset, time, *transition] if len(transition) <= 1:
                 unit = f"{dataset}/{time}"
-                stored = validation_results.read_result(self.ledger, unit, *transition, with_samples=self.shows_samples)
+                stored = read_result(self.ledger, unit, *transition, with_samples=self.shows_samples)
                 if options.get("format") == "json":
                     return "application/json", json.dumps(stored.validation, indent=2).encode()
                 return HTML, _result_page(root, stored, options.get("show") == "failed").encode()
@@ -78,9 +78,7 @@ class DataDocs:
                 return "text/css; charset=utf-8", STYLE.encode()
             case ["static", name] if name in _STATIC_FILES:
                 return _STATIC_FILES[name][0], _read_static_file(_STATIC_FILES[name][1])
-        raise errors.NotFound(
-            "show", "Data Docs", "no such page", f"The index is at {validation_results.DATA_DOCS_PATH}."
-        )
+        raise errors.NotFound("show", "Data Docs", "no such page", f"The index is at {DATA_DOCS_PATH}.")
 
     def _index_page(self, root: str, options: Mapping[str, str]) -> str:
         dataset = options.get("dataset")
@@ -116,19 +114,19 @@ class DataDocs:
         if dataset is None:
             raise errors.NotFound("show the suite of", name, "the policy file has no such dataset")
         suite = load_suite(dataset)
-        sections = data_docs.render_expectations(expectation.to_json() for expectation in suite.expectations)
+        sections = render_expectations(expectation.to_json() for expectation in suite.expectations)
         return render_multiline("docs_suite.html", root=root, sections=sections, dataset=name, suite=suite)
 
 
-def _result_page(root: str, stored: validation_results.StoredResult, only_failed: bool) -> str:
+def _result_page(root: str, stored: StoredResult, only_failed: bool) -> str:
     results = [result for result in stored.validation["results"] if not (only_failed and result["success"])]
     return render_multiline(
         "docs_result.html",
         root=root,
         stored=stored,
         samples_note=_WITHOUT_SAMPLES.get(stored.samples),
-        statistics=data_docs.render_overview(stored.validation),
-        sections=data_docs.render_results(results),
+        statistics=render_overview(stored.validation),
+        sections=render_results(results),
     )
 
 

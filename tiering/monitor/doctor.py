@@ -14,30 +14,25 @@ from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.access.plan.bypass import (
-    UNAVAILABLE,
-    bypass_reason,
-    describe_bypass,
-)
-from tiering.access.stores.cache.diagnosis import find_bypass_cause
+from tiering.access import find_bypass_cause
+from tiering.access.plan import UNAVAILABLE, bypass_reason, describe_bypass
+from tiering.backup import SHARED_DISK_HINT, shared_disk_warning, sources_to_back_up
 from tiering.backup.api import backed_up_stores
-from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
-from tiering.backup.sources import sources_to_back_up
 from tiering.context import lint_policies, load_policies, suite_files
-from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
-from tiering.embedded.errors import StackError
-from tiering.lifecycle.checkpoints import trial
-from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
-from tiering.lifecycle.documents.ownership import read_ownership
-from tiering.lifecycle.documents.times import suggest_format
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.fsck import FSCK_REMEDIES, FindingCode
-from tiering.lifecycle.plan.marks import DIVERGENCE_REMEDY
-from tiering.lifecycle.schema.creation import has_file_datasets, locked_datasets
-from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
-from tiering.lifecycle.schema.hot_table import find_problems, missing_tables_remedy
-from tiering.lifecycle.schema.table_layout import table_layout_of
+from tiering.embedded import StackError, find_mongod, find_postgres_bin, find_redis_server
+from tiering.lifecycle.checkpoints import find_table_problems, lint_suites
+from tiering.lifecycle.definitions import find_orphaned_datasets, find_refusal
+from tiering.lifecycle.documents import read_ownership, suggest_format
+from tiering.lifecycle.integrity import find_divergences
+from tiering.lifecycle.plan import DIVERGENCE_REMEDY, FSCK_REMEDIES, FindingCode, plan_columns
+from tiering.lifecycle.schema import (
+    find_dropped_relative,
+    find_problems,
+    has_file_datasets,
+    locked_datasets,
+    missing_tables_remedy,
+    table_layout_of,
+)
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
@@ -153,7 +148,7 @@ def check_redis_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
 
 
 def _check_policy(settings: Settings) -> Iterator[DoctorRemark]:
-    for finding in lint_policies(settings.policies, trial.lint_suites):
+    for finding in lint_policies(settings.policies, lint_suites):
         verdict = DoctorVerdict.PROBLEM if finding.severity is LintSeverity.PROBLEM else DoctorVerdict.LIMIT
         yield DoctorRemark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
     urls = {MONGODB: ("HOT_MONGO_URL", settings.hot_mongo_url), REDIS: ("REDIS_URL", settings.redis_url)}
@@ -242,7 +237,7 @@ def _check_ledger_version(url: SecretStr) -> Iterable[DoctorRemark]:
 
 
 def _check_divergences(stores: Stores) -> Iterable[DoctorRemark]:
-    faults = ((divergence.text, DIVERGENCE_REMEDY) for divergence in marks.find_divergences(stores))
+    faults = ((divergence.text, DIVERGENCE_REMEDY) for divergence in find_divergences(stores))
     return summarize_faults(
         "ledger", "restores", DoctorVerdict.PROBLEM, faults, "no store shows an unreconciled restore or failover"
     )
@@ -303,7 +298,7 @@ def _check_table(connection: Connection, dataset: Dataset, columns: tuple[Column
 def _check_suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[DoctorRemark]:
     """Report the expectations that cannot run on a table's columns. A suite that is unreadable is a finding of lint."""
     with suppress(errors.PolicyError):
-        for problem in trial.find_table_problems(dataset, columns, stores.hot):
+        for problem in find_table_problems(dataset, columns, stores.hot):
             text = f"{suite_files.suite_path(dataset)}: {problem}"
             yield DoctorRemark(
                 partitions.hot_parent(dataset), "suite", DoctorVerdict.PROBLEM, text, suite_files.suite_remedy(dataset)

@@ -12,10 +12,9 @@ from psycopg2.extensions import connection as Connection
 from typing_extensions import override
 
 from tiering.hooks.registry import trading_names
-from tiering.lifecycle import files
-from tiering.lifecycle.documents import locations
-from tiering.lifecycle.planning.survey import survey_hot_table
-from tiering.lifecycle.stores.table_space import list_leaf_tables, read_row_estimate
+from tiering.lifecycle import list_leaf_tables, read_row_estimate, survey_files
+from tiering.lifecycle.documents import list_hot_units
+from tiering.lifecycle.planning import survey_hot_table
 from tiering.model import Dataset, Residence, Tier
 from tiering.model.document_time import time_field
 from tiering.model.kinds import select_by_kind
@@ -85,7 +84,7 @@ class _HotDocumentTier(HotTier):
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return locations.list_hot_units(self.stores, self.dataset, is_routine=True)
+        return list_hot_units(self.stores, self.dataset, is_routine=True)
 
     @override
     def newest_row(self, *, may_scan: bool = False) -> NewestRow | None:
@@ -98,7 +97,7 @@ class _HotFileTier(HotTier):
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return files.survey_files(self.stores, self.dataset)
+        return survey_files(self.stores, self.dataset)
 
 
 def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:

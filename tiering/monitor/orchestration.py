@@ -17,8 +17,7 @@ from tiering.config.prefect_api import (
     parse_version,
     read_mark,
 )
-from tiering.embedded.processes import is_running
-from tiering.embedded.state import StackState
+from tiering.embedded import StackState, is_running
 from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.settings import load_prefect_server, read_block, read_variables

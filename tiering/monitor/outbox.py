@@ -15,7 +15,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering.process.files import replace_file
-from tiering.recovery.notify import Notice, send_to_url
+from tiering.recovery import Notice, send_to_url
 
 VERSION = 1
 RETRY_SECONDS_MIN = 30.0

@@ -13,11 +13,10 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup import shared_disk_warning
 from tiering.backup.api import backed_up_stores
-from tiering.backup.location import shared_disk_warning
 from tiering.context import load_policies
-from tiering.embedded.external_services import PORT_NAMES
-from tiering.embedded.state import StackState
+from tiering.embedded import PORT_NAMES, StackState
 from tiering.model import Form, Tier
 from tiering.model.backup import StoreName
 from tiering.model.text import plural

@@ -8,10 +8,8 @@ from datetime import UTC, datetime
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.plan.pgbackrest import parse_backups
-from tiering.backup.postgres.pgbackrest_backups import NOT_ARCHIVING, admit_server
-from tiering.backup.stores.postgres.archiving import read_archiving_status
-from tiering.backup.stores.postgres.pgbackrest import GUIDE_HINT
+from tiering.backup import GUIDE_HINT, NOT_ARCHIVING, admit_server, read_archiving_status
+from tiering.backup.plan import parse_backups
 from tiering.model.backup import BackupKind, StoreStrategy
 from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict

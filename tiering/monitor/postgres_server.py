@@ -9,17 +9,23 @@ from dataclasses import replace
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup import (
+    SCRATCH_HINT,
+    SLOT,
+    PgTools,
+    database_urls,
+    describe_omitted,
+    find_dump_tools,
+    find_omitted,
+    find_programs,
+    major_version,
+    postgres_facts,
+    require_scratch_server,
+    tiered_datasets,
+)
 from tiering.backup.api import read_strategy
-from tiering.backup.plan.dumps import TIMESCALE
-from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, tiered_datasets
-from tiering.backup.postgres.wal.stream import SLOT
-from tiering.backup.stores.postgres.dump_restore import SCRATCH_HINT
-from tiering.backup.stores.postgres.dump_snapshot import find_omitted
-from tiering.backup.stores.postgres.facts import postgres_facts
-from tiering.backup.stores.postgres.programs import PgTools, find_programs, major_version
-from tiering.backup.stores.postgres.scratch_databases import require_scratch_server
-from tiering.embedded.binaries import find_postgres_bin
-from tiering.embedded.errors import StackError
+from tiering.backup.plan import TIMESCALE
+from tiering.embedded import StackError, find_postgres_bin
 from tiering.model.backup import StoreName
 from tiering.monitor.pgbackrest import check_pgbackrest
 from tiering.monitor.plan.doctor import (

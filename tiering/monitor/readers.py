@@ -5,17 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from tiering.lifecycle.install import list_databases
-from tiering.lifecycle.maintenance.compact import files_without_defaults
-from tiering.lifecycle.planning.survey import list_remaining_units
-from tiering.lifecycle.schema import live_policies, live_view, value_changes
-from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
-from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
-from tiering.lifecycle.schema.dropped_tables import (
+from tiering.lifecycle import list_databases
+from tiering.lifecycle.maintenance import files_without_defaults
+from tiering.lifecycle.planning import list_remaining_units
+from tiering.lifecycle.schema import (
     DROPPED_TABLE_GUIDE,
+    POLICY_REMEDY,
+    UNKNOWN_REMEDY,
+    ColumnLayout,
+    describe_changes,
     describe_drop,
+    describe_omitted_rows,
+    describe_unfinished,
+    describe_unknown_default,
     find_dropped_relative,
     find_dropped_source,
+    find_refused_policies,
+    inspect_table,
+    is_view_current,
+    list_return_obstacles,
+    read_change_state,
+    read_layout,
 )
 from tiering.model import ColdRows, Dataset, Kind, Tier
 from tiering.model.text import plural
@@ -37,7 +47,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         if not partitions.relation_exists(connection, partitions.sealed_parent(name)):
             return
         security = read_row_security(connection, dataset)
-        refused_policies = live_policies.find_refused_policies(stores, connection, dataset, security)
+        refused_policies = find_refused_policies(stores, connection, dataset, security)
     with stores.warm.transaction("inspect", name, read_only=True) as connection:
         has_warm_table = partitions.relation_exists(connection, partitions.warm_parent(name))
         if not has_warm_table or not is_ledger_installed(connection):
@@ -49,7 +59,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
     yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
-    if value_changes.read_change_state(stores, dataset).is_replaced:  # its views stay closed, also after `install`
+    if read_change_state(stores, dataset).is_replaced:  # its views stay closed, also after `install`
         return
     if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
@@ -57,7 +67,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         verdict = DoctorVerdict.PROBLEM if is_guarded else DoctorVerdict.LIMIT
         yield DoctorRemark(view, "rows", verdict, text, "Run `tiering install`.")
     else:
-        text = f"it {live_view.describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}"
+        text = f"it {describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}"
         omitted = [record for record in units if record.tier is Tier.COLD or not stores.is_one_database]
         if omitted and dataset.cold_rows is ColdRows.OMIT:
             remedy = "Use `tiering query` for all tiers, or set `cold_rows: read` or `cold_rows: error` on the dataset."
@@ -68,9 +78,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             yield from check_cold_rows(stores, dataset)
     for cause in refused_policies.values():
         verdict = DoctorVerdict.PROBLEM if dataset.cold_rows is ColdRows.READ else DoctorVerdict.LIMIT
-        yield DoctorRemark(
-            view, "row security", verdict, f"it refuses some roles: {cause}", live_policies.POLICY_REMEDY
-        )
+        yield DoctorRemark(view, "row security", verdict, f"it refuses some roles: {cause}", POLICY_REMEDY)
     if security.is_enabled:
         ok_text = "only roles that bypass its policies can read the other tables directly"
         yield from summarize_faults(
@@ -135,16 +143,16 @@ def _check_databases(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]
 def _check_migrations(
     stores: Stores, dataset: Dataset, layout: ColumnLayout, *, has_units: bool
 ) -> Iterator[DoctorRemark]:
-    state = value_changes.inspect_table(stores, dataset, layout).state
+    state = inspect_table(stores, dataset, layout).state
     remark = partial(DoctorRemark, dataset.hot_table, "migrations")
     if not state.conversion.is_finished:
-        yield remark(DoctorVerdict.PROBLEM, *value_changes.describe_unfinished(dataset))
+        yield remark(DoctorVerdict.PROBLEM, *describe_unfinished(dataset))
     elif state.changes:
-        yield remark(DoctorVerdict.PROBLEM, *value_changes.describe_changes(dataset, layout, state.changes))
+        yield remark(DoctorVerdict.PROBLEM, *describe_changes(dataset, layout, state.changes))
     elif layout.problems:
         yield remark(DoctorVerdict.PROBLEM, "; ".join(layout.problems), f"Run `tiering convert {dataset.name}`.")
     elif has_units:
-        for cause, remedy in value_changes.list_return_obstacles(dataset, layout, state):
+        for cause, remedy in list_return_obstacles(dataset, layout, state):
             yield remark(DoctorVerdict.LIMIT, cause, remedy)
 
 
@@ -153,7 +161,7 @@ def _is_view_current(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> 
         with (stores.warm if in_warm else stores.hot).transaction(
             "inspect", dataset.name, read_only=True
         ) as connection:
-            if not live_view.is_view_current(stores, connection, dataset, layout, in_warm=in_warm):
+            if not is_view_current(stores, connection, dataset, layout, in_warm=in_warm):
                 return False
     return True
 

@@ -8,20 +8,22 @@ from dataclasses import replace
 from datetime import timedelta
 
 from tiering import errors
+from tiering.backup import (
+    ABORT_COMMAND,
+    DROP,
+    SLOT,
+    WalServer,
+    open_catalogue,
+    read_restore_phase,
+    require_aof_files,
+    sources_of,
+)
 from tiering.backup.api import backups_of, read_strategy
-from tiering.backup.catalogue import open_catalogue
-from tiering.backup.postgres.wal.slot import DROP
-from tiering.backup.postgres.wal.stream import SLOT
-from tiering.backup.sources import sources_of
-from tiering.backup.stores.mongo.staging import ABORT_COMMAND, read_restore_phase
-from tiering.backup.stores.postgres.wal import WalServer
-from tiering.backup.stores.redis.append_only import require_aof_files
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.recovery import Probe
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.policy import recovery
-from tiering.recovery.probes import UNREACHABLE_URL, run_probe_query
-from tiering.recovery.stores.queries import BadProbe, NoCollection
+from tiering.recovery import UNREACHABLE_URL, BadProbe, NoCollection, run_probe_query
 from tiering.settings import Settings, read_policies
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import Stores

@@ -8,13 +8,11 @@ from contextlib import closing, suppress
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup import SLOT, sources_of
 from tiering.backup.api import read_strategy
-from tiering.backup.postgres.wal.stream import SLOT
-from tiering.backup.sources import sources_of
 from tiering.model.backup import StoreName
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
-from tiering.regions.buckets import find_pairs
-from tiering.regions.config import read_regions
+from tiering.regions import find_pairs, read_regions
 from tiering.settings import Settings
 from tiering.stores.operators.patroni import Patroni, open_patroni
 from tiering.stores.postgres.connection import Postgres

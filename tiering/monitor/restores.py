@@ -8,11 +8,8 @@ from datetime import timedelta
 from typing import cast
 
 from tiering import errors
+from tiering.backup import Catalogue, ListedBackup, list_left_out, newest_by_kind, open_catalogue, sources_of
 from tiering.backup.api import read_strategy
-from tiering.backup.catalogue import Catalogue, ListedBackup, open_catalogue
-from tiering.backup.postgres.external_configuration import list_left_out
-from tiering.backup.sources import sources_of
-from tiering.backup.steps import newest_by_kind
 from tiering.model.backup import BackupKind, BackupState, StoreName, StoreStrategy
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.monitor.plan.restore_times import TimedRestore, check_interval, check_rto, check_snapshot

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from tiering import errors
 from tiering.config.prefect_api import Entry, PrefectServer
-from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
+from tiering.lifecycle.planning import read_active_pins, survey_dataset
 from tiering.model import Dataset, Transition
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.monitor.plan.schedules import (

@@ -18,7 +18,7 @@ from prometheus_client.core import GaugeMetricFamily
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.lifecycle.integrity.validation_results import DATA_DOCS_PATH as DOCS_PATH
+from tiering.lifecycle.integrity import DATA_DOCS_PATH as DOCS_PATH
 from tiering.model.text import one_line
 from tiering.monitor.docs import SECURITY_POLICY, DataDocs
 from tiering.monitor.pages.site import MonitorSite

@@ -8,11 +8,11 @@ from contextlib import suppress
 from itertools import combinations
 
 from tiering import errors
+from tiering.backup import initialize_location
 from tiering.backup.api import backed_up_stores
-from tiering.backup.location import initialize_location
-from tiering.lifecycle.schema.creation import has_file_datasets
+from tiering.lifecycle.schema import has_file_datasets
 from tiering.model.buckets import is_nested
-from tiering.query.stores.duck import hash_object
+from tiering.query import hash_object
 from tiering.settings import Settings, load_recovery_settings
 from tiering.stores.objects.backups import open_backup_location, require_backup_capability
 from tiering.stores.objects.probe import probe_bucket, probe_existing_object

@@ -17,14 +17,11 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.lifecycle.documents.ownership import survey_collections
-from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.definitions import refuse_taken_names
-from tiering.lifecycle.schema.hot_table import find_problems
-from tiering.lifecycle.schema.table_layout import table_layout_of
-from tiering.lifecycle.space import lake_sample
-from tiering.lifecycle.space.kinds import DOCUMENT_COPIES, read_table_profile
-from tiering.lifecycle.stores.table_space import sample_table
+from tiering.lifecycle import sample_table
+from tiering.lifecycle.documents import survey_collections
+from tiering.lifecycle.plan import plan_columns, refuse_taken_names
+from tiering.lifecycle.schema import find_problems, table_layout_of
+from tiering.lifecycle.space import DOCUMENT_COPIES, read_table_profile, size_documents, size_table_rows
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField, time_field
 from tiering.onboarding.children import find_chains, find_referring_tables
@@ -170,7 +167,7 @@ class _Inspection:
             # Without a sample, as of compressed chunks, the estimates follow from the size on disk.
             with suppress(errors.PermanentError), map_errors("sample", member.name):
                 sample = sample_table(database.connection, member.name, () if dataset.append_only else dataset.key)
-                member.sizes = lake_sample.size_table_rows(database.server, dataset, sample)
+                member.sizes = size_table_rows(database.server, dataset, sample)
 
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
@@ -196,7 +193,7 @@ class _Inspection:
         candidate.findings += _collection_findings(server, dataset, indexes)
         candidate.profile = DOCUMENT_COPIES
         with suppress(errors.PermanentError):
-            candidate.sizes = lake_sample.size_documents(server, candidate.name, dataset)
+            candidate.sizes = size_documents(server, candidate.name, dataset)
 
     def _choose_time(
         self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None

@@ -11,11 +11,10 @@ from itertools import product
 from typing import Any, TypeVar
 
 from tiering import errors
-from tiering.backup.postgres.wal.stream import SLOT
-from tiering.lifecycle.documents.ownership import BOOKKEEPING_COLLECTIONS, read_ownership
-from tiering.lifecycle.install import list_databases
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.retries import retry_conflicts
+from tiering.backup import SLOT
+from tiering.lifecycle import list_databases, retry_conflicts
+from tiering.lifecycle.documents import BOOKKEEPING_COLLECTIONS, read_ownership
+from tiering.lifecycle.integrity import require_reconciled, stores_of
 from tiering.model import Form, Tier
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
@@ -46,8 +45,8 @@ def find_uninstall_obstacles(stores: Stores) -> list[str]:
         NotReconciled: the stores diverge, so the ledger may not know every row that is away.
     """
     if not _in_transaction(stores.warm, installation.has_uninstall_begun):  # that run has removed high-water marks
-        needs = frozenset[str]().union(*(marks.stores_of(stores, dataset) for dataset in stores.policies.datasets))
-        marks.require_reconciled(stores, "uninstall", needs)
+        needs = frozenset[str]().union(*(stores_of(stores, dataset) for dataset in stores.policies.datasets))
+        require_reconciled(stores, "uninstall", needs)
     names = _dataset_names(stores)
     obstacles = [text for name in names for text in _describe_tiered_rows(stores, name)]
     for name in sorted({hold.dataset for hold in stores.ledger.holds()}):

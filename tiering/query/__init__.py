@@ -5,3 +5,7 @@ plan/dialect.py what to warn of. fetching.py has tables.py and documents.py fetc
 engine.py combines them in DuckDB. statement.py runs the SELECT with PostgreSQL's meaning of the types, and export/
 writes the result to a file. kinds.py has what differs between tables and documents.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

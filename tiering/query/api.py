@@ -26,8 +26,8 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.lake import readable
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.lake import require_objects_exist
 from tiering.query import memory
 from tiering.query.damage import explain_failure
 from tiering.query.engine import DatasetScan, Progress, open_engine
@@ -187,7 +187,7 @@ def _diagnose_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
     except errors.StoreUnavailable as exc:
         for scan in scans if "404" in exc.cause else ():
             records = stores.ledger.units(scan.dataset.name, fingerprints=False)
-            readable.require_objects_exist(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
+            require_objects_exist(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
         explain_failure(stores, scans, exc)
         raise
     except errors.PermanentError as exc:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from tiering import errors
-from tiering.lifecycle.integrity.damage import check_object
-from tiering.lifecycle.plan.fsck import FindingCode
+from tiering.lifecycle.integrity import check_object
+from tiering.lifecycle.plan import FindingCode
 from tiering.query.engine import DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects

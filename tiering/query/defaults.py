@@ -6,10 +6,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from tiering import errors
-from tiering.lifecycle.schema import value_changes
-from tiering.lifecycle.schema.columns import read_layout
-from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, default_row, describe_unknown_default, exact_defaults
-from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_source
+from tiering.lifecycle.schema import (
+    UNKNOWN_REMEDY,
+    default_row,
+    describe_changes,
+    describe_drop,
+    describe_unfinished,
+    describe_unknown_default,
+    exact_defaults,
+    find_dropped_source,
+    inspect_table,
+    is_altered,
+    read_change_state,
+    read_layout,
+)
 from tiering.model.migration import LOST
 from tiering.model.table_time import time_literal
 from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, quote_identifier
@@ -68,7 +78,7 @@ def _find_renamed_columns(
 def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
     """Warn if a scan reads moved values that a migration has not reached. If it fails on them, name the remedy."""
     dataset = scan.dataset
-    state = value_changes.read_change_state(stores, scan.dataset)
+    state = read_change_state(stores, scan.dataset)
     reads_history = bool(state.facts.columns) and scan.overlaps(None, state.horizon)
     if dropped := find_dropped_source(stores, dataset):
         scan.warn(". ".join(describe_drop(dropped)))
@@ -76,15 +86,15 @@ def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
             scan.warn(
                 f"The types of {', '.join(names)} were dropped: cold rows have text there, and others may have NULL."
             )
-    elif reads_history and value_changes.is_altered(stores, dataset, state):
-        state = value_changes.inspect_table(stores, dataset, read_layout(stores, dataset)).state
+    elif reads_history and is_altered(stores, dataset, state):
+        state = inspect_table(stores, dataset, read_layout(stores, dataset)).state
     if not reads_history or (state.conversion.is_finished and not state.changes):
         yield
         return
     if state.conversion.is_finished:
-        cause, remedy = value_changes.describe_changes(dataset, read_layout(stores, dataset), state.changes)
+        cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
     else:
-        cause, remedy = value_changes.describe_unfinished(dataset)
+        cause, remedy = describe_unfinished(dataset)
     field_ids = {0, *(column.field_id for column in scan.columns)}
     if any(change.cause == LOST and change.field_id in field_ids for change in state.changes):
         raise errors.IncompatibleColumns("query", dataset.name, cause, remedy)

@@ -16,8 +16,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering.errors import NotFound
-from tiering.lifecycle.documents import locations, times
-from tiering.lifecycle.lake import readable
+from tiering.lifecycle.documents import DatasetCollection, hot_collection, suggest_format, warm_collection
+from tiering.lifecycle.lake import require_all_readable
 from tiering.model import EXACT_COLUMN, Kind, Tier
 from tiering.model.conflicts import conflict_warning
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges, unit_bounds
@@ -64,8 +64,8 @@ def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: 
     """
     dataset = scan.dataset
     begin, end = _widen_to_units(scan)
-    hot = locations.hot_collection(stores, dataset)
-    warm = locations.warm_collection(stores, dataset)
+    hot = hot_collection(stores, dataset)
+    warm = warm_collection(stores, dataset)
     with stores.warm.transaction("query", dataset.name) as connection:
         position = audit_position(connection)
         conflict_count = read_conflict_count(connection, dataset.name)
@@ -89,11 +89,11 @@ def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: 
         require_nothing_given_back(connection, dataset.name, position)
         if read_units(connection, dataset.name, fingerprints=False) != records:
             raise NotFound("query", dataset.name, "units moved while being read")
-    if advice := times.suggest_format(stores, dataset, begin, end):
+    if advice := suggest_format(stores, dataset, begin, end):
         time = dataset.time_column
         scan.warn(f"{dataset.name} has undated documents, which every condition on {time} leaves out. {advice}")
     if scan.now:
-        readable.require_all_readable(stores, cold, scan.now)
+        require_all_readable(stores, cold, scan.now)
     files = _open_complete_files(engine, stores, scan, cold, progress)
     define_view(engine, scan, files)
     if moved_units and is_bounded:
@@ -125,14 +125,14 @@ def _count_conflicts(
     hidden = pa.concat_tables(t for t in (find_hidden_versions(engine, scan, files), hidden_by_number) if t is not None)
     if not hidden.num_rows:
         return 0
-    from tiering.lifecycle.documents.conflicts import ConflictFinder  # deferred, as this is rarely needed
+    from tiering.lifecycle.documents import ConflictFinder  # deferred, as this is rarely needed
 
     ranges = merge_ranges({unit_bounds(at, scan.dataset.unit) for at in hidden["instant"].drop_null().to_pylist()})
     keys = {id_key(parse_id(text)) for text in hidden[ID_COLUMN].to_pylist()}
     return len(ConflictFinder(stores, scan.dataset, ranges).conflicting_keys(keys))
 
 
-def _warn_of_collation(scan: DatasetScan, hot: locations.DatasetCollection) -> None:
+def _warn_of_collation(scan: DatasetScan, hot: DatasetCollection) -> None:
     texts = {field.name for field in scan.dataset.fields if field.kind in (Kind.TEXT, Kind.EXACT_TEXT)}
     names = [column.name for column in scan.visible_columns if column.name in texts]
     if names and read_collation(hot.documents, hot.collection):
@@ -157,7 +157,7 @@ def _open_complete_files(
         complete_files = {file for (file,) in engine.execute(statement, [files, field_ids]).fetchall()}
     if complete_files.issuperset(files):
         return files
-    from tiering.lifecycle.documents.collections import read_file_batches  # deferred, as this is rarely needed
+    from tiering.lifecycle.documents import read_file_batches  # deferred, as this is rarely needed
 
     older_records = [record for record in cold if record.location not in complete_files]  # also compacted ones
     batches = (batch for record in older_records for batch in read_file_batches(stores, scan.dataset, record))
@@ -192,14 +192,14 @@ def _widen_to_units(scan: DatasetScan) -> tuple[datetime, datetime]:
     return begin, end
 
 
-def _read_ranges(place: locations.DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
+def _read_ranges(place: DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
     for begin, end in ranges:
         if begin < end:
             yield from place.documents.read(place.collection, place.time_field, begin, end)
 
 
 def _read_hot_outside_bounds(
-    engine: duck.Connection, scan: DatasetScan, hot: locations.DatasetCollection, moved_count: int
+    engine: duck.Connection, scan: DatasetScan, hot: DatasetCollection, moved_count: int
 ) -> Iterator[RawBatch]:
     """Yield the hot documents outside the bounds that have an older version in the view, and possibly others.
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from tiering import errors
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.query import tables
 from tiering.query.defaults import report_value_changes
 from tiering.query.engine import DatasetScan, Progress, single_threaded
@@ -38,7 +38,7 @@ def fetch_scans(
     """Make the rows of each scan available as a view, and count the accesses."""
     tiered_scans = [scan for scan in scans if scan.dataset.is_tiered]
     for scan in tiered_scans:
-        marks.require_reconciled_read(stores, scan.dataset, scan.begin)
+        require_reconciled_read(stores, scan.dataset, scan.begin)
     begins: UnitBegins = {}
     if table_scans := [scan for scan in scans if isinstance(scan, TableScan)]:
         if may_use_replica:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 
 from typing_extensions import override
 
-from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.plan import plan_columns
+from tiering.lifecycle.schema import read_layout
 from tiering.model import Column, Dataset, Kind
 from tiering.model.kinds import select_by_kind
 from tiering.query import tables

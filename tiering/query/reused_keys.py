@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.lake.readable import is_deep_archived
-from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.lake import is_deep_archived
+from tiering.lifecycle.plan import FindingCode, FsckFinding
+from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset, Kind
 from tiering.model.text import plural
 from tiering.query.api import query

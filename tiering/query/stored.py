@@ -15,9 +15,8 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.hooks.registry import trading_names
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.schema.columns import read_layout
-from tiering.lifecycle.schema.value_changes import require_not_replaced
+from tiering.lifecycle.lake import require_all_readable
+from tiering.lifecycle.schema import read_layout, require_not_replaced
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
 from tiering.model.table_time import time_axis, time_literal
@@ -203,7 +202,7 @@ def read_lake_documents(
     cold = [r for r in units if r.tier is Tier.COLD and r.unit.begin < span[1] and r.unit.end > span[0]]
     if not cold:
         return
-    readable.require_all_readable(stores, cold, now)
+    require_all_readable(stores, cold, now)
     begins = [record.unit.begin for record in cold] if len(cold) <= UNITS_HEATED_MAX else []
     stores.heat.touch(dataset.name, now, begins, texts.get(trading_names.SYMBOL_COLUMN, ()))
     names = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)

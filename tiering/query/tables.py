@@ -15,8 +15,8 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.schema.columns import column_aligner, warm_columns
+from tiering.lifecycle.lake import require_all_readable
+from tiering.lifecycle.schema import column_aligner, warm_columns
 from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown_values
@@ -145,7 +145,7 @@ def add_cold_units(
 ) -> None:
     """Define a dataset's view over the rows that were loaded and the lake files."""
     if scan.now:
-        readable.require_all_readable(stores, cold, scan.now)
+        require_all_readable(stores, cold, scan.now)
     define_view(engine, scan, *open_files(engine, stores, scan, cold))
     warn_of_unknown_values(engine, scan)
     progress("cold files", len(cold))

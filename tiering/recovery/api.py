@@ -16,15 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
+from tiering.backup import Catalogue, RestoredStore, StoreBackups, Vault, open_vault
 from tiering.backup.api import PITR_STORES, backups_of
-from tiering.backup.catalogue import Catalogue
-from tiering.backup.interface import RestoredStore, StoreBackups
-from tiering.backup.vault.encrypted import Vault
-from tiering.backup.vault.opening import open_vault
 from tiering.context import load_policies
 from tiering.hooks.registry import postgres_recovery_warnings
-from tiering.lifecycle.compliance.compliance_records import read_backed_up
-from tiering.lifecycle.plan.compliance import ErasureRequest, HoldChange, holds_in_force
+from tiering.lifecycle.compliance import read_backed_up
+from tiering.lifecycle.plan import ErasureRequest, HoldChange, holds_in_force
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.recovery import Destinations, DrillReport, Incident, Recovery, RecoveryOutcome
 from tiering.policy.backups import longest_pause, parse_strategy

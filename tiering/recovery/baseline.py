@@ -15,9 +15,7 @@ from datetime import UTC, datetime
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.sources import database_of
-from tiering.backup.vault.encrypted import Vault
-from tiering.backup.vault.opening import open_vault
+from tiering.backup import Vault, database_of, open_vault
 from tiering.model.backup import StoreName
 from tiering.policy.parser import parse_policies
 from tiering.policy.recovery import find_objectives

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering import errors
-from tiering.backup.interface import RestoredStore, StoreBackups
-from tiering.backup.plan.heartbeat import validate_chain
+from tiering.backup import RestoredStore, StoreBackups
+from tiering.backup.plan import validate_chain
 from tiering.model.recovery import Beat, Window
 from tiering.model.text import plural
 from tiering.recovery.plan.drill import find_hole, last_good_index, next_candidate, seeded_index

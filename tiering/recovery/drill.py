@@ -20,7 +20,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 
 from tiering import errors
-from tiering.backup.interface import StoreBackups
+from tiering.backup import StoreBackups
 from tiering.model.backup import StoreName
 from tiering.model.recovery import (
     Beat,

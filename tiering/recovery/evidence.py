@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.backup import Keyring, Vault
 from tiering.model.incident import RegionIncident
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.limits import parse_json

@@ -5,11 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from tiering import errors
-from tiering.backup.interface import StoreBackups
-from tiering.backup.lake.backups import IN_PLACE, buckets_of
-from tiering.backup.lake.inventory import read_inventory
-from tiering.backup.lake.upload import find_lost_buckets
-from tiering.backup.sources import sources_of
+from tiering.backup import IN_PLACE, StoreBackups, buckets_of, find_lost_buckets, read_inventory, sources_of
 from tiering.model.backup import StoreName
 from tiering.recovery.plan.destinations import SourceHealth, SourceStatus
 from tiering.settings import Settings

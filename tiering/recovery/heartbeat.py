@@ -24,7 +24,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
-from tiering.backup.plan.heartbeat import first_beat, next_beat, plan_resume
+from tiering.backup.plan import first_beat, next_beat, plan_resume
 from tiering.context import load_policies
 from tiering.model.recovery import Beat
 from tiering.process.service import Reporter, Service

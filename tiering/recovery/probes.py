@@ -17,11 +17,10 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.interface import RestoredStore
+from tiering.backup import RestoredStore
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.fsck import run_fsck
-from tiering.lifecycle.plan.audit import ChainLink, find_breaks
-from tiering.lifecycle.plan.fsck import FindingCode
+from tiering.lifecycle import run_fsck
+from tiering.lifecycle.plan import ChainLink, FindingCode, find_breaks
 from tiering.model import StorageClass
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Objectives, Probe, ProbeQuery
@@ -30,7 +29,7 @@ from tiering.policy.kinds import row_datasets
 from tiering.policy.parser import parse_policies
 from tiering.policy.probes import PLANS_MOVES, READS_FILES, READS_LAKE, WRITES_MONGO, WRITES_POSTGRES
 from tiering.query.api import query
-from tiering.query.plan.syntax import BadQuery
+from tiering.query.plan import BadQuery
 from tiering.recovery.plan.drill import key_of_query
 from tiering.recovery.stores import probes, queries
 from tiering.recovery.stores.queries import QueryAnswer

@@ -14,12 +14,10 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from tiering import errors
+from tiering.backup import IN_PLACE, RestoreRequest, StoreBackups, hold_lease
 from tiering.backup.api import backups_for_destination
-from tiering.backup.interface import RestoreRequest, StoreBackups
-from tiering.backup.lake.backups import IN_PLACE
-from tiering.backup.lease import hold_lease
 from tiering.hooks.registry import before_postgres_recovery
-from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle import invalidate_cache
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
 from tiering.model.text import TimeStyle, format_time, markdown

@@ -10,8 +10,8 @@ from datetime import datetime, timedelta
 from typing import cast
 
 from tiering import errors
-from tiering.backup.interface import RestoredStore, StoreBackups
-from tiering.backup.plan.heartbeat import common_beat, validate_chain
+from tiering.backup import RestoredStore, StoreBackups
+from tiering.backup.plan import common_beat, validate_chain
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
 from tiering.model.text import TimeStyle, format_time, plural

@@ -16,15 +16,10 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.interface import StoreBackups
-from tiering.backup.lake.backups import IN_PLACE
-from tiering.backup.sources import POSTGRES_SCHEMES, sources_of
-from tiering.backup.vault.opening import open_bucket
+from tiering.backup import IN_PLACE, POSTGRES_SCHEMES, StoreBackups, open_bucket, sources_of
 from tiering.context import load_policies
-from tiering.embedded import Stack, restored
-from tiering.embedded.stack import REGIONS
-from tiering.embedded.state import StackState
-from tiering.lifecycle.integrity import marks
+from tiering.embedded import REGIONS, Stack, StackState, adopt_postgres
+from tiering.lifecycle.integrity import declare_divergence, declare_in_bucket
 from tiering.model.backup import StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, open_beat_ledgers
@@ -68,7 +63,7 @@ class LiveDestinations:
         """
         if self.stores & set(RECONCILED_STORES):
             try:
-                marks.declare_in_bucket(open_bucket(self.settings, self.settings.lake_bucket), reason)
+                declare_in_bucket(open_bucket(self.settings, self.settings.lake_bucket), reason)
             except errors.NotOwner as exc:
                 # A copy of the database must not overwrite the stores that it shares with their owner. The empty
                 # database that is about to receive a dump is not the owner either, but may be recovered alone.
@@ -85,7 +80,7 @@ class LiveDestinations:
 def start_postgres(directory: Path) -> None:
     """Start the PostgreSQL of a stack on its restored data directory. Its replicas are copied again."""
     stack = Stack(directory, {"postgres"})
-    restored.adopt_postgres(stack, directory / "postgres")
+    adopt_postgres(stack, directory / "postgres")
     stack.restart("postgres")
 
 
@@ -155,12 +150,12 @@ def take_over_for_dump(stores: Stores, actor: str) -> None:
         if not is_owner_gone(stores.ownership, survey):
             raise survey.refusal.error("recover")
         take_over(stores.ownership, actor, needs_every_store=False)
-    marks.declare_divergence(stores, "postgresql restored from a logical backup")
+    declare_divergence(stores, "postgresql restored from a logical backup")
 
 
 def reinstall_tables(stores: Stores) -> Iterator[str]:
     """Give the ledger and the live views the OIDs and attnums of a restored dump. Yield a note for each failure."""
-    from tiering.lifecycle.install import install_dataset  # deferred, as the reconcile is
+    from tiering.lifecycle import install_dataset  # deferred, as the reconcile is
 
     for dataset in stores.policies.datasets:
         with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:

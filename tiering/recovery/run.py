@@ -12,8 +12,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from tiering import errors
-from tiering.backup.interface import StoreBackups
-from tiering.backup.vault.encrypted import Vault
+from tiering.backup import StoreBackups, Vault
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Defect, Incident, Objective, Objectives, Phase, Scope
 

@@ -10,13 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from tiering import errors
-from tiering.backup.lake.repair import ObjectRepair
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.integrity.damage import check_object, compare_listing, record_check
-from tiering.lifecycle.plan.fsck import FsckFinding
-from tiering.lifecycle.plan.marks import LAKE
-from tiering.lifecycle.plan.storage_class import nearest_class
-from tiering.lifecycle.planning.survey import require_dataset
+from tiering.backup import ObjectRepair
+from tiering.lifecycle.integrity import (
+    check_object,
+    compare_listing,
+    record_check,
+    require_reconciled,
+    warn_if_diverged,
+)
+from tiering.lifecycle.plan import LAKE, FsckFinding, nearest_class
+from tiering.lifecycle.planning import require_dataset
 from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
 from tiering.recovery.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects, prune_checks
@@ -57,9 +60,9 @@ def run_scrub(
         raise errors.BadArgument("scrub", "the lake", f"a budget of {budget_gib} GiB is not positive")
     family = require_dataset(stores, dataset).family if dataset else ()
     if dry_run:
-        marks.warn_if_diverged(stores)
+        warn_if_diverged(stores)
     else:
-        marks.require_reconciled(stores, "scrub", needs=[LAKE])
+        require_reconciled(stores, "scrub", needs=[LAKE])
 
     objects = [live for live in _live_objects(stores) if location in (None, live.location)]
     if family:

@@ -19,15 +19,12 @@ from functools import partial
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.sources import database_of
-from tiering.backup.stores.postgres.programs import PgTools, find_programs
-from tiering.backup.stores.postgres.wal import WalServer
-from tiering.embedded.binaries import find_postgres_bin
-from tiering.embedded.scratch.postgres import LocalScratchPostgres
+from tiering.backup import PgTools, WalServer, database_of, find_programs
+from tiering.embedded import LocalScratchPostgres, find_postgres_bin
 from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident, StageOutcome
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
 from tiering.model.text import TimeStyle, format_time, plural
-from tiering.recovery.run import DrillFindings
+from tiering.recovery import DrillFindings
 from tiering.regions.buckets import unmirrored_reason
 from tiering.regions.candidate import Candidate
 from tiering.regions.config import find_regions, load_all_region_settings

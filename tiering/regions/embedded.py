@@ -8,13 +8,21 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.migration import back_up_migrated
-from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
-from tiering.embedded.regions import RegionStack, WitnessStack
-from tiering.embedded.regions.stack import REPLICA_ONLY, WITNESS_BUCKET
-from tiering.embedded.restored import require_restored
-from tiering.embedded.s3 import REGION
-from tiering.embedded.stack import REGIONS, Report
+from tiering.backup import back_up_migrated
+from tiering.embedded import (
+    REGION,
+    REGIONS,
+    REPLICA_ONLY,
+    SERVICES,
+    WITNESS_BUCKET,
+    RegionStack,
+    Report,
+    Stack,
+    WitnessStack,
+    find_given_services,
+    find_unused_services,
+    require_restored,
+)
 from tiering.model.regions import RegionPolicy
 from tiering.policy.regions import parse_regions
 from tiering.regions.config import read_region_policy

@@ -22,11 +22,11 @@ from functools import partial
 from typing import Any
 
 from tiering import errors
-from tiering.backup.lease import BackupLease, hold_lease
-from tiering.backup.plan.heartbeat import first_beat
+from tiering.backup import BackupLease, hold_lease
+from tiering.backup.plan import first_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan
-from tiering.recovery.notify import Notice, send_notification
+from tiering.recovery import Notice, send_notification
 from tiering.regions.candidate import RETRY_SECONDS, Candidate, open_candidate, verify_writable
 from tiering.regions.config import load_all_region_settings, open_lease, read_region_policy
 from tiering.regions.journal import FailoverJournal

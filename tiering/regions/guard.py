@@ -27,7 +27,7 @@ from functools import partial
 
 from typing_extensions import override
 
-from tiering.backup.stores.postgres.wal import addresses_of
+from tiering.backup import addresses_of
 from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError
 from tiering.model.regions import Decide
 from tiering.process.service import Reporter, Service

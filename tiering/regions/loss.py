@@ -17,10 +17,9 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.plan.wal import LSN_MAX, parse_history
-from tiering.backup.stores.postgres.programs import PgTools, WalRecord
-from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream, parse_segment_name
-from tiering.embedded.binaries import find_postgres_bin
+from tiering.backup import PgTools, ServerPosition, WalRecord, WalServer, WalStream, parse_segment_name
+from tiering.backup.plan import LSN_MAX, parse_history
+from tiering.embedded import find_postgres_bin
 from tiering.model.regions import Lost
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, fetch

@@ -35,9 +35,9 @@ from tiering.errors import (
     TieringError,
     TransientError,
 )
-from tiering.lifecycle.compliance.compliance_records import BucketRecords
-from tiering.lifecycle.plan import compliance
-from tiering.lifecycle.stores import mark_holders
+from tiering.lifecycle import MARKS_PREFIX
+from tiering.lifecycle.compliance import BucketRecords
+from tiering.lifecycle.plan import COMPLIANCE_PREFIX
 from tiering.policy.spans import subtract_span
 from tiering.regions.buckets import MIRROR_PREFIX, BucketPair, find_pairs
 from tiering.regions.config import RegionConfiguration, read_regions
@@ -63,7 +63,7 @@ from tiering.stores.servers.heartbeat import ObjectBeats
 log = logging.getLogger(__name__)
 
 _DELETIONS_PREFIX = f"{MIRROR_PREFIX}gone-"
-_BOOKKEEPING = (compliance.COMPLIANCE_PREFIX, mark_holders.MARKS_PREFIX, OWNER_PREFIX)
+_BOOKKEEPING = (COMPLIANCE_PREFIX, MARKS_PREFIX, OWNER_PREFIX)
 """Objects that are written again into a bucket that was lost, and so do not show that it is intact."""
 
 _TAIL_KEYS = 32
@@ -245,7 +245,7 @@ class BucketMirror:
                     self._tails.setdefault(folder, _FolderTail()).add(
                         origin.key, min(now, origin.modified_at.timestamp())
                     )
-            elif copy and not copy.key.startswith(compliance.COMPLIANCE_PREFIX):
+            elif copy and not copy.key.startswith(COMPLIANCE_PREFIX):
                 if copy.key in self._erased:
                     erased_keys.append(copy.key)
                 if hash(copy.key) not in self._load_recorded_deletions() and hash(copy) not in self._skipped:
@@ -301,7 +301,7 @@ class BucketMirror:
 
         def other_pairs() -> Iterator[StatPair]:
             for origin, copy in self.pair.list_paired_objects():
-                if origin and origin.key.startswith(mark_holders.MARKS_PREFIX):
+                if origin and origin.key.startswith(MARKS_PREFIX):
                     marks.append((origin, copy))
                 else:
                     yield origin, copy

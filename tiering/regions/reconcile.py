@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle import invalidate_cache
 from tiering.model.reconcile import Reconciled
 from tiering.model.regions import RegionPolicy
 from tiering.regions.config import load_all_region_settings
@@ -29,8 +29,8 @@ def reconcile_region(
     """
     # Imported here, so that the failover itself does not wait for Arrow and Iceberg to load.
     from tiering.erasure.api import reapply_erasures
-    from tiering.lifecycle.integrity import marks
-    from tiering.recovery.reconcile import run_reconciliation
+    from tiering.lifecycle.integrity import declare_divergence
+    from tiering.recovery import run_reconciliation
 
     regions = load_all_region_settings(settings, policy)
     target = regions.pop(region)
@@ -52,7 +52,7 @@ def reconcile_region(
             result = run_reconciliation(stores, datetime.now(UTC), actor, reapply_erasures)
         except errors.TieringError as exc:
             with suppress(errors.TieringError):
-                marks.declare_divergence(stores, f"{region} has become the primary")
+                declare_divergence(stores, f"{region} has become the primary")
             report(f"Not reconciled: {exc} Moves and the sweep wait until `tiering reconcile` has run in {region}.")
             return None
     report(f"reconciled: {result.summary}")

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.sources import servers_of
-from tiering.backup.stores.postgres.wal import addresses_of
+from tiering.backup import addresses_of, servers_of
 from tiering.model.operators import OperatorKind, parse_operator
 from tiering.regions.stores.fence import ManualFence, OperatedFence, PostgresFence, RedisFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers

@@ -15,11 +15,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
-from tiering.embedded import Stack
-from tiering.embedded.progress import measure_work
-from tiering.embedded.replicas import REPLICAS_MAX
-from tiering.embedded.stack import REGIONS
-from tiering.embedded.state import write_private
+from tiering.embedded import REGIONS, REPLICAS_MAX, Stack, measure_work, write_private
 from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingState
 from tiering.scaling.plan.decide import GAP_MAX, decide_scaling
 from tiering.scaling.store import (

@@ -9,12 +9,10 @@ from typing import Any
 import pyarrow as pa
 from psycopg2 import sql
 
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset
+from tiering.query import BoundFilter, TableScan, quote_identifier, quote_literal, stream_result
 from tiering.query.api import open_stored_view
-from tiering.query.engine import BoundFilter, quote_identifier, quote_literal
-from tiering.query.kinds import TableScan
-from tiering.query.stores.streaming import stream_result
 from tiering.stores.opening import Stores
 
 MEMORY = "160MB"

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from tiering.lifecycle.plan.compliance import keyed_hash
+from tiering.lifecycle.plan import keyed_hash
 
 ABSENT = 0
 OWN_ROW = -1

@@ -29,14 +29,13 @@ from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
 from tiering.stores.bson.versions import is_conflict
 
 if TYPE_CHECKING:
-    from tiering.deletion.stores import mongo as deletion_mongo
-    from tiering.lifecycle.documents import conflicts
-    from tiering.query import stored
+    from tiering import deletion, query
+    from tiering.lifecycle import documents as lifecycle_documents
     from tiering.stores.opening import Stores
 else:
-    deletion_mongo = extras.COLD.module("tiering.deletion.stores.mongo")
-    conflicts = extras.COLD.module("tiering.lifecycle.documents.conflicts")
-    stored = extras.COLD.module("tiering.query.stored")
+    deletion = extras.COLD.module("tiering.deletion", "raw_id")
+    lifecycle_documents = extras.COLD.module("tiering.lifecycle.documents", "ConflictFinder")
+    query = extras.COLD.module("tiering.query", "read_lake_documents")
 
 
 log = logging.getLogger(__name__)
@@ -249,7 +248,7 @@ class DocumentReader:
         match = partial(self._hot.match, dataset.name, seconds=read.seconds, collation=read.collation)
         fields = top_fields(dataset, request.columns)
         span = (request.begin, request.end)
-        with closing(stored.read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
+        with closing(query.read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
                 documents = unpack_documents(b"".join(equal)) if is_decided else []
@@ -262,8 +261,8 @@ class DocumentReader:
 
 
 def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
-    finder = conflicts.ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
-    return len(finder.conflicting_keys(list(map(deletion_mongo.raw_id, read.corrected.values()))))
+    finder = lifecycle_documents.ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
+    return len(finder.conflicting_keys(list(map(deletion.raw_id, read.corrected.values()))))
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:

@@ -23,13 +23,13 @@ from tiering.model import Dataset
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from tiering import query
     from tiering.access.read import arrow_results, text_values
-    from tiering.query import stored as stored_rows
     from tiering.stores.opening import Stores
 else:
     arrow_results = extras.ARROW.module("tiering.access.read.arrow_results")
     text_values = extras.COLD.module("tiering.access.read.text_values")
-    stored_rows = extras.COLD.module("tiering.query.stored")
+    query = extras.COLD.module("tiering.query", "ResultSelection", "read_rows")
 
 
 ColdRead = Callable[[RangeQuery], Awaitable["pa.Table"]]
@@ -110,14 +110,14 @@ class TableRanges(RangeSource):
         self, dataset: Dataset, shape: TableShape, request: RangeQuery, stores: Stores, wait: Wait
     ) -> pa.Table:
         server = text_values.TextInterpreter(self._hot, wait, self._seconds)
-        selection = stored_rows.ResultSelection(
+        selection = query.ResultSelection(
             {column.name: column.declared for column in shape.column_types(request.columns)},
             [server.equality(shape.by_name[name], wanted) for name, wanted in request.where],
             {key.name: partial(server.rank, key) for key in shape.tie_breakers(dataset)},
             request.newest_first,
             request.limit,
         )
-        return stored_rows.read_rows(stores, dataset, (request.begin, request.end), selection, datetime.now(UTC))
+        return query.read_rows(stores, dataset, (request.begin, request.end), selection, datetime.now(UTC))
 
     async def _types(self, dataset: Dataset, declared: dict[str, str]) -> Sequence[ColumnType]:
         """Look up the types of a result in the catalog. They become SQL, so they must not come from the cache."""

@@ -16,18 +16,20 @@ from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.lifecycle.plan.definitions import find_edits, find_namesakes, format_changed_error
-from tiering.lifecycle.plan.marks import (
+from tiering.lifecycle.plan import (
     HOT_MONGO,
     HOT_POSTGRES,
     MARKS_COLLECTION,
     WARM_MONGO,
     compare_marks,
     divergences_affecting,
+    find_edits,
+    find_namesakes,
+    format_changed_error,
+    hot_until,
     require_lake_known,
     require_unaffected,
 )
-from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form
 from tiering.model.definition import Definition
 from tiering.model.marks import Mark, MarkState
@@ -37,9 +39,9 @@ from tiering.stores.ledger.reader_sql import MARK_STATE
 from tiering.stores.ledger.time_formats import CONFLICT
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.definitions import check as definition_check
+    from tiering.lifecycle import definitions
 else:
-    definition_check = extras.COLD.module("tiering.lifecycle.definitions.check")
+    definitions = extras.COLD.module("tiering.lifecycle.definitions", "require_definition")
 
 
 _TIME_FORMAT = CONFLICT.format("$1", "$2", "$3")
@@ -99,7 +101,7 @@ class ReconciliationCheck:
     async def _compare_definitions(self, dataset: Dataset) -> None:
         cause = "the ledger has not recorded this policy's definition of it, and comparing them needs"
         extras.COLD.require("read", dataset.name, cause, "Or use the workers' policy file, after `tiering install`.")
-        await self._threads.read(lambda stores, _: definition_check.require_definition(stores, dataset))
+        await self._threads.read(lambda stores, _: definitions.require_definition(stores, dataset))
 
     async def require_reconciled(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
         """Check a range. Makes no request for tables in one database, or for a range that is too recent to have moved.

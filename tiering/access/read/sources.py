@@ -17,7 +17,7 @@ from tiering.access.read.ranges import RangeQuery, make_range
 from tiering.access.read.reader import RangeReader
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.lifecycle.plan.placement import hot_until
+from tiering.lifecycle.plan import hot_until
 from tiering.model import Tier
 from tiering.model.document_time import time_field
 from tiering.policy.spans import EARLIEST, LATEST

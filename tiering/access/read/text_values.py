@@ -23,10 +23,9 @@ from tiering.access.read.statements import StatementParameters, bindable_values
 from tiering.access.read.tables import rank_values
 from tiering.access.stores.driver_values import postgres_uuid
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.plan import plan_columns
 from tiering.model import EXACT_COLUMN, Kind
-from tiering.query.engine import KINDS_WITH_SPECIALS
-from tiering.query.stored import VALUES_AT_ONCE, EqualityFilter
+from tiering.query import KINDS_WITH_SPECIALS, VALUES_AT_ONCE, EqualityFilter
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from tiering.access.forks import disconnect_on_fork, require_process
 from tiering.access.stores.breaker import CircuitBreaker
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.postgres_login import connection_arguments, open_session
-from tiering.lifecycle.cache import CLIENT_NAME
+from tiering.lifecycle import CLIENT_NAME
 from tiering.stores.login import log_in_async
 from tiering.stores.postgres.connection import READ_ONLY, classify_sqlstate
 

@@ -12,7 +12,7 @@ import asyncpg
 from pydantic import SecretStr
 
 from tiering.errors import SettingsError
-from tiering.lifecycle.cache import CLIENT_NAME
+from tiering.lifecycle import CLIENT_NAME
 from tiering.stores.postgres import startup
 from tiering.stores.postgres.connection import EXTEND_SEARCH_PATH, SESSION_SETTINGS, map_errors
 from tiering.stores.postgres.urls import parse_options, parse_url, system_ca_file

@@ -20,9 +20,9 @@ from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import encode_rows
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.maintenance import backfill
+    from tiering.lifecycle import maintenance
 else:
-    backfill = extras.LIFECYCLE.module("tiering.lifecycle.maintenance.backfill")
+    maintenance = extras.LIFECYCLE.module("tiering.lifecycle.maintenance", "backfill_rows")
 
 
 log = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ class ArchivalWriter:
         owner = f"access on {socket.gethostname()}"
         try:
             await self._blocking.write(
-                lambda stores: backfill.backfill_rows(
+                lambda stores: maintenance.backfill_rows(
                     stores, dataset, names, _copy_lines(shape, names, rows), datetime.now(UTC), owner
                 )
             )

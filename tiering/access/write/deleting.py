@@ -21,12 +21,12 @@ from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.postgres.copy_text import encode_rows
 
 if TYPE_CHECKING:
+    from tiering import deletion
     from tiering.deletion import api
-    from tiering.deletion.stores import mongo as deletion_mongo
     from tiering.stores.opening import Stores
 else:
     api = extras.LIFECYCLE.module("tiering.deletion.api")
-    deletion_mongo = extras.LIFECYCLE.module("tiering.deletion.stores.mongo")
+    deletion = extras.LIFECYCLE.module("tiering.deletion", "raw_id")
 
 
 log = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class Deleter:
             end = end.replace(tzinfo=None)
         rows = await self._read(dataset.name, begin, end, where=where, columns=(*key, time), budget=seconds)
         if is_documents:
-            return ((deletion_mongo.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
+            return ((deletion.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
         types = list(map((await self._directory.shape(dataset, seconds)).type_of, key))
         return _encode_keys(rows, key, types, dataset)
 

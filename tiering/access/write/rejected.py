@@ -25,7 +25,7 @@ from tiering.access.stores.journal.rejected import Entry
 from tiering.access.stores.later_changes import erased_since
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.records import JournalRecord
-from tiering.lifecycle.plan.compliance import keyed_hash, subject_path
+from tiering.lifecycle.plan import keyed_hash, subject_path
 from tiering.model import Dataset, Policies
 from tiering.model.text import plural
 

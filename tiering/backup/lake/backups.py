@@ -20,7 +20,7 @@ from tiering.backup.lake.restore import restore_in_place
 from tiering.backup.lake.take import take_inventory
 from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
 from tiering.backup.vault.opening import open_bucket
-from tiering.embedded.scratch.servers import scratch_objects
+from tiering.embedded import scratch_objects
 from tiering.errors import BadArgument, HeldError, NotFound, PermanentError
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect

@@ -35,7 +35,7 @@ from tiering.backup.primary import confirm_primary
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.expiry import RESUME_TTL
 from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
-from tiering.embedded.scratch.servers import scratch_mongo
+from tiering.embedded import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
 from tiering.hooks.registry import verify_restored_mongo
 from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName

@@ -23,7 +23,7 @@ from tiering.backup.mongo.take import (
 )
 from tiering.backup.stores.mongo import layout
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
-from tiering.lifecycle.plan.marks import MARKS_COLLECTION
+from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import OplogPosition

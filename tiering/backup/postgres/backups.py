@@ -49,8 +49,7 @@ from tiering.backup.primary import confirm_primary, find_primary
 from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect_server
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
-from tiering.embedded.binaries import find_postgres_bin
-from tiering.embedded.scratch.postgres import LocalScratchPostgres
+from tiering.embedded import LocalScratchPostgres, find_postgres_bin
 from tiering.errors import BadArgument, HeldError, NotFound, VerificationError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName, lsn_number, lsn_text
 from tiering.model.recovery import Beat, Defect, Window

@@ -23,7 +23,7 @@ from tiering.backup.interface import (
 from tiering.backup.redis.restore import Servers, check_slot_map, open_loaded_backup, restore_keys
 from tiering.backup.redis.take import master_parts, snapshot_at, snapshot_time, take_redis_backup
 from tiering.backup.stores.redis.keys import count_keys
-from tiering.embedded.scratch.redis import scratch_redis
+from tiering.embedded import scratch_redis
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.hash_slots import SLOTS
 from tiering.model.recovery import Beat, Defect, Window

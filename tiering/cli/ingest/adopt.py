@@ -19,11 +19,9 @@ from tiering.context import open_current_stores
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.plan.past_retention import PastRetention
+    from tiering.lifecycle.plan import PastRetention
     from tiering.stores.opening import Stores
-    from tiering.tradingagents.adoption.reading import ConversionCounts
-    from tiering.tradingagents.adoption.stores.mongo import PlatformServer
-    from tiering.tradingagents.adoption.sync import ComparisonResult
+    from tiering.tradingagents.adoption import ComparisonResult, ConversionCounts, PlatformServer
 
 app = typer.Typer(
     help="Follow, restore or migrate the database of TradingAgents-CN.\n\nSee docs/tradingagents/adopting.md.",
@@ -50,17 +48,17 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt survey ../TradingAgents-CN/.env
     """
-    from tiering.tradingagents.adoption import reading
+    from tiering.tradingagents.adoption import estimate_copy, reason_to_stay, survey_platform
 
     began = time.monotonic()
     with _connect(platform) as source, output.progress("reading") as advance:
-        collections, counts = reading.survey_platform(source, advance)
+        collections, counts = survey_platform(source, advance)
     size_bytes = sum(info.size_bytes for info in collections)
-    estimate = reading.estimate_copy(size_bytes, time.monotonic() - began)
+    estimate = estimate_copy(size_bytes, time.monotonic() - began)
     datasets = {count.collection: count.dataset for count in counts}
     rows = [
         (info.name, info.documents, format_bytes(info.size_bytes), datasets.get(info.name, ""),
-         reading.reason_to_stay(info.name))
+         reason_to_stay(info.name))
         for info in collections
     ]  # fmt: skip
     headers = ["collection", "documents", "size", "dataset", "why not converted"]
@@ -205,8 +203,7 @@ def rederive(
     Examples:
         tiering adopt rederive ../TradingAgents-CN/.env --dry-run
     """
-    from tiering.tradingagents.adoption import api
-    from tiering.tradingagents.adoption.rederive import rederive_rows
+    from tiering.tradingagents.adoption import api, rederive_rows
 
     limit_heaps()
     with _connect(platform) as source, open_current_stores() as stores, output.progress("converting") as advance:
@@ -264,7 +261,7 @@ def back(platform: Source = None, as_json: Json = False) -> None:
 
 def _connect(platform: str | None) -> closing[PlatformServer]:
     from tiering.settings import load_settings
-    from tiering.tradingagents.adoption.stores.mongo import platform_at, platform_of
+    from tiering.tradingagents.adoption import platform_at, platform_of
 
     return closing(platform_at(load_settings().platform_url) if platform is None else platform_of(platform))
 
@@ -279,7 +276,7 @@ def limit_heaps() -> None:
 
 
 def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False) -> bool:
-    from tiering.tradingagents.adoption import api, checks
+    from tiering.tradingagents.adoption import api, check_adoption
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"
@@ -289,7 +286,7 @@ def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_re
             results, counts = api.copy(stores, source, advance, is_replaced=is_replaced)
         else:
             results, counts = api.verify(stores, source, advance)
-        findings = [] if is_copy else checks.check_adoption(stores, source, advance)
+        findings = [] if is_copy else check_adoption(stores, source, advance)
         past_retention = past_retention_after_copy(stores, results)
     rows = [(check.dataset, check.problem, check.count, "; ".join(check.examples)) for check in findings]
     check_tables = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
@@ -307,7 +304,7 @@ def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_re
 
 def past_retention_after_copy(stores: Stores, results: list[ComparisonResult]) -> list[PastRetention]:
     """List the rows past their retention in the datasets that were copied into."""
-    from tiering.lifecycle.retention.past_retention import find_past_retention
+    from tiering.lifecycle import find_past_retention
 
     names = {compared.dataset for compared in results}
     return find_past_retention(

@@ -19,7 +19,7 @@ from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.ingest.files.api import Loaded, ValidatedTable
-    from tiering.lifecycle.plan.past_retention import PastRetention
+    from tiering.lifecycle.plan import PastRetention
     from tiering.stores.opening import Stores
 
 Words = list[str] | None
@@ -92,13 +92,11 @@ def load(
         tiering load 'aapl*.csv' --set symbol=AAPL --set market=US --dry-run
         tiering load export_20261221.json
     """
+    from tiering.ingest import codec_named, find_files
     from tiering.ingest.files import api
-    from tiering.ingest.files.formats import codec_named, find_files
-    from tiering.ingest.files.plan.columns import ColumnOptions
-    from tiering.ingest.files.plan.values import parse_notation
-    from tiering.ingest.files.plan.zones import require_zone
-    from tiering.lifecycle.retention.past_retention import find_past_retention
-    from tiering.tradingagents.adoption.detect import collections_in
+    from tiering.ingest.files.plan import ColumnOptions, parse_notation, require_zone
+    from tiering.lifecycle import find_past_retention
+    from tiering.tradingagents.adoption import collections_in
 
     limit_heaps()
     is_zone_given = is_option_given(context, "zone")
@@ -193,13 +191,12 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
-    from tiering.tradingagents.adoption import exports
-    from tiering.tradingagents.adoption.reading import survey_platform
+    from tiering.tradingagents.adoption import install_exported_datasets, load_export, read_documents, survey_platform
 
     with (
         open_current_stores() as stores,
         output.progress("loading") as advance,
-        exports.read_documents(stores, files, dataset, advance) as exported,
+        read_documents(stores, files, dataset, advance) as exported,
     ):
         if exported.left_out and not dataset:
             names = [f"{name} ({count:,})" for name, count in exported.left_out.items()]
@@ -210,8 +207,8 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
             table = output.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
             output.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
             return
-        exports.install_exported_datasets(stores, exported)
-        results, counts = exports.load_export(stores, exported, on_conflict, advance)
+        install_exported_datasets(stores, exported)
+        results, counts = load_export(stores, exported, on_conflict, advance)
         past_retention = past_retention_after_copy(stores, results)
     document = {"datasets": results, "collections": counts, "past_retention": past_retention}
     output.emit(document, as_json, datasets_table(results), invalid_documents_table(counts))

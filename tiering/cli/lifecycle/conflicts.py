@@ -12,7 +12,7 @@ from tiering.context import open_current_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.resolve import ConflictDescription
+    from tiering.lifecycle import ConflictDescription
 
 
 def conflicts(
@@ -41,24 +41,24 @@ def conflicts(
         tiering conflicts news --combine --add views --keep publish_time
         tiering conflicts news --replace
     """
-    from tiering.lifecycle import resolve
-    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.lifecycle import Combination, check_collection, describe_conflicts, resolve_conflicts
+    from tiering.lifecycle.planning import require_dataset
 
     if combines and replaces:
         raise typer.BadParameter("give only one of them", param_hint="--combine and --replace")
-    combination = resolve.Combination(added or (), kept or ())
+    combination = Combination(added or (), kept or ())
     if ((added or kept) and not combines) or set(combination.added) & set(combination.kept):
         raise typer.BadParameter("they need --combine, and different fields", param_hint="--add and --keep")
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset)
         if combines or replaces:
-            resolved = resolve.resolve_conflicts(stores, target, ids or (), combination if combines else None, actor())
-            count = resolve.check_collection(stores, target, actor())
+            resolved = resolve_conflicts(stores, target, ids or (), combination if combines else None, actor())
+            count = check_collection(stores, target, actor())
             text = f"Resolved {plural(resolved, 'conflict')}; {count:,} left."
             output.emit_text({"resolved": resolved, "conflicts": count}, as_json, text)
             is_open = resolved < len(set(ids)) if ids else count > 0
         else:
-            entries, count = resolve.describe_conflicts(stores, target, ids or (), limit)
+            entries, count = describe_conflicts(stores, target, ids or (), limit)
             _emit_conflicts(entries, count, as_json)
             is_open = count > 0
     if is_open:

@@ -50,8 +50,8 @@ def convert(
         tiering convert market_bars
         tiering convert market_bars --set "volume = volume * 100" --dry-run
     """
-    from tiering.lifecycle.maintenance import convert
-    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.lifecycle.maintenance import ConvertRequest, convert_dataset, describe_open_changes, preview_conversion
+    from tiering.lifecycle.planning import require_dataset
 
     if keep_rows and discard_rows:
         raise typer.BadParameter("it cannot be combined with --keep-rows", param_hint="--discard-rows")
@@ -62,19 +62,17 @@ def convert(
             raise typer.BadParameter("write COLUMN = EXPRESSION, and name each column once", param_hint="--set")
         expressions[name] = expression
     discards_rows = discard_rows if keep_rows or discard_rows else None
-    request = convert.ConvertRequest(expressions, kept or (), discarded or (), ignored or (), discards_rows)
+    request = ConvertRequest(expressions, kept or (), discarded or (), ignored or (), discards_rows)
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress(f"convert {dataset}") as advance:
         target = require_dataset(stores, dataset)
         problem = ""
         if dry_run:
-            units, values = convert.preview_conversion(stores, target, request, now)
+            units, values = preview_conversion(stores, target, request, now)
         else:
-            units = convert.convert_dataset(
-                stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total)
-            )
+            units = convert_dataset(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
             values = []
-            problem = convert.describe_open_changes(stores, target)
+            problem = describe_open_changes(stores, target)
     headers = ["unit", "tier", "rows"]
     rows = [(record.unit.name, record.tier, record.row_count) for record in units]
     document = {

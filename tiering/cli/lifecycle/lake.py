@@ -14,8 +14,8 @@ from tiering.context import choose_datasets, open_current_stores
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.lake.registrations import CatalogChanges
-    from tiering.lifecycle.maintenance.compact import CompactionResult
+    from tiering.lifecycle.lake import CatalogChanges
+    from tiering.lifecycle.maintenance import CompactionResult
     from tiering.stores.ledger.objects import ObjectRecord
 
 lake_app = typer.Typer(
@@ -56,7 +56,7 @@ def serve(as_json: Json = False) -> None:
     Examples:
         tiering lake serve
     """
-    from tiering.lake_service.service import LakeService
+    from tiering.lake_service import LakeService
 
     document = run_in_foreground(LakeService(output.note))
     output.emit(document, as_json, output.record_table("", document))
@@ -71,7 +71,7 @@ def register(catalog: _Catalog, namespace: _Namespace = "lake", as_json: Json = 
     Examples:
         PYICEBERG_CATALOG__ATHENA__TYPE=glue tiering lake register athena
     """
-    from tiering.lifecycle.lake.registrations import register_lake
+    from tiering.lifecycle.lake import register_lake
 
     with open_current_stores() as stores:
         changes = register_lake(stores, catalog, namespace)
@@ -87,7 +87,7 @@ def unregister(catalog: _Catalog, namespace: _Namespace = "lake", as_json: Json 
     Examples:
         PYICEBERG_CATALOG__ATHENA__TYPE=glue tiering lake unregister athena
     """
-    from tiering.lifecycle.lake.registrations import unregister_lake
+    from tiering.lifecycle.lake import unregister_lake
 
     with open_current_stores() as stores:
         changes = unregister_lake(stores, catalog, namespace)
@@ -114,17 +114,17 @@ def compact(
         tiering compact --dry-run
         tiering compact --dataset social_posts
     """
-    from tiering.lifecycle.integrity import marks
-    from tiering.lifecycle.maintenance import compact
+    from tiering.lifecycle.integrity import warn_if_diverged
+    from tiering.lifecycle.maintenance import compact_dataset
 
     results: list[CompactionResult] = []
     problems: list[errors.TieringError] = []
     with open_current_stores() as stores:
         if dry_run:
-            marks.warn_if_diverged(stores)
+            warn_if_diverged(stores)
         for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.hot_documents.is_configured):
             try:
-                results += compact.compact_dataset(stores, target, actor(), dry_run=dry_run)
+                results += compact_dataset(stores, target, actor(), dry_run=dry_run)
             except errors.TieringError as exc:
                 problems.append(exc)
     headers = ["dataset", "from", "to", "files", "rows", "size", "new size"]
@@ -170,14 +170,12 @@ def restore(
     Examples:
         tiering objects restore --dataset chart_images --to 2024-02-01T00:00Z
     """
-    from tiering.lifecycle.lake import deep_archive
+    from tiering.lifecycle.lake import request_restores, require_selection
 
-    deep_archive.require_selection(dataset, prefix)
+    require_selection(dataset, prefix)
     records = _find_objects(dataset, prefix, begin, end)
     with open_current_stores() as stores:
-        requested = deep_archive.request_restores(
-            stores, records, parse_time_option(at), actor(), days=days, speed=speed
-        )
+        requested = request_restores(stores, records, parse_time_option(at), actor(), days=days, speed=speed)
     _show_objects(requested, as_json, f"restores requested among {plural(len(records), 'object')}")
 
 
@@ -188,10 +186,10 @@ def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_j
     Examples:
         tiering objects status --dataset chart_images
     """
-    from tiering.lifecycle.lake import deep_archive
+    from tiering.lifecycle.lake import poll_restores
 
     with open_current_stores() as stores:
-        changes = deep_archive.poll_restores(stores, parse_time_option(at), actor(), dataset=dataset)
+        changes = poll_restores(stores, parse_time_option(at), actor(), dataset=dataset)
     for change in changes:
         output.note(f"{change.record.location}: {change.record.restore_state.value.lower() or 'archived again'}")
     records = [record for record in _find_objects(dataset, prefix, None, None) if record.restore_state.value]
@@ -199,14 +197,14 @@ def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_j
 
 
 def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str | None) -> list[ObjectRecord]:
-    from tiering.lifecycle.lake import deep_archive
-    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.lifecycle.lake import find_objects
+    from tiering.lifecycle.planning import require_dataset
 
     first = parse_time_option(begin, "--from") if begin else None
     last = parse_time_option(end, "--to") if end else None
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset) if dataset else None
-        return deep_archive.find_objects(stores, dataset=target, begin=first, end=last, prefix=prefix)
+        return find_objects(stores, dataset=target, begin=first, end=last, prefix=prefix)
 
 
 def _show_objects(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:

@@ -16,7 +16,7 @@ from tiering.model import Form, TimeFormat
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.sweep import SweepResult
+    from tiering.lifecycle import SweepResult
 
 policies_app = typer.Typer(help="Validate the policy file.", no_args_is_help=True)
 DEFAULT_POLICIES = Path("deployments/policies.yaml")
@@ -45,7 +45,7 @@ def install(
         tiering install
         tiering install --class market_data
     """
-    from tiering.onboarding.install import install_policy
+    from tiering.onboarding import install_policy
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
@@ -78,16 +78,16 @@ def fsck(
         tiering fsck
         tiering fsck --deep --json
     """
-    from tiering.lifecycle import fsck
-    from tiering.tradingagents.stubs.check import check_stubs
+    from tiering.lifecycle import run_fsck
+    from tiering.tradingagents.stubs import check_stubs
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("checking") as advance:
-        report = fsck.run_fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
+        report = run_fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
         if report.is_complete:
             report = replace(report, findings=(*report.findings, *check_stubs(stores, now)))
         if deep and report.is_complete:
-            from tiering.query.reused_keys import find_reused_keys
+            from tiering.query import find_reused_keys
 
             report = replace(report, findings=(*report.findings, *find_reused_keys(stores)))
     rows = [
@@ -124,21 +124,20 @@ def sweep(
         tiering sweep
         tiering sweep --accept-expiry index_bars
     """
-    from tiering.lifecycle import sweep
-    from tiering.lifecycle.planning.survey import require_dataset
-    from tiering.lifecycle.retention import unusual_expiry
+    from tiering.lifecycle import accept_expiries, run_sweep
+    from tiering.lifecycle.planning import require_dataset
 
     now = parse_time_option(at)
     if dry_run and accept_expiry is not None:
         raise typer.BadParameter("cannot be combined with --dry-run", param_hint="--accept-expiry")
     with open_current_stores() as stores:
         if accept_expiry is not None:
-            count = unusual_expiry.accept_expiries(stores, require_dataset(stores, accept_expiry), actor())
+            count = accept_expiries(stores, require_dataset(stores, accept_expiry), actor())
             output.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
         confirm_future(
-            now, yes or dry_run, "Delete", lambda: _deleted_table(sweep.run_sweep(stores, now, "", dry_run=True), True)
+            now, yes or dry_run, "Delete", lambda: _deleted_table(run_sweep(stores, now, "", dry_run=True), True)
         )
-        results = sweep.run_sweep(stores, now, actor(), dry_run=dry_run)
+        results = run_sweep(stores, now, actor(), dry_run=dry_run)
     kept_rows = [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in results if s.is_kept]
     tables = (
         [output.Table(f"kept ({len(kept_rows):,})", ["store", "location", "reason"], kept_rows)] if kept_rows else []
@@ -178,7 +177,7 @@ def policies_lint(
     policies = load_policies(file)
     linters = []
     if any(dataset.suite_file for dataset in policies.datasets):
-        from tiering.lifecycle.checkpoints.trial import lint_suites  # takes seconds; the shipped suites are valid
+        from tiering.lifecycle.checkpoints import lint_suites  # takes seconds; the shipped suites are valid
 
         linters.append(lint_suites)
     findings = lint_policies(file, *linters)

@@ -21,7 +21,7 @@ def begin(as_json: Json = False) -> None:
     Examples:
         tiering migration begin
     """
-    from tiering.lifecycle.migration import begin_migration
+    from tiering.lifecycle import begin_migration
     from tiering.stores.postgres.enum_columns import END_HINT
 
     with open_current_stores() as stores, output.progress("rewriting tables"):
@@ -38,7 +38,7 @@ def end(as_json: Json = False) -> None:
     Examples:
         tiering migration end
     """
-    from tiering.lifecycle.migration import end_migration
+    from tiering.lifecycle import end_migration
 
     with open_current_stores() as stores, output.progress("rewriting tables"):
         names = end_migration(stores)

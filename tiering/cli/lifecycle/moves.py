@@ -19,7 +19,7 @@ from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes, format_time
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.runs.due_moves import DueMovesResult
+    from tiering.lifecycle import DueMovesResult
     from tiering.model import Dataset
     from tiering.model.space import SpaceUsage
     from tiering.stores.opening import Stores
@@ -52,7 +52,7 @@ def run(
         tiering run hot-to-warm
         tiering run warm-to-cold --dataset market_bars
     """
-    from tiering.lifecycle.runs.due_moves import run_due_moves
+    from tiering.lifecycle import run_due_moves
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
@@ -110,7 +110,7 @@ def _space_tables(usages: Mapping[str, SpaceUsage | None]) -> list[output.Table]
 
 
 def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
-    from tiering.lifecycle.runs.due_moves import list_expiring_units
+    from tiering.lifecycle import list_expiring_units
 
     units = list_expiring_units(stores, datasets, now)
     rows = [(name, count, None if size is None else format_bytes(size)) for name, count, size in units]
@@ -154,12 +154,12 @@ def hold_place(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     Examples:
         tiering hold place market_bars/2014-01-06 --reason "case 12/2024"
     """
-    from tiering.lifecycle.compliance import holds
+    from tiering.lifecycle.compliance import place_hold
 
     if not reason.strip():
         raise typer.BadParameter("a hold requires a reason", param_hint="--reason")
     with open_current_stores() as stores:
-        problems = holds.place_hold(stores, *_parse_subject(stores, subject), reason, actor())
+        problems = place_hold(stores, *_parse_subject(stores, subject), reason, actor())
     _show_hold("held", subject, reason, problems, as_json)
 
 
@@ -170,10 +170,10 @@ def hold_lift(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     Examples:
         tiering hold lift market_bars/2014-01-06 --reason "case closed"
     """
-    from tiering.lifecycle.compliance import holds
+    from tiering.lifecycle.compliance import lift_hold
 
     with open_current_stores() as stores:
-        problems = holds.lift_hold(stores, *_parse_subject(stores, subject), reason, actor())
+        problems = lift_hold(stores, *_parse_subject(stores, subject), reason, actor())
     _show_hold("lifted", subject, reason, problems, as_json)
 
 

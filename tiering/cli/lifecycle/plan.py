@@ -28,10 +28,8 @@ from tiering.model import State
 from tiering.model.text import format_bytes, format_time, plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.explain import DatasetExplanation, UnitExplanation
-    from tiering.lifecycle.plan.estimates import PlanTotals
-    from tiering.lifecycle.plan.placement import PlacementDecision, PlacementOutcome
-    from tiering.lifecycle.saved_plans import EstimatedPlans
+    from tiering.lifecycle import DatasetExplanation, EstimatedPlans, UnitExplanation
+    from tiering.lifecycle.plan import PlacementDecision, PlacementOutcome, PlanTotals
     from tiering.model import Dataset, Pin
     from tiering.model.space import SpaceCost
 
@@ -65,8 +63,7 @@ def plan(
         tiering plan --dataset market_bars --out plan.json
         tiering plan --apply plan.json
     """
-    from tiering.lifecycle import saved_plans
-    from tiering.lifecycle.explain import explain_plans
+    from tiering.lifecycle import explain_plans, plans_to_document, write_plan
 
     now = parse_time_option(at)
     if apply_file:
@@ -80,7 +77,7 @@ def plan(
         version = stores.policies.version
     plans = explained.plans
     if out_file:
-        saved_plans.write_plan(saved_plans.plans_to_document(plans, version), out_file)
+        write_plan(plans_to_document(plans, version), out_file)
     document = {
         "now": now,
         "policy_version": version,
@@ -184,13 +181,13 @@ def _total_tables(totals: PlanTotals, space: SpaceCost, bases: Sequence[str]) ->
 
 
 def _apply_saved_plan(path: Path, now: datetime, yes: bool, as_json: bool) -> None:
-    from tiering.lifecycle import saved_plans
+    from tiering.lifecycle import apply_plan, read_plan
 
-    saved = saved_plans.read_plan(path)
+    saved = read_plan(path)
     expiring = [(m["dataset"], m["begin"], m["row_count"]) for m in saved["moves"] if m["transition"] == "expire"]
     confirm_future(now, yes, "Expire", lambda: output.Table("would expire", ["dataset", "unit", "rows"], expiring))
     with open_current_stores() as stores, output.progress("applying", len(saved["moves"])) as advance:
-        result = saved_plans.apply_plan(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
+        result = apply_plan(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
     was_applied = not result.receipts and not result.problems
     title = "already applied: nothing was changed" if was_applied else f"applied {path}"
     if result.done_before and not was_applied:
@@ -221,7 +218,7 @@ def explain(
         tiering explain market_bars
         tiering explain market_bars market_bars/2024-01-05 --json
     """
-    from tiering.lifecycle.explain import explain_dataset
+    from tiering.lifecycle import explain_dataset
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
@@ -247,7 +244,7 @@ def explain(
 
 def _note_results(entries: Sequence[dict[str, Any]], index: str | None, *, is_one_unit: bool) -> None:
     """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
-    from tiering.lifecycle.integrity.validation_results import NO_DATA_DOCS_LINK
+    from tiering.lifecycle.integrity import NO_DATA_DOCS_LINK
 
     for result in [result for result in entries if is_one_unit or result["outcome"] == "quarantined"][:LINKS_MAX]:
         place = result["data_docs"] or f"`tiering results show {result['unit']}`"
@@ -257,7 +254,7 @@ def _note_results(entries: Sequence[dict[str, Any]], index: str | None, *, is_on
 
 
 def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
-    from tiering.lifecycle.plan.moves import unmoved_reason
+    from tiering.lifecycle.plan import unmoved_reason
 
     reason = unmoved_reason(dataset)
     document = {"now": now, "dataset": dataset.name, "reference": None, "notes": [reason], "units": []}
@@ -312,7 +309,7 @@ def _rule_tables(row: UnitExplanation) -> list[output.Table]:
 
 
 def _pin_table(pin: Pin) -> output.Table:
-    from tiering.lifecycle.plan.placement import describe_shift
+    from tiering.lifecycle.plan import describe_shift
 
     title = (
         f"pinned: {pin.transition} {describe_shift(pin.shift_seconds)}, until {format_value(pin.until)} unless renewed"
@@ -335,7 +332,7 @@ def placement(
         tiering placement --dataset market_bars
         tiering placement --apply --json
     """
-    from tiering.lifecycle.planning import placement
+    from tiering.lifecycle.planning import place_dataset
 
     now = parse_time_option(at)
     results = []
@@ -343,7 +340,7 @@ def placement(
     with open_current_stores() as stores:
         for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.hot_documents.is_configured):
             try:
-                results.append(placement.place_dataset(stores, target, now, actor(), dry_run=not apply))
+                results.append(place_dataset(stores, target, now, actor(), dry_run=not apply))
             except errors.StoreUnavailable:
                 raise  # each further dataset would wait for it too
             except errors.TieringError as exc:

@@ -13,7 +13,7 @@ from tiering.context import open_current_stores
 from tiering.policy.spans import add_span, parse_span
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
+    from tiering.lifecycle.maintenance import RehydrationResult
 
 
 def rehydrate(
@@ -34,7 +34,7 @@ def rehydrate(
             --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z
     """
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle.maintenance import rehydrate
+    from tiering.lifecycle.maintenance import prepare_rehydration, rehydrate_unit
 
     now = parse_time_option(at)
     first = parse_time_option(begin, "--from")
@@ -44,10 +44,10 @@ def rehydrate(
     problems: list[errors.TieringError] = []
     with open_current_stores() as stores, output.progress("rehydrating") as advance:
         target = lifecycle.require_dataset(stores, dataset)
-        units = rehydrate.prepare_rehydration(stores, target, first, last)
+        units = prepare_rehydration(stores, target, first, last)
         for unit in units:
             try:
-                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, until, actor()))
+                copies.append(rehydrate_unit(stores, target, unit, now, until, actor()))
             except errors.TieringError as exc:
                 problems.append(exc)
             advance(1, str(unit.unit), len(units))

@@ -26,23 +26,24 @@ def list_results(
         tiering results list
         tiering results list --dataset market_bars --failed
     """
-    from tiering.lifecycle.integrity import validation_results
+    from tiering.lifecycle import integrity
+    from tiering.lifecycle.integrity import NO_DATA_DOCS_LINK, data_docs_url, describe_result
     from tiering.settings import load_settings
 
     with open_current_stores() as stores:
         select_datasets(stores.policies, dataset)
-        records = validation_results.list_results(stores.warm, dataset, only_failed=failed, limit=limit)
+        records = integrity.list_results(stores.warm, dataset, only_failed=failed, limit=limit)
     settings = load_settings()
     headers = ["unit", "transition", "outcome", "expectations", "failures", "checked at"]
     rows = [(r.unit, r.transition, r.outcome, r.expectations, r.failures, r.checked_at) for r in records]
-    index = validation_results.data_docs_url(settings)
+    index = data_docs_url(settings)
     document = {
-        "results": [validation_results.describe_result(settings, record) for record in records],
+        "results": [describe_result(settings, record) for record in records],
         "data_docs": index,
     }
     output.emit(document, as_json, output.Table("validation results", headers, rows, ["expectations", "checked at"]))
     if records and not as_json:
-        output.note(f"Data Docs: {index}" if index else validation_results.NO_DATA_DOCS_LINK)
+        output.note(f"Data Docs: {index}" if index else NO_DATA_DOCS_LINK)
 
 
 @results_app.command("show")
@@ -60,10 +61,10 @@ def show_result(
     Examples:
         tiering results show market_bars/2024-01-05
     """
-    from tiering.lifecycle.integrity import validation_results
+    from tiering.lifecycle.integrity import read_result, to_text
 
     with open_current_stores() as stores:
-        result = validation_results.read_result(stores.warm, parse_unit(stores, unit).name, transition)
-    output.emit_text(result.validation, as_json, validation_results.to_text(result.validation))
+        result = read_result(stores.warm, parse_unit(stores, unit).name, transition)
+    output.emit_text(result.validation, as_json, to_text(result.validation))
     if result.samples in ("removed", "withheld"):
         output.note(f"Sample rows and observed values were {result.samples} (docs/guides/checkpoints.md).")

@@ -26,10 +26,10 @@ def shrink(
         tiering shrink news
         tiering shrink news --apply
     """
-    from tiering.lifecycle.space import reclaim
+    from tiering.lifecycle.space import plan_shrink, read_usage, shrink_dataset
 
     with open_current_stores() as stores:
-        plans = {target: reclaim.plan_shrink(stores, target) for target in select_datasets(stores.policies, dataset)}
+        plans = {target: plan_shrink(stores, target) for target in select_datasets(stores.policies, dataset)}
         steps = [step for plan in plans.values() for step in plan]
         for step in steps:
             output.note(f"{step.location}: {step.method} {step.lock}.")
@@ -40,8 +40,8 @@ def shrink(
         if apply and steps:
             new_sizes = []
             for target, plan in plans.items():
-                new_sizes += reclaim.shrink_dataset(stores, target, plan, actor())
-        usages = {target.name: reclaim.read_usage(stores, target) for target in plans}
+                new_sizes += shrink_dataset(stores, target, plan, actor())
+        usages = {target.name: read_usage(stores, target) for target in plans}
     results = list(zip(steps, new_sizes, strict=True))
     entries = [output.plain(step) | {"bytes_after": size} for step, size in results]
     rows = [(step.location, step.method, format_bytes(step.size_bytes), format_bytes(size)) for step, size in results]

@@ -14,7 +14,7 @@ from tiering.context import open_current_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.undo.undo_requests import UndoableMove
+    from tiering.lifecycle import UndoableMove
 
 NAMED_MAX = 3
 
@@ -45,7 +45,7 @@ def undo(
         tiering undo index_bars --expired --dry-run
         tiering undo --delete 4711
     """
-    from tiering.deletion.undo_selection import UndoSelection, preview_undo, undo_selected
+    from tiering.deletion import UndoSelection, preview_undo, undo_selected
 
     now = parse_time_option(at)
     since_at = None if since is None else parse_time_option(since, "--since")

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 from urllib.parse import unquote
 
-from tiering.access.plan.sessions import KINDS, all_user_keys
+from tiering.access.plan import KINDS, all_user_keys
 from tiering.erasure.plan import DataSubject
 from tiering.erasure.stores.mentions import MentionFinder
 from tiering.stores.redis.heat import HeatCounters

@@ -35,9 +35,9 @@ from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import ValidationSummary, validate
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.planning.survey import require_dataset
-from tiering.lifecycle.retention.past_retention import log_past_retention
+from tiering.lifecycle import log_past_retention
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, TimeFormat
 from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores

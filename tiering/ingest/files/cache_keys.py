@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.access.invalidation import KEY_INPUTS
+from tiering.access import KEY_INPUTS
 from tiering.ingest.cache_invalidation import ChangedKeys, primary_key
 from tiering.ingest.files.feed import copy_in
 from tiering.ingest.files.reading import TableReader

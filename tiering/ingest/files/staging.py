@@ -13,10 +13,10 @@ from tiering.ingest.files.feed import copy_in, ignore_progress, try_copy_in
 from tiering.ingest.files.plan.values import are_exact
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import abbreviate, bad_rows_error
-from tiering.lifecycle import install
-from tiering.lifecycle.planning.survey import read_grid
-from tiering.lifecycle.schema.table_layout import table_layout_of
-from tiering.lifecycle.tables.stored_rows import find_stored_rows, same_key
+from tiering.lifecycle import create_units
+from tiering.lifecycle.planning import read_grid
+from tiering.lifecycle.schema import table_layout_of
+from tiering.lifecycle.tables import find_stored_rows, same_key
 from tiering.model import Dataset
 from tiering.model.text import plural
 from tiering.policy.spans import overlaps_any
@@ -220,7 +220,7 @@ def make_units(
     stores: Stores, dataset: Dataset, instants: Iterable[datetime], on_partition: Callable[[str], None] = lambda _: None
 ) -> None:
     """Create the partitions for these timestamps."""
-    install.create_units(stores, dataset, sorted(set(map(read_grid(stores, dataset).unit_at, instants))), on_partition)
+    create_units(stores, dataset, sorted(set(map(read_grid(stores, dataset).unit_at, instants))), on_partition)
 
 
 def _lock_moved_ranges(stores: Stores, connection: Connection, dataset: Dataset) -> list[Bounds]:

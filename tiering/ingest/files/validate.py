@@ -12,8 +12,7 @@ import pyarrow as pa
 from tiering.ingest.files.plan import values
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import bad_rows_error
-from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows, union_masks
-from tiering.lifecycle.checkpoints.plan import CompiledCheck, compile_expectation
+from tiering.lifecycle.checkpoints import CompiledCheck, compile_expectation, unexpected_rows, union_masks
 from tiering.model import Column, Kind
 from tiering.model.text import plural
 

@@ -5,8 +5,6 @@
 combines both into one validation result. `trial.py` refuses the suites that cannot run.
 """
 
-from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
-from tiering.lifecycle.checkpoints.in_sql import run_checkpoint
-from tiering.lifecycle.checkpoints.report import CheckpointFailed, CheckpointReport, RuleFailure
+from lazy_loader import attach_stub
 
-__all__ = ["CheckpointFailed", "CheckpointReport", "RuleFailure", "ensure_gx_imported", "run_checkpoint"]
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -14,3 +14,7 @@ Rejected alternatives:
 - Checking only in `install`: a client or a query may run first.
 - Renaming a dataset in place: its name is in object keys, file footers, compliance records and backups.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -1,1 +1,5 @@
 """Evidence that the stores agree: restore detection (marks.py), audit anchors, damage and validation results."""
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

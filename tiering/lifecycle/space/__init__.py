@@ -2,3 +2,7 @@
 
 plan/space.py has the arithmetic and the decisions, and kinds.py what differs between tables and collections.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from tiering.lifecycle.integrity import validation_results
+from tiering.lifecycle.integrity import index_page, result_page
 from tiering.model.text import format_bytes, lines, one_line, plural, significant
 from tiering.monitor.plan.data_map import TIERS
 from tiering.monitor.plan.metrics import format_metric, format_seconds
@@ -80,8 +80,8 @@ _ENVIRONMENT = Environment(
 _ENVIRONMENT.globals.update(
     TIERS=TIERS,
     shown=format_metric,
-    result_page=validation_results.result_page,
-    result_index=validation_results.index_page,
+    result_page=result_page,
+    result_index=index_page,
 )
 _ENVIRONMENT.filters.update(
     bytes=format_bytes,

@@ -12,10 +12,10 @@ from typing import Generic, TypeVar
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.lifecycle.integrity import validation_results
-from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.planning.survey import read_active_pins, require_dataset, survey_dataset
-from tiering.lifecycle.space.reclaim import read_usage
+from tiering.lifecycle.integrity import newest_by_unit
+from tiering.lifecycle.plan import plan_moves
+from tiering.lifecycle.planning import read_active_pins, require_dataset, survey_dataset
+from tiering.lifecycle.space import read_usage
 from tiering.model import Move, Prices, Residence, Stay
 from tiering.model.space import SpaceUsage
 from tiering.monitor.coverage import CoverageCollector
@@ -142,7 +142,7 @@ class PageSources:
         plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
         moves = {move.unit.begin: move for move in plan.moves}
         stays = {stay.unit.begin: stay for stay in plan.stays}
-        results = validation_results.newest_by_unit(stores.warm, name)
+        results = newest_by_unit(stores.warm, name)
         with stores.warm.transaction("list moves of", name, read_only=True) as connection:
             runs = last_runs(connection, name)
         return [

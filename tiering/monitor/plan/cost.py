@@ -18,7 +18,7 @@ from datetime import datetime
 import numpy as np
 from numpy.typing import NDArray
 
-from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS, GIB
+from tiering.lifecycle.plan import DEFAULT_SIZE_RATIOS, GIB
 from tiering.model import Dataset, Prices, Span, StorageClass, Tier, Transition
 from tiering.monitor.plan.data_map import TIERS, UNIT, DatasetMap, LifecycleStage, Units, unix_time
 from tiering.policy.spans import add_span, subtract_span

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tiering.lifecycle.plan.storage_class import tier_of
+from tiering.lifecycle.plan import tier_of
 from tiering.model import Dataset, Form, Residence, StorageClass, Tier
 
 UNIT = np.dtype([(name, "i8") for name in ("begin", "end", "rows", "bytes", "stage")])

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from tiering.backup.plan.method import PHYSICAL_VERSION_MIN, find_physical_obstacle
+from tiering.backup.plan import PHYSICAL_VERSION_MIN, find_physical_obstacle
 from tiering.model.backup import BackupMethod, StoreStrategy
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
 from tiering.model.text import plural

@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
-from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.placement import NO_PINS, ActivePins
+from tiering.lifecycle.plan import NO_PINS, ActivePins, plan_moves
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
 from tiering.model.text import plural
 

@@ -20,7 +20,7 @@ from pydantic import SecretStr
 from pymongo import ReadPreference
 from pymongo.errors import OperationFailure
 
-from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, ClientReport, aggregate_reports, parse_report
+from tiering.access.plan import FIELD, SHARE_SECONDS, STREAM, ClientReport, aggregate_reports, parse_report
 from tiering.model.watched import MissingRight, Sample, Series, ServerStart
 from tiering.monitor.plan.replicas import Lags, ReplicaTracker
 from tiering.stores.mongo.errors import map_errors

@@ -17,8 +17,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
-from tiering.lifecycle.plan.estimates import GIB
-from tiering.lifecycle.plan.space import CopyProfile, RowSizes, estimate_rows
+from tiering.lifecycle.plan import GIB, CopyProfile, RowSizes, estimate_rows
 from tiering.model import Prices, Span, StorageClass
 from tiering.model.space import SpaceCost
 from tiering.policy.spans import subtract_span, unit_bounds

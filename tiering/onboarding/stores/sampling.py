@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from tiering.lifecycle.documents.ownership import looks_like_ours
+from tiering.lifecycle.documents import looks_like_ours
 from tiering.onboarding.plan.candidates import TieringCandidate
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors

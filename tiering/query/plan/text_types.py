@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from tiering.lifecycle.plan.columns import DECIMAL_DIGITS_MAX
+from tiering.lifecycle.plan import DECIMAL_DIGITS_MAX
 
 WIDE_DIGITS = 19
 """The precision from which DuckDB computes with 128 bits. Results of narrower operands overflow at 18 digits."""

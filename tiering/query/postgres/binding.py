@@ -6,8 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tiering.lifecycle.schema.columns import read_layout
-from tiering.lifecycle.schema.dropped_tables import is_dropped
+from tiering.lifecycle.schema import is_dropped, read_layout
 from tiering.model import Dataset
 from tiering.model.table_time import time_axis
 from tiering.query.engine import BoundFilter

@@ -8,9 +8,8 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.schema.columns import read_layout
-from tiering.lifecycle.schema.live_view import is_view_current
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.schema import is_view_current, read_layout
 from tiering.model import ColdRows, Dataset
 from tiering.query.defaults import report_value_changes
 from tiering.query.postgres.binding import TableNeed, bind_statement, define_tables

@@ -10,8 +10,8 @@ from datetime import datetime
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.integrity import require_reconciled_read
+from tiering.lifecycle.schema import read_layout
 from tiering.query import tables
 from tiering.query.api import MEMORY_LIMIT, open_stored_view
 from tiering.query.defaults import report_value_changes
@@ -84,7 +84,7 @@ def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableSc
         only_for_identity=frozenset(() if unknown_names else dataset.key) - used_names,
         value_bounds=tuple(bound for bound in need.bounds if bound.column not in {*dataset.key, *unknown_names}),
     )
-    marks.require_reconciled_read(stores, dataset, scan.begin)
+    require_reconciled_read(stores, dataset, scan.begin)
     return scan
 
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from tiering import errors
-from tiering.lifecycle.plan.columns import is_compatible_type
+from tiering.lifecycle.plan import is_compatible_type
 from tiering.model import LakeColumn
 from tiering.model.columns import without_schema
 from tiering.recovery.plan.reconcile import LakeObject

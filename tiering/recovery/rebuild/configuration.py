@@ -13,12 +13,16 @@ from pathlib import Path
 from dotenv import dotenv_values
 
 from tiering import errors
-from tiering.backup.catalogue import Catalogue
-from tiering.backup.directories import move_aside
-from tiering.backup.files.backups import INSTALLATION_FILES, INSTALLATION_PREFIX, snapshot_path_of, without_variables
-from tiering.backup.files.restore import read_files
-from tiering.embedded.processes import inherited_environment
-from tiering.embedded.state import StackState, env_line, write_private
+from tiering.backup import (
+    INSTALLATION_FILES,
+    INSTALLATION_PREFIX,
+    Catalogue,
+    move_aside,
+    read_files,
+    snapshot_path_of,
+    without_variables,
+)
+from tiering.embedded import StackState, env_line, inherited_environment, write_private
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, StoreName
 from tiering.policy.usage import referenced_files

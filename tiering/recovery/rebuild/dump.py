@@ -9,12 +9,9 @@ from datetime import datetime
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.interface import RestoreRequest, StoreBackups
-from tiering.backup.plan.dumps import DumpedDatabase
-from tiering.backup.postgres.logical.backups import read_manifest
-from tiering.backup.stores.postgres.scratch_databases import recreate_database
-from tiering.embedded import Stack
-from tiering.embedded.postgres import DATABASES, PREFECT
+from tiering.backup import RestoreRequest, StoreBackups, read_manifest, recreate_database
+from tiering.backup.plan import DumpedDatabase
+from tiering.embedded import DATABASES, PREFECT, Stack
 from tiering.recovery.rebuild.plan import RebuildPlan
 
 NOTE = "the backup is logical, so later writes, other databases, Prefect's history and other roles' logins are lost"

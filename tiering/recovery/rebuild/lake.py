@@ -5,10 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from tiering import errors
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.lake.backups import buckets_of
-from tiering.backup.lake.inventory import LAKE, InventoryVersion, read_inventory
-from tiering.backup.lake.upload import upload_inventory
+from tiering.backup import LAKE, Catalogue, InventoryVersion, Progress, buckets_of, read_inventory, upload_inventory
 from tiering.model import Tier
 from tiering.model.backup import StoreName
 from tiering.policy.spans import due_time

@@ -15,18 +15,32 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from tiering import errors
+from tiering.backup import (
+    LATEST,
+    Progress,
+    RestoreRequest,
+    WalReceiver,
+    confirm_primary,
+    contiguous_end,
+    open_catalogue,
+    sources_of,
+)
 from tiering.backup import api as backup
-from tiering.backup.catalogue import Progress, open_catalogue
-from tiering.backup.interface import LATEST, RestoreRequest
-from tiering.backup.mongo.restore import contiguous_end
-from tiering.backup.postgres.wal.stream import WalReceiver
-from tiering.backup.primary import confirm_primary
-from tiering.backup.sources import sources_of
-from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services, restored
-from tiering.embedded.required_servers import OPTIONAL_SERVICES
-from tiering.embedded.stack import Report
-from tiering.embedded.state import StackState
-from tiering.lifecycle.integrity import marks
+from tiering.embedded import (
+    OPTIONAL_SERVICES,
+    SERVICES,
+    Report,
+    Stack,
+    StackState,
+    find_given_services,
+    find_unused_services,
+    finish_restore_journal,
+    read_restore_journal,
+    stage_directory,
+    stage_postgres_restore,
+    write_restore_journal,
+)
+from tiering.lifecycle.integrity import declare_in_bucket
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
@@ -77,11 +91,11 @@ class _RebuildJournal:
     backups: dict[str, str] = field(default_factory=dict)
 
     def save(self, directory: Path) -> None:
-        restored.write_restore_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
+        write_restore_journal(directory, TypeAdapter(_RebuildJournal).dump_python(self, mode="json"))
 
     @classmethod
     def load(cls, directory: Path) -> _RebuildJournal | None:
-        saved = restored.read_restore_journal(directory)
+        saved = read_restore_journal(directory)
         return None if saved is None else TypeAdapter(_RebuildJournal).validate_python(saved)
 
 
@@ -154,7 +168,7 @@ def run_rebuild(
 
         # After a problem the journal stays, so that a rerun takes the backups that are missing.
         if not run.problems:
-            restored.finish_restore_journal(machine.directory)
+            finish_restore_journal(machine.directory)
     return RebuildResult(
         plan, journal.details, reconciled, journal.backups, tuple(journal.warnings), tuple(run.problems)
     )
@@ -199,7 +213,7 @@ class _RebuildRun:
                 machine.report(step.name, f"restored {self.journal.details[step.name]}")
 
             # Each store is at its own recovery point, so nothing may be destroyed until they are reconciled.
-            marks.declare_in_bucket(buckets["lake"], "the installation was rebuilt from backups")
+            declare_in_bucket(buckets["lake"], "the installation was rebuilt from backups")
             self.journal.is_restored = True
             self.journal.save(machine.directory)
         return settings
@@ -218,7 +232,7 @@ class _RebuildRun:
         report = self.machine.report
         backups = self.machine.backups(step.store)
         report(step.name, f"restoring to {format_point(step.at)}")
-        with restored.stage_postgres_restore(self.stack) as data:
+        with stage_postgres_restore(self.stack) as data:
             text = backups.restore(self._restore_request(step, str(data))).contents
             mark_as_replacement(data)
             report(step.name, "replaying the WAL")
@@ -252,7 +266,7 @@ class _RebuildRun:
                 # The plan found the directory empty, and one rename fills it, so its contents are complete.
                 return "by the interrupted run"
             case StoreName.APPLICATION_DATA:
-                with restored.stage_directory(Path(step.destination)) as new_dir:
+                with stage_directory(Path(step.destination)) as new_dir:
                     return backups.restore(self._restore_request(step, str(new_dir))).contents
 
         request = self._restore_request(step, sources_of(settings, step.store)[step.source].get_secret_value())

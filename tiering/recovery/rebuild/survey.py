@@ -14,20 +14,27 @@ from typing import cast
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup import (
+    Catalogue,
+    StoreBackups,
+    database_of,
+    find_lost_buckets,
+    open_bucket,
+    read_inventory,
+    servers_of,
+)
 from tiering.backup.api import backups_of
-from tiering.backup.catalogue import Catalogue
-from tiering.backup.interface import StoreBackups
-from tiering.backup.lake.inventory import read_inventory
-from tiering.backup.lake.upload import find_lost_buckets
-from tiering.backup.sources import database_of, servers_of
-from tiering.backup.vault.opening import open_bucket
-from tiering.embedded.ports import is_port_free
-from tiering.embedded.postgres import USER
-from tiering.embedded.processes import inherited_environment
-from tiering.embedded.programs import choose_program
-from tiering.embedded.required_servers import OPTIONAL_SERVICES
-from tiering.embedded.stack import REGIONS, SERVICES, Report
-from tiering.embedded.state import StackState
+from tiering.embedded import (
+    OPTIONAL_SERVICES,
+    REGIONS,
+    SERVICES,
+    USER,
+    Report,
+    StackState,
+    choose_program,
+    inherited_environment,
+    is_port_free,
+)
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.policy.usage import MONGODB, used_stores
 from tiering.recovery.rebuild import configuration, dump

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue, ListedBackup, parse_start_time
-from tiering.backup.plan.clusters import ArchivedClusters
+from tiering.backup import Catalogue, ListedBackup, parse_start_time
+from tiering.backup.plan import ArchivedClusters
 from tiering.model.backup import LogRange, StoreName
 
 

@@ -10,12 +10,17 @@ from typing import Protocol
 
 from tiering import errors
 from tiering.hooks.registry import reconcile_platform
-from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.compliance import holds
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.install import install_schemas
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.retries import retry_patiently
+from tiering.lifecycle import install_schemas, invalidate_cache, retry_patiently
+from tiering.lifecycle.compliance import reapply_holds
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.integrity import (
+    EVERY_STORE,
+    declare_divergence,
+    find_divergences,
+    record_divergences,
+    settle_divergences,
+    skip_used_ids,
+)
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
 from tiering.model.marks import Divergence
@@ -65,7 +70,7 @@ def run_reconciliation(
     stores = replace(stores, is_reconciling=True)
     _require_owner(stores, dry_run=dry_run)
     with stores.warm.lock_operation("reconcile", "the stores", "Wait until the other reconciliation has finished."):
-        divergences = marks.find_divergences(stores)
+        divergences = find_divergences(stores)
         if not divergences and not _is_installed(stores):
             return Reconciled((), (), ())
         texts = tuple(divergence.text for divergence in divergences)
@@ -73,7 +78,7 @@ def run_reconciliation(
         # If the marks agree, a dry run comes first, so that moves are paused only if something needs a repair.
         if dry_run or not divergences:
             repairs, losses = _repair_datasets(stores, now, actor, divergences, True, accept_loss, progress)
-            repairs += _as_repairs(holds.reapply_holds(stores, actor, dry_run=True))
+            repairs += _as_repairs(reapply_holds(stores, actor, dry_run=True))
             repairs += _as_repairs(erase_again(stores, now, actor, dry_run=True))
             if dry_run or not repairs:
                 unrepaired_datasets = {repair.dataset for repair in repairs}
@@ -82,7 +87,7 @@ def run_reconciliation(
 
         divergences = _pause_moves(stores, is_diverged=bool(divergences))
         # Holds first: they decide whether a missing unit has expired. Erasures last: they search what was taken back.
-        hold_repairs = _as_repairs(holds.reapply_holds(stores, actor))
+        hold_repairs = _as_repairs(reapply_holds(stores, actor))
         repairs, losses = _repair_datasets(stores, now, actor, divergences, False, accept_loss, progress)
         repairs += [*hold_repairs, *_as_repairs(erase_again(stores, now, actor))]
         losses += reconcile_platform(stores, now, dry_run=False)
@@ -95,8 +100,8 @@ def run_reconciliation(
 def _require_owner(stores: Stores, *, dry_run: bool) -> None:
     """Refuse a database that does not own the stores. Even a dry run would list another database's objects."""
     if not dry_run:
-        stores.ownership.require("reconcile", marks.EVERY_STORE)
-    elif refusal := stores.ownership.survey(marks.EVERY_STORE).refusal:
+        stores.ownership.require("reconcile", EVERY_STORE)
+    elif refusal := stores.ownership.survey(EVERY_STORE).refusal:
         raise refusal.error("reconcile")
 
 
@@ -110,11 +115,11 @@ def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]
     install_schemas(stores)
     # Repairs name their trash by new ids, which must not collide with those of an abandoned history. This call also
     # fails unless every store is reachable.
-    marks.skip_used_ids(stores)
+    skip_used_ids(stores)
     # A recorded divergence is what stops moves and the sweep, also after this process is killed.
     if not is_diverged:
-        marks.declare_divergence(stores, "a reconciliation has begun")
-    divergences = marks.record_divergences(stores)
+        declare_divergence(stores, "a reconciliation has begun")
+    divergences = record_divergences(stores)
 
     def restart() -> None:
         with stores.warm.transaction("restart", "the open moves") as connection:
@@ -129,14 +134,14 @@ def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], re
     """Let moves run again, unless another store was restored meanwhile."""
     repaired_kinds = {(divergence.store, divergence.kind) for divergence in repaired}
     new_texts = []
-    for divergence in marks.record_divergences(stores):
+    for divergence in record_divergences(stores):
         if (divergence.store, divergence.kind) not in repaired_kinds:
             new_texts.append(divergence.text)
     if new_texts:
         raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new_texts[0]}", "Run it again.")
     # The cache goes first: after a crash in between, the divergence remains, and the next run repeats both.
     invalidate_cache(stores)
-    marks.settle_divergences(stores, actor, {"repairs": len(result.repairs), "lost_rows": result.lost_rows})
+    settle_divergences(stores, actor, {"repairs": len(result.repairs), "lost_rows": result.lost_rows})
 
 
 def _repair_datasets(

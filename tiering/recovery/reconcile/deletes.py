@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 
 from tiering import errors
-from tiering.deletion.repeat import repeat_delete
+from tiering.deletion import repeat_delete
 from tiering.model import Form, Transition
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.ledger.reconciliation import unreported_audit_rows

@@ -15,16 +15,23 @@ from typing import IO
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.definitions.check import require_free_names
-from tiering.lifecycle.documents import collections, locations, trash
-from tiering.lifecycle.documents.conflicts import ConflictFinder
-from tiering.lifecycle.documents.locations import DatasetCollection
-from tiering.lifecycle.install import install_dataset
-from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
-from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.stores.untier_journal import forget_journal
+from tiering.lifecycle import forget_journal, install_dataset, kind_of
+from tiering.lifecycle.definitions import require_free_names
+from tiering.lifecycle.documents import (
+    ConflictFinder,
+    DatasetCollection,
+    count_by_unit,
+    deduplicate_batches,
+    differing_documents,
+    hot_collection,
+    is_trash_collection,
+    read_file_batches,
+    trash_location,
+    warm_collection,
+    without_ids,
+)
+from tiering.lifecycle.lake import is_deep_archived, require_readable
+from tiering.lifecycle.plan import HOT_MONGO, WARM_MONGO, has_deleted_rows
 from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
@@ -93,7 +100,7 @@ class DocumentReconcileRun(ReconcileRun):
             install_dataset(self.stores, self.dataset)
             _forget_read_copies(self)
 
-        counts = locations.count_by_unit(locations.warm_collection(self.stores, self.dataset), self.dataset)
+        counts = count_by_unit(warm_collection(self.stores, self.dataset), self.dataset)
         in_warm = Counter({unit.begin: count for unit, count in counts.items()})
         trashed = _list_trash(self)
         unsettled = set(objects.units_to_repair())
@@ -113,7 +120,7 @@ class DocumentReconcileRun(ReconcileRun):
 
         existing = {copy.location for copies in trashed.values() for copy in copies}
         # Trash that is a range of the warm collection is in no trash collection, and must not be recorded as gone.
-        warm_range = f"warm:{locations.warm_collection(self.stores, self.dataset).collection}@"
+        warm_range = f"warm:{warm_collection(self.stores, self.dataset).collection}@"
         warm_trash = {location for _, location in self.trashed if location.startswith(warm_range)}
         self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
 
@@ -129,7 +136,7 @@ class DocumentReconcileRun(ReconcileRun):
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
         """Return whether the warm collection still has documents of the unit, which `repair` then finds."""
-        return locations.warm_collection(self.stores, self.dataset).count(untier.unit) > 0
+        return warm_collection(self.stores, self.dataset).count(untier.unit) > 0
 
 
 def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
@@ -148,7 +155,7 @@ def _keep_delete_trash(run: ReconcileRun) -> set[str]:
     existing = {
         f"hot:{collection}"
         for collection in run.stores.hot_documents.collections()
-        if trash.is_trash_collection(collection, name)
+        if is_trash_collection(collection, name)
     }
     existing = set(filter(has_deleted_rows, existing))
     recorded = {location for _, location in run.trashed if location.partition("@")[0] in existing}
@@ -161,7 +168,7 @@ def _keep_delete_trash(run: ReconcileRun) -> set[str]:
 
 def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
     """Give the documents of undone moves back to the hot collection again, if it has gone back to before the undo."""
-    hot = locations.hot_collection(run.stores, run.dataset)
+    hot = hot_collection(run.stores, run.dataset)
     undone = run.undone_sources(HOT_MONGO)
     for copies in trashed.values():
         for copy in copies:
@@ -195,14 +202,14 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
     for side, server in servers.values():
         for collection in server.collections():
-            if not trash.is_trash_collection(collection, name) or has_deleted_rows(collection):
+            if not is_trash_collection(collection, name) or has_deleted_rows(collection):
                 continue
             place = DatasetCollection(server, collection, time_field(run.dataset))
             number, _, origin = collection.removeprefix(f"trash_{name}_").partition("_")
             for unit in _units_in(run, place):
                 # The name of a collection of replaced versions has no tier, so the ledger may have it under either.
                 sides = [origin] if origin else [side, "hot"]
-                names = [trash.trash_location(place, tier, unit if origin else None) for tier in sides]
+                names = [trash_location(place, tier, unit if origin else None) for tier in sides]
                 recorded = [location for location in names if ("documents", location) in run.trashed]
                 by_unit[unit.begin].append(
                     TrashedDocuments(place, unit, int(number), origin, (recorded or names)[0], not recorded)
@@ -220,11 +227,11 @@ class _UnitRepair:
         self.objects = objects
         self.trashed = trashed
         self.in_warm = in_warm
-        self.hot = locations.hot_collection(run.stores, run.dataset)
-        self.warm = locations.warm_collection(run.stores, run.dataset)
+        self.hot = hot_collection(run.stores, run.dataset)
+        self.warm = warm_collection(run.stores, run.dataset)
         record = run.units.get(begin)
         self.unit = record.unit if record else Unit(run.dataset.name, *unit_bounds(begin, run.dataset.unit))
-        self.warm_range = trash.trash_location(self.warm, "warm", self.unit)
+        self.warm_range = trash_location(self.warm, "warm", self.unit)
 
     @property
     def record(self) -> UnitRecord | None:
@@ -320,13 +327,13 @@ class _UnitRepair:
         count = 0
         finder = ConflictFinder(self.run.stores, self.run.dataset)
         for full_batch in batches:
-            batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
+            batch = without_ids(without_ids(full_batch, seen_ids), in_file)
             seen_ids.update(document_keys(batch))
             hot_keys = self.hot.documents.find_keys(self.hot.collection, document_keys(batch))
             warm_keys = self.warm.documents.find_keys(self.warm.collection, document_keys(batch))
             if hot_keys and self.record:
                 hot_keys -= finder.find_conflicts_with(batch)
-            batch = collections.without_ids(batch, hot_keys | warm_keys)
+            batch = without_ids(batch, hot_keys | warm_keys)
             if len(batch) and not self.run.dry_run:
                 self.warm.documents.insert_missing(self.warm.collection, batch)
             count += len(batch)
@@ -412,11 +419,11 @@ class _UnitRepair:
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
             sources = [self._read_lake_file(record)]
         count = 0
-        for batch in collections.deduplicate_batches(batch for source in sources for batch in source):
+        for batch in deduplicate_batches(batch for source in sources for batch in source):
             older_keys: set[bytes] = set()
             for stored_batch in self.warm.documents.find_batches(self.warm.collection, document_keys(batch)):
-                older_keys.update(document_keys(collections.differing_documents(stored_batch, batch)))
-            later = collections.without_ids(batch, {*document_keys(batch)} - older_keys)
+                older_keys.update(document_keys(differing_documents(stored_batch, batch)))
+            later = without_ids(batch, {*document_keys(batch)} - older_keys)
             if len(later) and not self.run.dry_run:
                 self.hot.documents.insert_missing(self.hot.collection, later)
             count += len(later)
@@ -424,6 +431,6 @@ class _UnitRepair:
             self.run.report_repair(self.unit, f"took the later versions of {plural(count, 'document')} back")
 
     def _read_lake_file(self, record: UnitRecord) -> Iterator[RawBatch]:
-        if record.location not in self.objects.assumed and not (self.run.dry_run and readable.is_deep_archived(record)):
-            readable.require_readable(self.run.stores, record, self.run.now)
-            yield from collections.read_file_batches(self.run.stores, self.run.dataset, record)
+        if record.location not in self.objects.assumed and not (self.run.dry_run and is_deep_archived(record)):
+            require_readable(self.run.stores, record, self.run.now)
+            yield from read_file_batches(self.run.stores, self.run.dataset, record)

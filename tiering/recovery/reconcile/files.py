@@ -13,11 +13,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering import errors
-from tiering.lifecycle.definitions.check import count_dependent_units
-from tiering.lifecycle.definitions.pin import drop_companions
-from tiering.lifecycle.lake.contents import fingerprint_file
-from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, write_lake_file
-from tiering.lifecycle.move_context import compared_columns
+from tiering.lifecycle import compared_columns
+from tiering.lifecycle.definitions import count_dependent_units, drop_companions
+from tiering.lifecycle.lake import fingerprint_file, lake_key, open_lake_file, write_lake_file
 from tiering.model import Column, StorageClass, Tier, Unit
 from tiering.model.table_time import time_axis
 from tiering.recovery.plan.columns import columns_from_footers

@@ -9,8 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from tiering import errors
-from tiering.lifecycle.lake.lake_file import ensure_table
-from tiering.lifecycle.lake.readable import is_deep_archived
+from tiering.lifecycle.lake import ensure_table, is_deep_archived
 from tiering.model import Tier
 from tiering.model.text import plural
 from tiering.recovery.reconcile.lake import DatasetObjects

@@ -8,11 +8,11 @@ from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
 
-from tiering.backup.lake.repair import VAULT, ObjectRepair
-from tiering.lifecycle.compliance.erased import read_erased_objects
-from tiering.lifecycle.integrity.damage import check_object, compare_listing
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.plan.storage_class import nearest_class
+from tiering.backup import VAULT, ObjectRepair
+from tiering.lifecycle.compliance import read_erased_objects
+from tiering.lifecycle.integrity import check_object, compare_listing
+from tiering.lifecycle.lake import require_all_readable, require_readable
+from tiering.lifecycle.plan import nearest_class
 from tiering.model import State, Tier
 from tiering.model.text import plural
 from tiering.recovery.plan.reconcile import (
@@ -79,7 +79,7 @@ class DatasetObjects:
         # A restore from deep archive takes hours, so all of them are requested at once.
         if not run.dry_run:
             unknown = (files.as_record(file) for group in self._by_unit.values() for file in group if file.is_unknown)
-            readable.require_all_readable(stores, unknown, run.now)
+            require_all_readable(stores, unknown, run.now)
 
     def is_missing(self, record: UnitRecord) -> bool:
         """Return whether a unit is cold, and its object is absent or damaged."""
@@ -198,7 +198,7 @@ class DatasetObjects:
         """Return an object's record; None if it is damaged. A dry run assumes that it is not."""
         if self._run.dry_run:
             return files.as_record(file)
-        readable.require_readable(self._run.stores, files.as_record(file), self._run.now)
+        require_readable(self._run.stores, files.as_record(file), self._run.now)
         return files.verify_object(self._run, file)
 
     def take_from_compacted(self, record: UnitRecord) -> bool:

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 
 from tiering import errors
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.undo.undo_unit import return_to_superseded
+from tiering.lifecycle import return_to_superseded
+from tiering.lifecycle.integrity import abandoned_mark
 from tiering.model import Form
 from tiering.model.text import plural
 from tiering.recovery.reconcile.deletes import OLDER_COPY, describe_revived_delete
@@ -97,7 +97,7 @@ def count_unrecorded_loss(run: ReconcileRun, origin: str, found_rows: int) -> No
     Only the high-water mark in `origin`, the store that the rows were written to, still knows how many there were.
     `found_rows` is how many rows that had left the hot tier are accounted for. Rows that were found twice hide a loss.
     """
-    mark = marks.abandoned_mark(run.stores, origin) if run.is_ahead(origin) else None
+    mark = abandoned_mark(run.stores, origin) if run.is_ahead(origin) else None
     own_losses = [loss for loss in run.losses if loss.dataset == run.dataset.name]
     reported = sum(loss.row_count for loss in own_losses if not loss.is_substitution)
     if mark and (lost_rows := mark.rows.get(run.dataset.name, 0) - found_rows - reported) > 0:

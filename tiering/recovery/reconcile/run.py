@@ -12,7 +12,7 @@ from typing import IO, ClassVar
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.kinds import kind_of
+from tiering.lifecycle import kind_of
 from tiering.model import Column, Dataset, State, Tier, Transition, Unit
 from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Loss, Repair

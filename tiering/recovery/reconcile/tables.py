@@ -14,16 +14,17 @@ from typing import IO
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.install import install_dataset
-from tiering.lifecycle.kinds import kind_of
-from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.plan.grid import find_overlaps
-from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
-from tiering.lifecycle.plan.undo import UndoPlan
-from tiering.lifecycle.schema.columns import initial_defaults, read_layout, record_layout
-from tiering.lifecycle.schema.dropped_tables import is_dropped
-from tiering.lifecycle.schema.table_layout import read_table_layout, table_layout_of
-from tiering.lifecycle.tables.stored_rows import copy_rows
+from tiering.lifecycle import MoveContext, install_dataset, kind_of
+from tiering.lifecycle.plan import HOT_POSTGRES, NEW_LEDGER, UndoPlan, find_overlaps
+from tiering.lifecycle.schema import (
+    initial_defaults,
+    is_dropped,
+    read_layout,
+    read_table_layout,
+    record_layout,
+    table_layout_of,
+)
+from tiering.lifecycle.tables import copy_rows
 from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_bounds

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity import newest_mark_number
 from tiering.model import Tier, Unit
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
@@ -23,7 +23,7 @@ def repair_untiered_units(
     store = run.hot_store
     if not run.is_behind(store):
         return
-    newest_mark = marks.newest_mark_number(run.stores, store)
+    newest_mark = newest_mark_number(run.stores, store)
     # An untier writes its mark after the hot store has the rows, so a store without that mark may lack them.
     lost_untiers = [move for move in run.untier_moves.values() if move.details.mark_number > newest_mark]
     for move in lost_untiers:

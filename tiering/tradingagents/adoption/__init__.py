@@ -3,3 +3,7 @@
 Start with api.py. kept_originals.py saves the originals, and sync.py converts them. plan/routes.py maps each collection
 to its dataset, and exports.py loads the platform's JSON exports.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

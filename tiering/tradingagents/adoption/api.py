@@ -14,12 +14,12 @@ from pathlib import Path
 from tiering.context import backup_retention_days
 from tiering.context.schemas import require_trading_datasets
 from tiering.errors import LeaseHeld, PermanentError, TieringError, VerificationError
-from tiering.ingest.documents import NOT_SAME
-from tiering.lifecycle import install
-from tiering.lifecycle.planning.survey import read_grid, require_dataset
+from tiering.ingest import NOT_SAME
+from tiering.lifecycle import install_dataset, install_tables
+from tiering.lifecycle.planning import read_grid, require_dataset
 from tiering.model.text import plural
+from tiering.query import quote_identifier
 from tiering.query.api import query
-from tiering.query.engine import quote_identifier
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption import state
@@ -90,11 +90,11 @@ def install_targets(stores: Stores, datasets: Collection[str] = DATASET_OF.value
         BadArgument: the policy lacks one of the datasets.
     """
     require_trading_datasets(stores.policies, datasets, "migrate TradingAgents-CN")
-    install.install_tables(stores)
+    install_tables(stores)
     for name in (name for name in DATASETS if name in datasets):
-        install.install_dataset(stores, require_dataset(stores, name))
+        install_dataset(stores, require_dataset(stores, name))
     if has_originals(stores.policies):
-        install.install_dataset(stores, require_dataset(stores, ORIGINALS))
+        install_dataset(stores, require_dataset(stores, ORIGINALS))
 
 
 def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False) -> Result:

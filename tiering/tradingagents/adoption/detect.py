@@ -12,8 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiering import errors
-from tiering.ingest.files.formats import open_decompressed
-from tiering.ingest.files.sheet import map_file_errors
+from tiering.ingest import map_file_errors, open_decompressed
 from tiering.tradingagents.adoption.plan.routes import BARS, DATASET_OF
 
 MANY = "*"

@@ -14,10 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.ingest.documents import NOT_SAME, DocumentMatch
-from tiering.ingest.files.formats import open_decompressed
-from tiering.ingest.files.json_text import JsonText
-from tiering.ingest.files.sheet import map_file_errors
+from tiering.ingest import NOT_SAME, DocumentMatch, JsonText, map_file_errors, open_decompressed
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.temporary import temporary_directory

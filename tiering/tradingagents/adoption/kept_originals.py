@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from tiering.ingest.files.plan.bar_units import needs_batch
+from tiering.ingest.files.plan import needs_batch
 from tiering.model.text import plural
 from tiering.policy.spans import EPOCH
 from tiering.stores.mongo.server.connection import split_namespace

@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from tiering.ingest.files.plan.bar_units import BarSample, Batches, decide_batches
+from tiering.ingest.files.plan import BarSample, Batches, decide_batches
 from tiering.tradingagents.adoption.plan import bars
 from tiering.tradingagents.adoption.plan.records import convert_article
 from tiering.tradingagents.adoption.plan.routes import (

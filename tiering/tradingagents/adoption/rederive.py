@@ -12,16 +12,15 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
+from tiering.deletion import DocumentCondition
 from tiering.deletion import api as deletion
-from tiering.deletion.condition import DocumentCondition
 from tiering.deletion.plan import Deleted, SelectedKeys, Span
 from tiering.errors import HeldError
-from tiering.ingest import documents
-from tiering.ingest.cache_invalidation import invalidate_on_exit
-from tiering.lifecycle.planning.survey import require_dataset
+from tiering.ingest import NOT_SAME, invalidate_on_exit, read_digests
+from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, Form
+from tiering.query import quote_identifier, quote_literal
 from tiering.query.api import query
-from tiering.query.engine import quote_identifier, quote_literal
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy_text import encode_rows
 from tiering.tradingagents.adoption.kept_originals import PassScope, open_mirror_pass
@@ -60,7 +59,7 @@ def rederive_rows(
     scope = PassScope(is_dry=is_dry, has_all_deleted=True)
     deleted = []
     with ledger.lock_for_writing(stores), open_mirror_pass(stores, platform, progress, scope) as (reader, _):
-        comparisons, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else documents.NOT_SAME)
+        comparisons, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else NOT_SAME)
         for route in (*ROUTES, *STATE_ROUTES):
             dataset = require_dataset(stores, route.dataset)
             if dataset.name == POSITIONS:
@@ -117,7 +116,7 @@ def _excluded_ids(
     stores: Stores, dataset: Dataset, reader: PlatformReader, route: CollectionRoute, progress: Progress
 ) -> set[bytes]:
     """Return the `_id`s of the documents that are now set aside, or are duplicates of another article."""
-    first_ids = reader.first_articles(documents.read_digests(stores, dataset), None) if route.collection == NEWS else {}
+    first_ids = reader.first_articles(read_digests(stores, dataset), None) if route.collection == NEWS else {}
     ids = set[bytes]()
     count = ConversionCounts(route.collection, route.dataset)
     for document, adopted in reader.read(route, count, progress, lambda aside, _: ids.add(id_key(aside))):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiering.ingest.documents import BATCH_DOCUMENTS
+from tiering.ingest import BATCH_DOCUMENTS
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.opening import Stores
 from tiering.tradingagents.adoption.plan.values import without_secrets

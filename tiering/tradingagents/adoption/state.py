@@ -14,9 +14,8 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.ingest.cache_invalidation import invalidate_on_exit, primary_key
-from tiering.ingest.documents import DocumentMatch
-from tiering.lifecycle.planning.survey import require_dataset
+from tiering.ingest import DocumentMatch, invalidate_on_exit, primary_key
+from tiering.lifecycle.planning import require_dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_one, identifier

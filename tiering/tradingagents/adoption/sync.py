@@ -12,11 +12,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from tiering.ingest import documents
-from tiering.ingest.documents import NOT_SAME, DocumentMatch
-from tiering.lifecycle.compliance import erased
-from tiering.lifecycle.plan.compliance import ErasureRegistry, subject_path
-from tiering.lifecycle.planning.survey import require_dataset
+from tiering.ingest import NOT_SAME, DocumentMatch, DocumentSpan, compare_documents, read_digests, write_documents
+from tiering.lifecycle.compliance import read_registry
+from tiering.lifecycle.plan import ErasureRegistry, subject_path
+from tiering.lifecycle.planning import require_dataset
 from tiering.model import Dataset, Form, Tier
 from tiering.policy.spans import subtract_span
 from tiering.stores.opening import Stores
@@ -54,7 +53,7 @@ def sync(
     stores: Stores, reader: PlatformReader, progress: Progress, wanted: frozenset[DocumentMatch] = NOT_SAME
 ) -> Result:
     """Write the rows whose comparison result is in `wanted`. Unless it is `READ_ONLY`, hold the migration lock."""
-    if (registry := erased.read_registry(stores)).requests:
+    if (registry := read_registry(stores)).requests:
         datasets = {dataset.name: dataset for dataset in stores.policies.datasets if dataset.subject}
         reader = replace(reader, is_erased=partial(_is_erased, registry, datasets))
     collections = {stats.name for stats in reader.platform.collections()}
@@ -148,7 +147,7 @@ class _DatasetSource:
             else:
                 yield name, document, values
 
-    def span(self, time_field: str) -> documents.DocumentSpan | None:
+    def span(self, time_field: str) -> DocumentSpan | None:
         """Return the earliest and latest timestamp, or None if there are no documents."""
         first = last = None
         for route in self.routes:
@@ -168,15 +167,15 @@ def _sync_documents(
         span = source.span(dataset.time_column)
         if span is None:
             return ComparisonResult(dataset.name, 0, 0)
-    existing = documents.read_digests(stores, dataset, span)
+    existing = read_digests(stores, dataset, span)
     is_news = NEWS in {route.collection for route in source.routes}
     entries = source.without_duplicates(source.reader.first_articles(existing, span) if is_news else {})
     converted = ({"_id": old["_id"], "source_collection": name} | new for name, old, new in entries)
     if wanted:
-        written = documents.write_documents(stores, dataset, converted, existing, wanted)
+        written = write_documents(stores, dataset, converted, existing, wanted)
         expected = sum(count.usable - count.twice for count in source.counts)
         return ComparisonResult(dataset.name, expected, 0, written=written)
-    tally = documents.compare_documents(dataset, converted, existing)
+    tally = compare_documents(dataset, converted, existing)
     return ComparisonResult(dataset.name, tally.total(), tally[DocumentMatch.MISSING], tally[DocumentMatch.DIFFERENT])
 
 

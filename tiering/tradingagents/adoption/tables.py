@@ -15,9 +15,8 @@ import pyarrow as pa
 
 from tiering.ingest.files.api import load_file
 from tiering.model import Dataset
+from tiering.query import Connection, open_engine, quote_identifier, quote_literal
 from tiering.query.api import query
-from tiering.query.engine import open_engine, quote_identifier, quote_literal
-from tiering.query.stores import duck
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.temporary import temporary_directory
@@ -49,7 +48,7 @@ class RowComparison:
     """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
 
     def __init__(
-        self, engine: duck.Connection, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable
+        self, engine: Connection, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable
     ) -> None:
         self._engine = engine
         self._stores = stores

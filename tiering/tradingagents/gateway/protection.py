@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
+from tiering.backup import sources_of
 from tiering.backup.api import read_strategy
-from tiering.backup.sources import sources_of
 from tiering.model import Tier
 from tiering.model.backup import StoreName
 from tiering.policy.spans import EPOCH

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cached_property
 
 from tiering import errors
-from tiering.backup.vault.encrypted import Vault
+from tiering.backup import Vault
 from tiering.stores.opening import Stores
 from tiering.tradingagents.originals.plan import PART_BYTES, WITHHELD, Original, VersionReference
 from tiering.tradingagents.originals.stores.documents import identity_of, split_documents

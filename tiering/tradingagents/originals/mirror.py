@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any
 
 from tiering import errors
-from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.compliance import read_registry
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import BoundFilter
+from tiering.query import BoundFilter
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 from tiering.tradingagents.originals import table
 from tiering.tradingagents.originals.plan import (
@@ -117,7 +117,7 @@ class OriginalsMirror:
     def __post_init__(self) -> None:
         self.known = read_catalog(self.store, self.index, self.now)
         self.present = {shape.namespace: shape for shape in self.server.collection_shapes()}
-        self._registry = erased.read_registry(self.store.stores)
+        self._registry = read_registry(self.store.stores)
         self._counts = MirrorCounts()
         self._are_stubs_checked = False
         self._stubs_uuid = ""

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.compliance import erased
+from tiering.lifecycle.compliance import read_registry
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import BoundFilter
+from tiering.query import BoundFilter
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
@@ -151,7 +151,7 @@ def _load_collection(
     progress: Callable[[int, str], None],
 ) -> None:
     name = result.namespace
-    registry = erased.read_registry(store.stores)
+    registry = read_registry(store.stores)
     checksum = 0
     refs = (ref for ref in index.unseen_refs(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
     for part in batch_by_size(refs, size_of):

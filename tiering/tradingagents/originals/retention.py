@@ -9,13 +9,13 @@ from itertools import chain
 from typing import NamedTuple
 
 from tiering import errors
-from tiering.backup.catalogue import Catalogue, parse_start_time
+from tiering.backup import Catalogue, parse_start_time
 from tiering.deletion import api as deletion
 from tiering.deletion.plan import Span
-from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.integrity import find_divergences
 from tiering.model.backup import CLOCK_AHEAD_MAX, StoreName
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import BoundFilter
+from tiering.query import BoundFilter
 from tiering.stores.postgres.copy_text import encode_rows
 from tiering.tradingagents.original_rows import VERSION, select_rows
 from tiering.tradingagents.originals import table
@@ -134,7 +134,7 @@ def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
     vault = store.confidential.vault
 
     # Until restored stores are reconciled, the rows that name an object may be missing.
-    if vault is None or marks.find_divergences(stores):
+    if vault is None or find_divergences(stores):
         return 0
 
     used_keys = {

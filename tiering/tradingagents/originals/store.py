@@ -16,10 +16,10 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 
 from tiering import errors
 from tiering.context.schemas import SHIPPED
-from tiering.lifecycle import install
-from tiering.lifecycle.compliance import erased
-from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.compliance import ErasureRegistry
+from tiering.lifecycle import install_dataset, install_tables
+from tiering.lifecycle.compliance import read_registry
+from tiering.lifecycle.integrity import require_reconciled
+from tiering.lifecycle.plan import ErasureRegistry
 from tiering.model import Policies
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
@@ -77,8 +77,8 @@ class Originals:
 
     def install(self) -> None:
         """Create the dataset's tables, unless they exist."""
-        install.install_tables(self.stores)
-        install.install_dataset(self.stores, self.dataset)
+        install_tables(self.stores)
+        install_dataset(self.stores, self.dataset)
 
     def is_installed(self) -> bool:
         """Return whether the dataset's hot table exists."""
@@ -96,11 +96,11 @@ class Originals:
             NotReconciled: a store was restored, so what is read back now may not last.
         """
         assert layout.time, "current state is overwritten, so a reference to it would not last"
-        marks.require_reconciled(self.stores, "keep originals")
+        require_reconciled(self.stores, "keep originals")
 
         # From now on, `follow` refuses a login that cannot read the stubs: it would take trimmed documents for deleted.
         ledger.note_trimming(self.stores)
-        registry = erased.read_registry(self.stores)
+        registry = read_registry(self.stores)
         verified = list[Original]()
         for part in batch_by_size(documents, len):
             ordinary, _ = self.classify(layout, part, registry)
@@ -119,7 +119,7 @@ class Originals:
         Raises:
             VerificationError: after the others were yielded, if a version is in no tier.
         """
-        registry = cache(lambda: erased.read_registry(self.stores))
+        registry = cache(lambda: read_registry(self.stores))
         lost_count = 0
         live_refs = (ref for ref in refs if ref.subject is None or not registry().covers(ref.subject, ref.at))
         for part in batch_by_size(live_refs, size_of):

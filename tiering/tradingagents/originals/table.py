@@ -8,12 +8,12 @@ from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 
-from tiering.lifecycle import install
-from tiering.lifecycle.planning.survey import read_grid
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle import create_units
+from tiering.lifecycle.planning import read_grid
+from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import BoundFilter
+from tiering.query import BoundFilter
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, fetch_value, map_errors
@@ -37,7 +37,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
     """
     keys, times, ids, versions, sizes, subjects, vaults = zip(*(row.ref for row in rows), strict=True)
     units = sorted(set(map(read_grid(stores, dataset).unit_at, set(times))))
-    install.create_units(stores, dataset, units)
+    create_units(stores, dataset, units)
     columns = read_layout(stores, dataset).live
     count = len(rows)
     refs = [row.ref for row in rows]

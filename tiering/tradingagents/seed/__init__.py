@@ -1,1 +1,5 @@
 """Generate deterministic sample data for the shipped datasets: `tiering seed`. Start with api.py."""
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -23,8 +23,7 @@ from tiering import errors
 from tiering.context.schemas import trading_datasets
 from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install
-from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle import create_units, invalidate_cache
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.spans import merge_ranges, overlaps_any, unit_bounds
 from tiering.stores.opening import Stores
@@ -113,7 +112,7 @@ def seed_dataset(
         (residence.unit.begin, residence.unit.end) for residence in lifecycle.survey_dataset(stores, dataset)[0]
     )
     new_units = {unit: group for unit, group in by_unit.items() if not overlaps_any(unit.begin, unit.end, occupied)}
-    install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in sorted(new_units)])
+    create_units(stores, dataset, [(unit.begin, unit.end) for unit in sorted(new_units)])
     rows = 0
     for unit, unit_periods in sorted(new_units.items()):
         chunks = (chunk for period in unit_periods for chunk in generate(period, now, scale))

@@ -11,7 +11,7 @@ from typing import Any
 from typing_extensions import override
 
 from tiering.hooks.interface import SampleData, SeedResult
-from tiering.lifecycle.plan.compliance import subject_path
+from tiering.lifecycle.plan import subject_path
 from tiering.model import Dataset, Form, Unit
 from tiering.stores.opening import Stores
 from tiering.tradingagents.seed import documents, users

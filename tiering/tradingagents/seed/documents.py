@@ -12,7 +12,7 @@ from io import BytesIO
 from random import Random
 
 from tiering import errors
-from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents import hot_collection
 from tiering.model import Dataset, Unit
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.ledger.objects import ObjectRecord, put_objects
@@ -38,7 +38,7 @@ def load_documents(
 
     `counts` is the number of symbols and of users.
     """
-    hot = locations.hot_collection(stores, dataset)
+    hot = hot_collection(stores, dataset)
     total = max(1, round(SHAPES[dataset.name][1] * counts[0]))
     inserted = 0
     for first in range(0, total, BATCH_DOCUMENTS):

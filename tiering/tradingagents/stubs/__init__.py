@@ -5,3 +5,7 @@ dumps. The ledger has a *record* of the manifests, from which the stubs of any d
 
 Start with plan/manifest.py and plan/comparison.py, then check.py.
 """
+
+from lazy_loader import attach_stub
+
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -10,7 +10,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.context import open_current_stores
-from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
+from tiering.lifecycle.plan import FindingCode, FsckFinding
 from tiering.model.reconcile import Loss
 from tiering.model.text import plural
 from tiering.stores.opening import Stores

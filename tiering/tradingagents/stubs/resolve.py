@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
 
-from tiering.lifecycle.compliance import erased
-from tiering.lifecycle.plan.compliance import ErasureRegistry
-from tiering.lifecycle.planning.survey import require_dataset
+from tiering.lifecycle.compliance import read_registry
+from tiering.lifecycle.plan import ErasureRegistry
+from tiering.lifecycle.planning import require_dataset
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import BoundFilter
+from tiering.query import BoundFilter
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import relation_exists
 from tiering.tradingagents.original_rows import VALUES_LISTED_MAX, VERSION, select_rows
@@ -154,7 +154,7 @@ class StubResolver:
 
     @cached_property
     def _registry(self) -> ErasureRegistry:
-        return erased.read_registry(self._stores)
+        return read_registry(self._stores)
 
     @cached_property
     def _keys_by_mask(self) -> defaultdict[str, list[str]]:

@@ -19,7 +19,7 @@ from tiering import errors
 from tiering.access.stores.cache.connection import ignore_failure
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.postgres import AsyncConnection, AsyncPostgres
-from tiering.lifecycle.cache import TRUST_SECONDS as TRUST_SECONDS
+from tiering.lifecycle import TRUST_SECONDS as TRUST_SECONDS
 from tiering.stores.ledger.cache_epoch import BEGIN_EPOCH, POLL_EPOCH
 
 log = logging.getLogger(__name__)

@@ -21,8 +21,7 @@ from tiering.backup.stores.postgres.dump_programs import DumpArchive
 from tiering.backup.stores.postgres.dump_restore import SCRATCH_HINT, require_destination, restore_dump
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.stores.postgres.scratch_databases import create_scratch_database, url_of_database
-from tiering.embedded.errors import StackError
-from tiering.embedded.scratch.postgres import LocalScratchPostgres
+from tiering.embedded import LocalScratchPostgres, StackError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.model.recovery import Defect
 from tiering.model.text import TimeStyle, format_time, plural

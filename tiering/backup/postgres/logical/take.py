@@ -23,8 +23,7 @@ from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash
 from tiering.backup.stores.postgres.programs import PgTools, find_programs, major_version
 from tiering.backup.vault.encrypted import ReadableStream
 from tiering.context import load_policies
-from tiering.embedded.binaries import find_postgres_bin
-from tiering.embedded.errors import StackError
+from tiering.embedded import StackError, find_postgres_bin
 from tiering.model import Dataset
 from tiering.model.backup import LOGICAL_SUFFIX, Backup, BackupKind, StoredObject, StoreName
 from tiering.model.text import plural
@@ -135,8 +134,8 @@ def _record_migrations(settings: Settings, datasets: list[Dataset]) -> None:
 
     A dump does not preserve attribute numbers, so a renamed column could not be traced after a restore.
     """
-    from tiering.lifecycle.definitions.check import require_definition
-    from tiering.lifecycle.schema.value_changes import record_changes  # deferred: restores need no lifecycle
+    from tiering.lifecycle.definitions import require_definition
+    from tiering.lifecycle.schema import record_changes  # deferred: restores need no lifecycle
 
     with (
         suppress(errors.PolicyError),

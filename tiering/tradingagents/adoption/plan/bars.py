@@ -8,8 +8,7 @@ from decimal import ROUND_HALF_UP, Decimal
 from math import isfinite
 from typing import Any
 
-from tiering.ingest.files.plan.bar_units import IN_DOUBT, UNADJUSTED, BarSample, Batches, source_of, units_of
-from tiering.ingest.files.plan.names import timeframe_of
+from tiering.ingest.files.plan import IN_DOUBT, UNADJUSTED, BarSample, Batches, source_of, timeframe_of, units_of
 from tiering.tradingagents.adoption.plan.values import (
     CODES,
     ConvertedDocument,

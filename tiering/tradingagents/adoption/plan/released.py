@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from tiering.ingest.files.plan.names import ParseError, symbol_of, timeframe_of
+from tiering.ingest.files.plan import ParseError, symbol_of, timeframe_of
 from tiering.tradingagents.adoption.plan.bars import PRICE
 from tiering.tradingagents.adoption.plan.values import CODES, MARKETS, Document, Unusable, day_of, midnight, number_of
 

@@ -19,7 +19,7 @@ from math import isfinite
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from tiering.ingest.files.plan.names import ParseError, symbol_of
+from tiering.ingest.files.plan import ParseError, symbol_of
 
 Document = Mapping[str, Any]
 

@@ -1,0 +1,16 @@
+from .bypass import UNAVAILABLE as UNAVAILABLE
+from .bypass import bypass_reason as bypass_reason
+from .bypass import describe_bypass as describe_bypass
+from .calendars import EXCHANGES as EXCHANGES
+from .calendars import sessions_for as sessions_for
+from .reports import FIELD as FIELD
+from .reports import SHARE_SECONDS as SHARE_SECONDS
+from .reports import STREAM as STREAM
+from .reports import ClientReport as ClientReport
+from .reports import aggregate_reports as aggregate_reports
+from .reports import parse_report as parse_report
+from .sessions import KINDS as KINDS
+from .sessions import all_user_keys as all_user_keys
+from .warming import Mode as Mode
+from .warming import closed_reason as closed_reason
+from .warming import mode_at as mode_at

@@ -1,0 +1,13 @@
+from .clusters import ArchivedClusters as ArchivedClusters
+from .dumps import TIMESCALE as TIMESCALE
+from .dumps import DumpedDatabase as DumpedDatabase
+from .heartbeat import common_beat as common_beat
+from .heartbeat import first_beat as first_beat
+from .heartbeat import next_beat as next_beat
+from .heartbeat import plan_resume as plan_resume
+from .heartbeat import validate_chain as validate_chain
+from .method import PHYSICAL_VERSION_MIN as PHYSICAL_VERSION_MIN
+from .method import find_physical_obstacle as find_physical_obstacle
+from .pgbackrest import parse_backups as parse_backups
+from .wal import LSN_MAX as LSN_MAX
+from .wal import parse_history as parse_history

@@ -1,0 +1,14 @@
+from .cache_invalidation import invalidate_on_exit as invalidate_on_exit
+from .cache_invalidation import primary_key as primary_key
+from .documents import BATCH_DOCUMENTS as BATCH_DOCUMENTS
+from .documents import NOT_SAME as NOT_SAME
+from .documents import DocumentMatch as DocumentMatch
+from .documents import DocumentSpan as DocumentSpan
+from .documents import compare_documents as compare_documents
+from .documents import read_digests as read_digests
+from .documents import write_documents as write_documents
+from .files.formats import codec_named as codec_named
+from .files.formats import find_files as find_files
+from .files.formats import open_decompressed as open_decompressed
+from .files.json_text import JsonText as JsonText
+from .files.sheet import map_file_errors as map_file_errors

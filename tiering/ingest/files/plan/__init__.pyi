@@ -1,0 +1,14 @@
+from .bar_units import IN_DOUBT as IN_DOUBT
+from .bar_units import UNADJUSTED as UNADJUSTED
+from .bar_units import BarSample as BarSample
+from .bar_units import Batches as Batches
+from .bar_units import decide_batches as decide_batches
+from .bar_units import needs_batch as needs_batch
+from .bar_units import source_of as source_of
+from .bar_units import units_of as units_of
+from .columns import ColumnOptions as ColumnOptions
+from .names import ParseError as ParseError
+from .names import symbol_of as symbol_of
+from .names import timeframe_of as timeframe_of
+from .values import parse_notation as parse_notation
+from .zones import require_zone as require_zone

@@ -1,0 +1,13 @@
+from .backfill import backfill_rows as backfill_rows
+from .compact import CompactionResult as CompactionResult
+from .compact import compact_dataset as compact_dataset
+from .compact import files_without_defaults as files_without_defaults
+from .convert import ConvertRequest as ConvertRequest
+from .convert import convert_dataset as convert_dataset
+from .convert import describe_open_changes as describe_open_changes
+from .convert import preview_conversion as preview_conversion
+from .discard import discard_dataset as discard_dataset
+from .discard import plan_discard as plan_discard
+from .rehydrate import RehydrationResult as RehydrationResult
+from .rehydrate import prepare_rehydration as prepare_rehydration
+from .rehydrate import rehydrate_unit as rehydrate_unit

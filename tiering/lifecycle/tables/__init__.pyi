@@ -1,0 +1,16 @@
+from .cold_matches import find_positions as find_positions
+from .cold_matches import select_positions as select_positions
+from .hot_to_warm import create_stage as create_stage
+from .hot_to_warm import trash_sealed_table as trash_sealed_table
+from .merge import analyze_stage as analyze_stage
+from .merge import stage_kept_rows as stage_kept_rows
+from .merge import swap_unit_copy as swap_unit_copy
+from .merge import swap_warm as swap_warm
+from .merge import withdraw_unit as withdraw_unit
+from .stage import WRITE_BYTES as WRITE_BYTES
+from .stage import Stage as Stage
+from .stored_rows import copy_rows as copy_rows
+from .stored_rows import find_stored_rows as find_stored_rows
+from .stored_rows import same_key as same_key
+from .stored_unit import open_stored_unit as open_stored_unit
+from .undo import map_trashed_columns as map_trashed_columns

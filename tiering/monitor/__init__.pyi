@@ -1,0 +1,9 @@
+from .data_map import collect_maps as collect_maps
+from .doctor import examine_installation as examine_installation
+from .health import check_health as check_health
+from .liveness import wait_for_monitor as wait_for_monitor
+from .orchestration import check_deployed_server as check_deployed_server
+from .schedules import read_pause_causes as read_pause_causes
+from .silencing import describe_alerts as describe_alerts
+from .silencing import silence_alert as silence_alert
+from .watchdog import ProgressWatchdog as ProgressWatchdog

@@ -1,0 +1,10 @@
+from .alerts import BY_NAME as BY_NAME
+from .alerts import AlertStates as AlertStates
+from .attention import data_issues as data_issues
+from .dashboard import write_dashboard as write_dashboard
+from .data_map import SYMBOLS as SYMBOLS
+from .data_map import TIERS as TIERS
+from .data_map import DatasetMap as DatasetMap
+from .doctor import DoctorVerdict as DoctorVerdict
+from .notices import Notification as Notification
+from .rules import write_rules as write_rules

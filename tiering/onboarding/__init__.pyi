@@ -1,0 +1,11 @@
+from .buckets import EXPIRY_HINT as EXPIRY_HINT
+from .buckets import describe_expiry as describe_expiry
+from .buckets import prepare_backup_location as prepare_backup_location
+from .buckets import probe_store as probe_store
+from .buckets import used_buckets as used_buckets
+from .existing_policy import ExistingPolicy as ExistingPolicy
+from .init import inspect_databases as inspect_databases
+from .install import install_policy as install_policy
+from .uninstall import find_uninstall_obstacles as find_uninstall_obstacles
+from .uninstall import is_installed as is_installed
+from .uninstall import run_uninstall as run_uninstall

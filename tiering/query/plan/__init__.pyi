@@ -1,0 +1,1 @@
+from .syntax import BadQuery as BadQuery

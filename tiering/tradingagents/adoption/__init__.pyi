@@ -1,0 +1,15 @@
+from .checks import check_adoption as check_adoption
+from .detect import collections_in as collections_in
+from .exports import install_exported_datasets as install_exported_datasets
+from .exports import load_export as load_export
+from .exports import read_documents as read_documents
+from .reading import ConversionCounts as ConversionCounts
+from .reading import estimate_copy as estimate_copy
+from .reading import reason_to_stay as reason_to_stay
+from .reading import survey_platform as survey_platform
+from .rederive import rederive_rows as rederive_rows
+from .stores.mongo import PlatformServer as PlatformServer
+from .stores.mongo import platform_at as platform_at
+from .stores.mongo import platform_of as platform_of
+from .sync import ComparisonResult as ComparisonResult
+from .sync import Result as Result
