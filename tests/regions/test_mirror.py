@@ -288,3 +288,11 @@ def test_listings_of_any_length_are_joined_in_little_memory() -> None:
         tracemalloc.stop()
     assert alone == 1_200
     assert peak < 2 << 20
+
+
+def test_unusable_scratch_directory_fails_the_copy_and_holds_back_the_mark(pair: BucketPair, tmp_path) -> None:
+    put(pair.source, "lake/news/1", bytes(5 << 20))  # too large to be spooled in memory
+    put(pair.source, "_marks/1")
+    mirror = BucketMirror(pair, DAY, tmp_path / "missing")
+    mirror.catch_up()
+    assert (mirror.done.failed, list(pair.target.list())) == (1, [])

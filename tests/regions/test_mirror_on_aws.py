@@ -17,6 +17,7 @@ from pydantic import SecretStr
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tiering import errors
+from tiering.errors import HeldError
 from tiering.monitor.replication import check_replication
 from tiering.regions.buckets import BucketPair
 from tiering.regions.config import read_regions
@@ -321,3 +322,13 @@ def test_wal_arrives_within_seconds_also_on_a_new_timeline(site, metered):
     writes = [(n - 0.9, f"log/postgresql/main/7/{1 + n // 100}/{n:03}") for n in range(1, 121)]
     costs, delay = meter.run([mirrors["backups"]], 121, "backup", writes)
     assert (costs["backup"] < 22, delay <= 2) == (True, True)
+
+
+def test_a_standby_region_does_not_mirror_once_into_the_primary(site):
+    policy = site.directory / "policies.yaml"
+    policy.write_text(policy.read_text().replace("primary: east, backups: [west]", "primary: west, backups: [east]"))
+    with (site.directory / ".env").open("a") as settings:
+        settings.write("TIERING_REGION=east\n")
+    with pytest.raises(HeldError, match="not the primary"):
+        MirrorService(print).run_once()
+    assert classes(site.west["lake"]) == {}

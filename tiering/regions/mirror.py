@@ -18,7 +18,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -324,8 +324,13 @@ class BucketMirror:
                 is_due = origin and (not copy or (can_replace and _is_outdated(origin, copy)))
                 if origin and is_due and origin.key not in self._erased and hash(origin) not in self._skipped:
                     slots.acquire()
-                    pool.submit(self._copy, origin, copy, slots)
+                    pool.submit(self._copy, origin, copy, slots).add_done_callback(self._count_unexpected_error)
                 yield origin, copy
+
+    def _count_unexpected_error(self, copying: Future[None]) -> None:
+        """Count an error that no store has raised, such as a full scratch disk, as a failed copy."""
+        if error := copying.exception():
+            self.done.add(problem=f"an object was not copied: {type(error).__name__}: {error}")
 
     def _copy(self, origin: ObjectStat, copy: ObjectStat | None, slots: threading.Semaphore) -> None:
         try:

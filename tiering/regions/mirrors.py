@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing_extensions import override
 
 from tiering.context import open_current_stores
-from tiering.errors import NotFound, PolicyError, TieringError, TransientError
+from tiering.errors import HeldError, NotFound, PolicyError, TieringError, TransientError
 from tiering.model.text import plural
 from tiering.process.service import Reporter, Service
 from tiering.regions.buckets import BucketPair, find_pairs
@@ -99,7 +99,10 @@ class MirrorService(Service):
             worker.join()
 
     def run_once(self) -> None:
-        """Bring every mirror up to date once."""
+        """Bring every mirror up to date once. Raises HeldError unless this region is the primary."""
+        if self._is_primary and not self._is_primary(time.time(), RELOAD_SECONDS):
+            hint = "Run it in the primary region. If that is this one, check that the witness is reachable."
+            raise HeldError("mirror", "buckets", "this region is not the primary", hint)
         for mirror in self.mirrors:
             mirror.catch_up()
         self._finish_erasures()
