@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.policy.samples import CLASS, DOCUMENTS, OWN, TABLE
+from tiering.errors import PolicyError
 from tiering.policy.lint import PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.usage import used_stores
@@ -70,3 +71,8 @@ def test_lint_reads_the_configured_file_and_exits_with_3_if_nothing_can_move(tmp
 )
 def test_postgresql_and_s3_are_always_used_and_other_stores_if_named(more, stores):
     assert used_stores(OWN + more, "p.yaml") == {"postgresql", "s3"} | stores
+
+
+def test_files_cannot_have_a_subject():
+    with pytest.raises(PolicyError, match="does not reach files"):
+        parse_policies(OWN + FILES.replace("unit: 1d", "unit: 1d, subject: owner"), "policies.yaml")

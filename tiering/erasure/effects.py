@@ -47,5 +47,4 @@ class ErasureEffects(Protocol):
 
 def effects_of(dataset: Dataset) -> ErasureEffects:
     """Choose the effects for a dataset that has a data subject."""
-    # The policy accepts a `subject` for files too, although they have no such column.
-    return select_by_kind(dataset, table=TableErasure(), documents=DocumentErasure(), files=TableErasure())
+    return select_by_kind(dataset, table=TableErasure(), documents=DocumentErasure(), files=None)
