@@ -23,6 +23,7 @@ from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, mirror_to_postgres
+from tiering.backup.interface import RestoreRequest
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
 from tiering.backup.lake.backups import LakeBackups
@@ -331,3 +332,20 @@ def test_unchanged_table_is_not_read_again_unless_it_has_lost_a_file(catalogue, 
     for _ in range(2):
         with pytest.raises(errors.NotFound, match="it was not in the lake bucket"):
             prove()
+
+
+def test_restore_uploads_the_named_inventory(catalogue: Catalogue, fresh_settings: Settings) -> None:
+    keys = (fresh_settings.s3_access_key, fresh_settings.s3_secret_key)
+    files = S3Objects(fresh_settings.s3_url, fresh_settings.files_bucket, *keys)
+    take_files = partial(backup_lake.take_inventory, catalogue, {"files": files}, dict, names={"files": files.bucket})
+    files.put_new("a", io.BytesIO(b"a"), 1, hashlib.sha256(b"a").hexdigest())
+    older = take_files(datetime.now(UTC))
+    files.delete(["a"])
+    take_files(datetime.now(UTC))
+    login = ":".join(key.get_secret_value() for key in keys)
+    url = fresh_settings.s3_url.replace("//", f"//{login}@")
+    request = RestoreRequest("latest", url, datetime.now(UTC), backup_id=older.backup_id)
+    LakeBackups(catalogue).restore(request)
+    assert [stat.key for stat in files.list()] == ["a"]
+    with pytest.raises(errors.BadArgument, match="all backups"):
+        LakeBackups(catalogue).restore(replace(request, into="in-place"))

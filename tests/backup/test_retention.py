@@ -7,7 +7,7 @@ import random
 from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -393,3 +393,19 @@ def test_expired_wal_is_no_gap_and_lost_wal_is_one(tmp_path: Path, days_per_full
     first_after_window_base = next(log for log in catalogue.logs(PG, "main") if log.begins == "0/58")
     directory.delete([first_after_window_base.stored.name])
     assert api.backups_with(catalogue, backup).find_gaps(backup)[0] == "0/58 to 0/60 on timeline 1"
+
+
+def test_retention_that_has_lost_its_lease_stops_deleting(tmp_path: Path) -> None:
+    objects = DirectoryObjects(tmp_path)
+    catalogue = replace(opened(objects), lease_wait_max=timedelta())
+    history = fill(catalogue, short_history())
+    left_at_takeover = []
+
+    def take_over(_: int) -> None:
+        if not left_at_takeover:
+            leases.enter_context(opened(objects, patient=False).lease(PG, "main", "a backup", history.now))
+            left_at_takeover.extend(left(catalogue))
+
+    with ExitStack() as leases, pytest.raises(errors.NoProgress, match="a backup"):
+        sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me", apply=True, progress=take_over)
+    assert left(catalogue) == left_at_takeover

@@ -392,6 +392,8 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
 
     def problems(store: StoreName, source: str, url: SecretStr) -> list[str]:
         if entries := catalogue.readable_entries(store, source):
+            # The placeholder for a corrupt record does not say which archive it belongs to.
+            entries = [entry for entry in entries if entry.backup.facts] or entries
             newest = max((entry.backup for entry in reversed(entries)), key=lambda backup: backup.recorded_at)
             return backups_with(catalogue, newest).check_archive(newest, url, now, max_lag)
         # An emptied or wrong bucket resembles a server that was never backed up. The mirror shows the difference.

@@ -17,6 +17,7 @@ from functools import partial
 from tiering.backup.catalogue import REMOVED, Catalogue, ListedBackup, parse_start_time
 from tiering.backup.chunks import chunk_prefix
 from tiering.backup.clock import ClockRecords
+from tiering.backup.lease import BackupLease
 from tiering.backup.listing import read_listing
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
@@ -59,6 +60,12 @@ class _RetentionRun:
     now: datetime
     progress: Callable[[int], None]
     expire_unreadable: bool
+    lease: BackupLease | None = None
+
+    def require_lease(self) -> None:
+        """Stop a run that has stalled and lost its lease: a new backup may use what its plan has found unneeded."""
+        if self.lease:
+            self.lease.check()
 
 
 def expire_backups(
@@ -132,7 +139,7 @@ def _expire_source(
 
         # The records are written first, because later runs need them even if this one is killed while deleting.
         _record_run(run, strategy, result.plan)
-        result = _apply_plan(run, result)
+        result = _apply_plan(replace(run, lease=lease), result)
 
         # The index is written after the deletions, because the vault may be full. Its entries are read again, because
         # the dates in the plan may be clamped.
@@ -240,6 +247,7 @@ def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:
     # every visible backup with what it needs to be restored.
     for verdict in plan.removed:
         listed = by_id[verdict.entry.backup.backup_id]
+        run.require_lease()
         run.catalogue.mark_removed(listed, "; ".join(verdict.reasons), run.now)
         freed_bytes += _delete_backup(run, listed)
         log.info("expired %s: %s", listed.backup_id, "; ".join(verdict.reasons))
@@ -264,5 +272,6 @@ def _delete_backup(run: _RetentionRun, listed: ListedBackup) -> int:
 def _delete_objects(run: _RetentionRun, names: Sequence[str]) -> None:
     for begin in range(0, len(names), _DELETE_BATCH):
         batch = names[begin : begin + _DELETE_BATCH]
+        run.require_lease()
         run.catalogue.vault.discard(batch)
         run.progress(len(batch))

@@ -354,6 +354,10 @@ def _pair_with_destinations(
         if name not in by_name or not place:
             hint = f"There are backups of {', '.join(sorted({f'{o.store}/{o.source}' for o in sources}))}."
             raise errors.BadArgument("recover", name, "it has no backups, or no destination was given", hint)
+        subjects = sorted({source.subject for source in sources if source.store == name})
+        if len(subjects) > 1:
+            hint = f"Give the destination for a source: {', '.join(subjects)}."
+            raise errors.BadArgument("recover", name, "it has backups of several servers", hint)
         if not place.startswith(schemes := SCHEMES.get(by_name[name].store, ("",))):
             hint = f"Name a running server, as {schemes[0]}… or env:NAME."
             raise errors.BadArgument("recover", name, "its destination is not a URL", hint)

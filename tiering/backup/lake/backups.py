@@ -80,9 +80,14 @@ class LakeBackups(StoreBackups):
         An upload keeps the objects that already exist. A repair validates them.
         """
         if request.into == IN_PLACE:
+            if request.backup_id:
+                raise BadArgument("restore", f"lake {IN_PLACE}", "it searches all backups", "Leave out --backup.")
             return RestoreResult(self._restore_in_place(load_settings(), request))
         endpoint = _parse_endpoint(request.into)
-        backup = self.newest_entry(request.now if request.to == LATEST else parse_instant(request.to)).backup
+        at = request.now if request.to == LATEST else parse_instant(request.to)
+        backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest_entry(at)).backup
+        if backup.store is not self.store:
+            raise BadArgument("restore", backup.backup_id, "it is no backup of the lake", "See `tiering backups`.")
         if (contents := self.describe_contents(request.into)) and not request.is_approved:
             hint = "Choose an empty object store, or approve writing to this one."
             raise HeldError("recover", self.redact(request.into), contents, hint)

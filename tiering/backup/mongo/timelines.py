@@ -21,7 +21,8 @@ def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
     """Find the times that each incarnation covers, from its first backup to its last archived operation."""
     backups = defaultdict[str, list[Backup]](list)
     logs = defaultdict[str, list[LogRange]](list)
-    entries = catalogue.readable_entries(StoreName.MONGODB, source)
+    # The placeholder for a corrupt record has no facts.
+    entries = [entry for entry in catalogue.readable_entries(StoreName.MONGODB, source) if entry.backup.facts]
     for entry in entries:
         backups[entry.backup.incarnation].append(entry.backup)
     for span in catalogue.logs(StoreName.MONGODB, source):
