@@ -78,6 +78,7 @@ def test_a_new_table_inherits_moved_rows_only_on_request(fresh_settings, tmp_pat
     assert site.is_asking()
     site.ok("install")
     assert answer in site.remedies()
+    assert "Only if the new table" in site.remedies()
     assert answer in site.tiering("untier", "t").err
     with pytest.raises(Exception, match="dropped or replaced"):
         site.sql("TABLE live.t")
@@ -313,3 +314,16 @@ def test_a_table_in_our_schema_can_be_dropped_too(fresh_settings, tmp_path):
     assert site.query("SELECT count(*) FROM t") == [(6,)]
     site.ok("discard", "t")
     assert site.query("SELECT count(*) FROM t") == [(0,)]
+
+
+@slow
+def test_rows_deleted_before_a_discard_return_only_after_its_undo(site):
+    number = site.ok("delete", "t", "--where", "id = 25", "--json").json["number"]
+    site.drop()
+    site.ok("discard", "t")
+    site.create_again()
+    assert "before `tiering discard`" in site.tiering("undo", "--delete", number).err
+    assert site.count("t") == 2
+    site.ok("undo", "t", "--expired")
+    site.ok("undo", "--delete", number)
+    assert site.count("t") == 3

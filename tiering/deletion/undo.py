@@ -30,6 +30,7 @@ from tiering.lifecycle.schema import read_change_state, record_layout, require_n
 from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger.expiries import last_discard_move_id
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -44,6 +45,8 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
     held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
     discard_number = read_change_state(stores, dataset).discard_number
+    with stores.warm.transaction("list deletes of", dataset.name, read_only=True) as connection:
+        discard_move_id = last_discard_move_id(connection, dataset.name)
     entries = []
     for item, move in zip(items, stores.ledger.read_moves([item.move_id for item in items]), strict=True):
         if move.details.is_given_back:
@@ -53,6 +56,8 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         refusal = ""
         if move.move_id < discard_number:
             refusal = "its rows are from before `tiering convert --discard-rows`, which has no undo"
+        elif move.move_id < discard_move_id:
+            refusal = "its rows are from before `tiering discard`, and return only if that is undone"
         elif tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
             refusal = "it has expired since; undo the expiry first"
         until = None if held_begins & {None, item.begin} else add_span(item.trashed_at, stores.policies.undo_window)

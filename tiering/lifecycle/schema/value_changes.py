@@ -296,6 +296,7 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
     columns = {column.field_id: column for column in layout.stored}
     causes = []
     command = [f"tiering convert {dataset.name}"]
+    instruction = "Run"
     notes = []
     for change in changes:
         column = columns.get(change.field_id)
@@ -303,7 +304,7 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
             causes.append(f"{dataset.hot_table} {change.cause}")
             command.append("--keep-rows")
             if change.cause == REPLACED:
-                notes.append("The new table then inherits the former one's moved rows.")
+                instruction = "Only if the new table may inherit the former one's moved rows, unlike a new tenant, run"
             notes.append("To delete the moved rows too, give --discard-rows instead.")
             continue
         causes.append(f"column {column.name} of {dataset.name} {change.cause}")
@@ -323,7 +324,7 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
                     "EXPRESSION replaces every moved value; to fill only NULLs, write coalesce(COLUMN, VALUE)."
                 )
             notes.append("For a column whose moved values are right, give --keep COLUMN instead.")
-    remedy = " ".join([f"Run `{' '.join(dict.fromkeys(command))}`.", *dict.fromkeys(notes), GUIDE])
+    remedy = " ".join([f"{instruction} `{' '.join(dict.fromkeys(command))}`.", *dict.fromkeys(notes), GUIDE])
     if any(change.cause == LOST for change in changes):
         return "; ".join(causes), remedy
     return f"{'; '.join(causes)}, but the rows that had moved are unchanged", remedy

@@ -9,7 +9,7 @@ from datetime import datetime
 from psycopg2.extensions import connection as Connection
 
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.postgres.connection import execute, fetch
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 _EXPIRIES = "dataset = %(dataset)s AND transition = 'expire' AND NOT details ?| array['undone', 'accepted']"
 _EXPIRED_AT = "coalesce((details->>'expired_at')::timestamptz, planned_at)"
@@ -75,3 +75,10 @@ def count_kept_units(connection: Connection) -> dict[str, int]:
     statement = """SELECT dataset, count(DISTINCT begin_at) FROM tiering.trash
                    WHERE reclaimed_at IS NULL AND move_id > 0 AND keep_until > clock_timestamp() GROUP BY 1"""
     return dict(fetch(connection, statement))
+
+
+def last_discard_move_id(connection: Connection, dataset: str) -> int:
+    """Return the id of the last expiry by `tiering discard` that was not undone; 0 if there is none."""
+    statement = """SELECT coalesce(max(move_id), 0) FROM tiering.move
+                   WHERE dataset = %s AND details ? 'is_discard' AND NOT details ? 'undone'"""
+    return int(fetch_value(connection, statement, (dataset,)))
