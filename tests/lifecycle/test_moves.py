@@ -300,3 +300,21 @@ def test_a_hold_keeps_superseded_copies_from_the_sweep(world: InstalledTable) ->
     assert run_sweep(world.stores, later, "test") == []
     world.stores.ledger.lift_hold(world.dataset.name, days_ago(30), "settled", "counsel")
     assert run_sweep(world.stores, later, "test")
+
+
+@pytest.mark.parametrize("transition", [Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD])
+def test_warm_unit_that_has_lost_rows_moves_only_by_force(world: InstalledTable, transition: Transition) -> None:
+    day = days_ago(900 if transition is Transition.WARM_TO_COLD else 30)
+    world.insert_day(day)
+    world.insert_day(days_ago(0))
+    world.run(Transition.HOT_TO_WARM)
+    (warm,) = world.stores.ledger.units(world.dataset.name)
+    with world.stores.warm.transaction("spoil", warm.location) as connection:
+        execute(connection, f"ALTER TABLE {warm.location} DISABLE TRIGGER USER")
+        execute(connection, f"DELETE FROM {warm.location} WHERE symbol = 'S2'")
+    if transition is Transition.MERGE:
+        world.insert_day(day, symbols=1)
+    with pytest.raises(errors.FingerprintMismatch, match="40 rows, and the ledger has 60"):
+        world.run(transition)
+    lifecycle.release_unit(world.stores, warm.unit, "test", force_reason="the loss is accepted")
+    assert [(receipt.state, receipt.row_count) for receipt in world.run(transition)] == [(State.COMMITTED, 40)]

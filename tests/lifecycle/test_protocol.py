@@ -15,16 +15,22 @@ from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import errors
+from tiering.erasure.api import reapply_erasures
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
+from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import run_sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.tables.compress import TableCompression
+from tiering.lifecycle.tables.merge import TableMerge
+from tiering.lifecycle.tables.seal import find_sealed_table
 from tiering.model import Plan, State, Transition
+from tiering.recovery.reconcile import run_reconciliation
 from tiering.settings import Settings
 from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.ledger.units import Ledger
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
@@ -275,3 +281,47 @@ def test_lease_connection_has_keepalives_on_both_ends(world: InstalledTable) -> 
         assert 0 < ours[0] + ours[1] * ours[2] <= 60
         assert fetch(connection, "SHOW statement_timeout") == [("0",)]
     connection.close()
+
+
+@pytest.mark.parametrize("transition", [Transition.HOT_TO_WARM, Transition.MERGE])
+def test_run_that_lost_its_lease_does_not_seal_again(world: InstalledTable, transition: Transition) -> None:
+    world.insert_day(days_ago(30))
+    world.insert_day(days_ago(0))
+    if transition is Transition.MERGE:
+        world.run(Transition.HOT_TO_WARM)
+        world.insert_day(days_ago(30), source="late")
+    (move_id,) = world.begin(transition)
+    with world.stores.ledger.lease(move_id, "first") as record:
+        stale = MoveContext(world.stores, world.dataset, record, world.now, "first")
+    lifecycle.run_move(world.stores, move_id, world.now, "second")
+    world.insert_day(days_ago(30), source="later")
+    effects = TableMerge() if transition is Transition.MERGE else handover.TableHotToWarm()
+    with pytest.raises(errors.LeaseHeld, match="lost"):
+        effects.seal(stale)
+    assert find_sealed_table(world.stores, world.dataset, stale.unit) == ""
+
+
+def test_restarted_move_remembers_the_partition_that_it_has_sealed(world: InstalledTable) -> None:
+    world.insert_day(days_ago(30))
+    world.insert_day(days_ago(0))
+    (move_id,) = world.begin(Transition.HOT_TO_WARM)
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", BEFORE_COMMIT)
+    definition = world.stores.ledger.read_move(move_id).details.partition_definition
+    with world.stores.warm.transaction("restart", "the open moves") as connection:
+        restart_moves(connection, [world.dataset.name])
+    assert not world.stores.ledger.read_move(move_id).details.is_checked
+    lifecycle.run_move(world.stores, move_id, world.now, "test")
+    assert definition is not None
+    assert world.stores.ledger.read_move(move_id).details.partition_definition == definition
+
+
+def test_restore_that_is_declared_during_a_reconciliation_is_not_settled(world: InstalledTable) -> None:
+    def declare(*_: object) -> None:
+        marks.declare_divergence(world.stores, "a restore has begun")
+
+    declare()
+    with pytest.raises(errors.CommitConflict, match="meanwhile"):
+        run_reconciliation(world.stores, world.now, "test", reapply_erasures, progress=declare)
+    assert marks.find_divergences(world.stores)
+    run_reconciliation(world.stores, world.now, "test", reapply_erasures)
+    assert not marks.find_divergences(world.stores)

@@ -19,6 +19,7 @@ from tiering import errors
 from tiering.lifecycle.schema import columns
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, State, Tier, Transition, Unit
+from tiering.model.text import plural
 from tiering.stores.ledger import units
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
@@ -122,7 +123,7 @@ class MoveContext:
         if self.stores.is_one_database:
             yield ledger_connection
         else:
-            with self.stores.hot.transaction("undo", self.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            with self.stores.hot.transaction("change", self.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
                 yield connection
 
     def columns(self) -> tuple[Column, ...]:
@@ -201,6 +202,17 @@ def require_equal_fingerprints(subject: str, source: Fingerprint, copy: Fingerpr
             "; ".join(differences[:5]),
             "Both copies are kept and the unit is quarantined. Find out which is wrong, then `tiering release` it.",
         )
+
+
+def require_no_lost_rows(context: MoveContext, old_copy: UnitRecord, row_count: int) -> None:
+    """Raise FingerprintMismatch if a move has found fewer rows in a copy than the ledger has, unless it is forced.
+
+    Its commit would record the lower count, which hides the loss from `fsck`.
+    """
+    if row_count < old_copy.row_count and not context.record.forced_because:
+        cause = f"it has {plural(row_count, 'row')}, and the ledger has {old_copy.row_count:,}"
+        hint = "The unit is quarantined. Run `tiering fsck --deep`, and see docs/runbooks/quarantine.md."
+        raise errors.FingerprintMismatch("verify", str(old_copy.unit), cause, hint)
 
 
 def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:

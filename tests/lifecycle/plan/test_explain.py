@@ -225,3 +225,8 @@ def test_merge_and_compression_do_not_wait_for_a_backup(home: Residence) -> None
 def test_open_move_resumes_without_a_backup() -> None:
     home = residence("2024-01-05", Tier.WARM, move_state=State.COPIED, move_transition=Transition.WARM_TO_COLD)
     assert isinstance(plan_one(home, of=SAVED), Move)
+
+
+def test_late_rows_of_an_expired_unit_wait_for_no_backup() -> None:
+    move = plan_one(residence("2016-01-05", Tier.EXPIRED, late_count=1), of=SAVED)
+    assert move.transition is Transition.EXPIRE

@@ -536,6 +536,7 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
         is_backed_up = residence.backed_up_at is not None and residence.backed_up_at >= written_at
         if (
             dataset.wait_for_backup
+            and residence.tier is not Tier.EXPIRED
             and not (is_backed_up or residence.move_state in RESUMABLE_STATES)
             and move.transition in LEAVING_TRANSITIONS[1:]
         ):

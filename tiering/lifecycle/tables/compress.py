@@ -17,6 +17,7 @@ from tiering.lifecycle.move_context import (
     compared_columns,
     fingerprint_relation,
     require_equal_fingerprints,
+    require_no_lost_rows,
 )
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.value_changes import require_converted
@@ -91,6 +92,7 @@ class TableCompression(TransitionEffects):
         else:
             actual = fingerprint_relation(stores.warm, copy, context.dataset, columns, subject, source.version)
         require_equal_fingerprints(subject, source, actual)
+        require_no_lost_rows(context, context.unit_record(Tier.WARM), source.row_count)
         return context.advance_and_commit(State.VERIFIED, row_count=source.row_count, details=details)
 
     def commit(self, context: MoveContext) -> MoveRecord:

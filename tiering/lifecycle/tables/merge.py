@@ -21,6 +21,7 @@ from tiering.lifecycle.move_context import (
     compared_columns,
     fingerprint_relation,
     require_equal_fingerprints,
+    require_no_lost_rows,
     sum_piece_fingerprints,
     verify_copy,
 )
@@ -106,6 +107,8 @@ class TableMerge(CheckedTransitionEffects):
             old_fingerprint = _fingerprint_by_keys(context, old_rows, late_table, all_columns, is_late=False)
             kept_fingerprint = _fingerprint_by_keys(context, identifier(stage), late_table, all_columns, is_late=False)
             require_equal_fingerprints(f"{subject} (older rows)", old_fingerprint, kept_fingerprint)
+            replaced_rows = _fingerprint_by_keys(context, old_rows, late_table, all_columns, is_late=True)
+            require_no_lost_rows(context, old_copy, old_fingerprint.row_count + replaced_rows.row_count)
         return context.mark_verified()
 
     def commit(self, context: MoveContext) -> MoveRecord:

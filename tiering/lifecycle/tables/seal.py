@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Protocol
+
+from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import create_units
@@ -93,7 +97,7 @@ class _ManagedPartitionSealer(TableSealer):
         table = partitions.hot_partition(context.unit)
         parent = partitions.hot_parent(context.dataset)
         sealed = partitions.sealed_parent(context.dataset.name)
-        with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        with _leased_hot_transaction(context) as connection:
             # One transaction creates and fills the table, so a table that an earlier attempt has left is complete.
             if not partitions.relation_exists(connection, table):
                 require_detachable(connection, context.dataset)
@@ -104,6 +108,18 @@ class _ManagedPartitionSealer(TableSealer):
                 partitions.attach(connection, sealed, table, context.unit, context.dataset)
             size = partitions.size_bytes(connection, table)
         return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+
+
+@contextmanager
+def _leased_hot_transaction(context: MoveContext) -> Iterator[Connection]:
+    """Open a hot transaction that commits before another run can take over the move; LeaseHeld if one has."""
+    stores = context.stores
+    with (
+        stores.warm.transaction("seal", str(context.unit)) as ledger,
+        stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
+    ):
+        stores.ledger.require_lease(ledger, context.record)
+        yield connection
 
 
 def _prepare_partition(context: MoveContext) -> None:
@@ -125,7 +141,7 @@ def _prepare_partition(context: MoveContext) -> None:
 def _seal_partition(context: MoveContext) -> partitions.Partition | None:
     hot = partitions.hot_parent(context.dataset)
     sealed = partitions.sealed_parent(context.dataset.name)
-    with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+    with _leased_hot_transaction(context) as connection:
         partition = partitions.find_partition(connection, context.dataset, hot, context.unit)
         if partition:
             require_detachable(connection, context.dataset, partition.name)

@@ -13,7 +13,7 @@ from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.lake.lake_file import publish_object, verify_object, warm_relation, write_object
-from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.move_context import MoveContext, require_no_lost_rows
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.model.migration import ChangeKind
@@ -99,6 +99,7 @@ class TableWarmToCold(SinglePassTransitionEffects):
         """Read the whole object back and compare it with the source."""
         columns = context.stored_columns()
         fingerprint = verify_object(context, warm_relation(context, columns), columns)
+        require_no_lost_rows(context, context.unit_record(Tier.WARM), fingerprint.row_count)
         return context.mark_verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
     def commit(self, context: MoveContext) -> MoveRecord:

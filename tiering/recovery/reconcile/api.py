@@ -132,10 +132,10 @@ def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]
 
 def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], result: Reconciled) -> None:
     """Let moves run again, unless another store was restored meanwhile."""
-    repaired_kinds = {(divergence.store, divergence.kind) for divergence in repaired}
+    repaired_keys = {(divergence.store, divergence.kind, divergence.token) for divergence in repaired}
     new_texts = []
     for divergence in record_divergences(stores):
-        if (divergence.store, divergence.kind) not in repaired_kinds:
+        if (divergence.store, divergence.kind, divergence.token) not in repaired_keys:
             new_texts.append(divergence.text)
     if new_texts:
         raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new_texts[0]}", "Run it again.")

@@ -21,6 +21,12 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_
 
 _OPEN = [str(state) for state in OPEN_STATES]
 
+_LASTING_DETAILS = [
+    *("partition", "partition_definition", "partition_objects"),
+    *("delete", "selected", "tier", "time_format", "time_zone"),
+]
+"""The details that a restarted move cannot record again: those of a sealed partition, and of a delete's trash."""
+
 
 def take_unit(connection: Connection, unit: Unit, operation: str) -> int | None:
     """Keep a unit from moving until the transaction ends, and return the id of its open move; LeaseHeld if it runs."""
@@ -122,9 +128,10 @@ def restart_moves(connection: Connection, datasets: Collection[str]) -> None:
                 state = CASE WHEN state IN ('SEALED', 'COPIED', 'VERIFIED') THEN 'PLANNED' ELSE state END,
                 details = CASE state WHEN 'COMMITTED' THEN details - 'unsettled'
                                      WHEN 'QUARANTINED' THEN details - 'checked' || '{{"quarantined_at": "PLANNED"}}'
-                                     ELSE '{{}}' END
+                                     ELSE (SELECT coalesce(jsonb_object_agg(key, value), '{{}}')
+                                           FROM jsonb_each(details) WHERE key = ANY(%s)) END
             WHERE {wanted}""",
-        arguments,
+        (_LASTING_DETAILS, *arguments),
     )
 
 
