@@ -20,6 +20,7 @@ from tests.support.people import (
 )
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
+from tiering.regions.mirrors import MirrorService
 
 
 @pytest.fixture
@@ -98,8 +99,12 @@ def test_a_region_that_missed_an_erasure_does_not_copy_it_back_and_is_erased_lat
     with west.down():
         done = erase(site)
 
-    with west.as_primary():
-        site.ok("mirror", "--once")
+    # No failover has happened, so the command would refuse this direction.
+    with west.as_primary(), site.entered():
+        service = MirrorService(print)
+        for mirror in service.mirrors:
+            mirror.catch_up()
+        assert service.status().endswith(", 0 problems")
 
     assert stored_rows(site, PERSON) == 0
     assert (done.code, done.json["complete"]) == (3, False)

@@ -101,16 +101,11 @@ class MirrorRegion:
         before = env.read_text()
         east.write_text(self._settings(self.site.setting("s3_url"), self.site.setting("lake_bucket")))
         env.write_text(f"{before}TIERING_LAKE_BUCKET={self.bucket}\nTIERING_REGION={WEST}\n")
-        # Without a witness, the policy says which region is the primary.
-        policy = self.site.directory / "deployments" / "policies.yaml"
-        policy_before = policy.read_text()
-        policy.write_text(policy_before.replace(WEST, EAST).replace(f"primary: {EAST}", f"primary: {WEST}"))
         try:
             yield
         finally:
             env.write_text(before)
             east.unlink()
-            policy.write_text(policy_before)
 
     def close(self):
         with suppress(self.site.s3().exceptions.ClientError):

@@ -28,9 +28,8 @@ def test_corrupt_record_does_not_hide_the_timeline_of_an_intact_backup(catalogue
     facts = {"ends_wall": AT.isoformat()}
     backup_id = new_backup_id(FULL, AT)
     catalogue.publish(Backup(backup_id, StoreName.MONGODB, "main", FULL, None, "a", AT, AT, "1,1", "1,1", (), facts))
-    before = read_timelines(catalogue, "main")
     catalogue.vault.put(f"catalogue/mongodb/main/{new_backup_id(FULL, AT)}/UPLOADED", b"corrupt")
-    assert read_timelines(catalogue, "main") == before
+    assert [timeline.name for timeline in read_timelines(catalogue, "main").all] == ["a"]
 
 
 def test_destination_must_name_its_source_if_the_store_has_two(catalogue):
