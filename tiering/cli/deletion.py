@@ -66,6 +66,8 @@ def delete(
                 [f"{plural(result.row_count, 'row')} is more than --max-rows; nothing was deleted."]
             )
         api.require_unprotected(stores, selection, now)
+        if children := condition.dataset.family[1:]:
+            output.note(f"Their rows in {', '.join(child.name for child in children)} go too, and are not counted.")
         if dry_run:
             warn_if_diverged(stores)
             _show_preview(condition, selection, as_json)

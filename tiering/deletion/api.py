@@ -15,6 +15,7 @@ from functools import cache, partial
 
 from tiering import errors
 from tiering.deletion import plan
+from tiering.deletion.children import delete_children, require_whole_family
 from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
@@ -30,6 +31,7 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import EARLIEST, LATEST, add_span
 from tiering.stores.ledger import takeover
+from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
@@ -47,6 +49,7 @@ class SelectedRows:
     Attributes:
         known: the units that existed then, in order.
         homes: the ledger's units from before the query, by their start.
+        span: a time range that has them all.
     """
 
     dataset: Dataset
@@ -54,6 +57,7 @@ class SelectedRows:
     keys: KeysByUnit
     known: Sequence[Unit]
     homes: Mapping[datetime, UnitRecord]
+    span: plan.Span
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
         """Summarise the selected rows, or these counts of deleted ones."""
@@ -67,16 +71,11 @@ def require_deletable(dataset: Dataset) -> None:
     """Raise BadArgument unless a dataset is a table or collection that moves between tiers."""
     if not kind_of(dataset).has_rows:
         raise errors.BadArgument("delete from", dataset.name, "it is a dataset of files", "Delete them in the bucket.")
-    if dataset.is_tiered and (dataset.parent or dataset.children):
-        cause = "its rows are tied to those of another table by a foreign key, which the other tiers cannot follow"
-        hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
+    if dataset.is_tiered and dataset.parent:
+        cause = f"a child's rows are deleted with their row of {dataset.root.name}"
+        hint = f"To keep that, run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
         hint += f" Rows that it withholds are dropped with `tiering withheld {dataset.name} --where … --drop`."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
-    if dataset.is_tiered and dataset.append_only:
-        hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
-        raise errors.BadArgument(
-            "delete from", dataset.name, "it is `append_only`, so no key identifies its rows", hint
-        )
     if not dataset.is_tiered:
         where = deletion_effects_of(dataset).describe_direct_delete(dataset)
         cause = f"it does not move between tiers (state: {dataset.state})"
@@ -97,7 +96,9 @@ def select_rows(
     deletion_effects_of(dataset).require_no_conflict(
         stores, dataset, (key for unit in keys for key in keys[unit]), span
     )
-    return SelectedRows(dataset, find, keys, known_units, records)
+    if dataset.children:
+        require_whole_family(stores, dataset, keys)
+    return SelectedRows(dataset, find, keys, known_units, records, span)
 
 
 def _read_unit_records(stores: Stores, dataset: Dataset) -> dict[datetime, UnitRecord]:
@@ -144,8 +145,11 @@ def delete(
     actor: str,
     reason: str = "",
     progress: Callable[[str], None] = lambda _: None,
+    details: MoveDetails | None = None,
 ) -> Deleted:
     """Delete the selected rows that still satisfy the condition. Can be killed at any time, and selected again.
+
+    Their children go too. `details` are added to the moves; with a `delete_number`, they continue that delete.
 
     Raises:
         HeldError, ObjectLocked: as for `require_unprotected`. Nothing was deleted.
@@ -158,27 +162,35 @@ def delete(
     require_reconciled(stores, "delete", needs)
     require_unprotected(stores, selection, now)
     require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
-    lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+    for member in dataset.family:
+        lifecycle.finish_interrupted_moves(stores, member, now, actor)
     if not selection.keys:
         if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
             invalidate_cache(stores)  # an earlier delete may have been killed just before it did
         return selection.summary()
     read_layout = cache(partial(record_layout, stores, actor=actor))
-    deletion_effects_of(dataset).prepare(stores, dataset, read_layout)
-    with stores.warm.transaction("number", "a delete") as connection:
-        number = takeover.new_move_id(connection)
-    request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout)
+    for member in dataset.family:
+        deletion_effects_of(member).prepare(stores, member, read_layout)
+    details = details or MoveDetails()
+    number = details.delete_number or draw_delete_number(stores)
+    request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout, details)
     try:
         counts = _delete_in_rounds(request, selection, progress)
         with stores.warm.transaction("delete from", dataset.name) as connection:
-            details = {"delete": request.number, "rows": counts.total(), "reason": reason}
-            append_audit(connection, actor, "delete-done", dataset.name, None, details)
+            summary = {"delete": request.number, "rows": counts.total(), "reason": reason}
+            append_audit(connection, actor, "delete-done", dataset.name, None, summary)
         advance_marks(stores, needs)
     finally:
         invalidate_cache(stores)
     result = selection.summary(counts)
     until = add_span(now, stores.policies.undo_window)
     return replace(result, number=request.number, undo_until=until) if result.row_count else result
+
+
+def draw_delete_number(stores: Stores) -> int:
+    """Return a number that no delete has had."""
+    with stores.warm.transaction("number", "a delete") as connection:
+        return takeover.new_move_id(connection)
 
 
 def _delete_in_rounds(
@@ -193,7 +205,9 @@ def _delete_in_rounds(
         deletion_effects_of(request.dataset).hide_older_versions(request.stores, request.dataset, targets)
         unfinished_keys = {}
         for target in targets:
-            count = delete_from_unit(request, target)
+            count = 0
+            if delete_children(request, target, selection.span):
+                count, _ = delete_from_unit(request, target)
             counts[target.unit] += count
             if count < len(target.keys):
                 unfinished_keys[target.unit] = set(target.keys)

@@ -6,7 +6,8 @@ import json
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -15,6 +16,7 @@ from typing_extensions import override
 
 from tiering.deletion.plan import SelectedKeys, Span, table_time
 from tiering.lifecycle.schema import read_layout
+from tiering.deletion.stores.postgres import row_hash
 from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model.table_time import time_axis, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
@@ -63,11 +65,14 @@ class DeleteCondition(ABC):
         return quote_identifier(self.dataset.time_column)
 
     def _from_clause(self, span: Span | None) -> str:
-        bounds = [
-            f" AND {self._time_column} {sign} {time_literal(self.dataset, at)}"
-            for sign, at in zip((">=", "<"), span or (), strict=False)
-        ]
-        return f"{quote_identifier(self.dataset.name)} WHERE (\n{self.text}\n){''.join(bounds)}"
+        bounds = f" AND {span_condition(self.dataset, span)}" if span else ""
+        return f"{quote_identifier(self.dataset.name)} WHERE (\n{self.text}\n){bounds}"
+
+
+def span_condition(dataset: Dataset, span: Span) -> str:
+    """Return SQL for the rows of a time range. The table's alias is the dataset's name."""
+    time = f"{quote_identifier(dataset.name)}.{quote_identifier(dataset.time_column)}"
+    return f"{time} >= {time_literal(dataset, span[0])} AND {time} < {time_literal(dataset, span[1])}"
 
 
 def build_condition(stores: Stores, dataset: Dataset, text: str, now: datetime) -> DeleteCondition:
@@ -81,8 +86,13 @@ class TableCondition(DeleteCondition):
 
     @override
     def find_keys(self, span: Span | None) -> SelectedKeys:
-        read_layout(self.stores, self.dataset)  # or a missing table would be blamed on the condition
-        return _iter_table_keys(self._query([quote_identifier(name) for name in self.dataset.key], span))
+        chunks = self._query(key_expressions(self.stores, self.dataset), span)
+        batches = [batch for chunk in chunks for batch in chunk.to_batches()]
+        keys: Iterable[bytes] = (key for batch in batches for key in encode_keys(batch.columns[1:]))
+        if self.dataset.append_only:
+            keys = number_duplicates(keys)
+        times = (table_time(_time_of_micros(at)) for batch in batches for at in batch[0].to_pylist())
+        return zip(keys, times, strict=True)
 
     @override
     def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
@@ -111,11 +121,27 @@ class TableCondition(DeleteCondition):
             raise BadQuery("delete from", self.dataset.name, cause, hint) from exc
 
 
-def _iter_table_keys(chunks: Sequence[pa.Table]) -> Iterator[tuple[bytes, datetime | None]]:
-    for batch in (batch for chunk in chunks for batch in chunk.to_batches()):
-        instants, *values = (column.to_pylist() for column in batch.columns)
-        lines = encode_rows(list(zip(*values, strict=True)), ["text"] * len(values)).split(b"\n")
-        yield from zip(lines, (table_time(_time_of_micros(at)) for at in instants), strict=False)
+def key_expressions(stores: Stores, dataset: Dataset) -> list[str]:
+    """Return SQL for the values that identify a table's row. Its alias is the dataset's name."""
+    layout = read_layout(stores, dataset)  # in any case, or a missing table would be blamed on the condition
+    values = [f"{quote_identifier(dataset.name)}.{quote_identifier(name)}" for name in dataset.key]
+    if dataset.append_only:
+        values.append(row_hash([column.name for column in layout.live], dataset.name))
+    return values
+
+
+def encode_keys(columns: Sequence[pa.Array]) -> list[bytes]:
+    """Turn the results of `key_expressions` into one line for each row."""
+    rows = list(zip(*(column.to_pylist() for column in columns), strict=True))
+    return encode_rows(rows, ["text"] * len(columns)).split(b"\n")[: len(rows)]
+
+
+def number_duplicates(keys: Iterable[bytes]) -> Iterator[bytes]:
+    """Make the keys of equal rows differ, so that each row counts."""
+    counts = Counter[bytes]()
+    for key in keys:
+        counts[key] += 1
+        yield key if counts[key] == 1 else b"%s %d" % (key, counts[key])
 
 
 def _time_of_micros(micros: int | str | None) -> datetime | None:

@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.plan import Span
-from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.request import DeleteRequest, DeleteSelection, TrashedRows
 from tiering.lifecycle import MoveContext, kind_of, require_no_hold
 from tiering.lifecycle.documents import (
     ConflictFinder,
@@ -96,6 +96,11 @@ class DocumentDeletion(DeletionEffects):
         return "documents", trash_location(
             _trash_collection(context), "hot", None if plan.is_undated(context.unit) else context.unit
         )
+
+    def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
+        """Sum the trash collections, each of which has several units."""
+        names = {place.collection for item in items if (place := open_trash(stores, dataset, item))}
+        return sum(map(stores.hot_documents.size_bytes, names))
 
     def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the unit's hot and warm documents that have these `_id`s."""
@@ -185,14 +190,15 @@ class DocumentDeletion(DeletionEffects):
             context.record_trash(connection, "documents", trash_location(warm, "warm", context.unit))
         return True
 
-    def restore_deleted_rows(
-        self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
-    ) -> int:
+    def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
         """Insert the deleted documents whose `_id` is in no tier into the hot collection; return how many."""
-        place = open_trash(context.stores, context.dataset, item)
+        (trashed,) = family
+        context = trashed.context
+        record = trashed.record
+        place = open_trash(context.stores, context.dataset, trashed.item)
         hot = hot_collection_of(context)
         if place is None:  # the delete was killed before it removed any
-            return 0
+            return [0]
         old_format = context.record.details.time_format, context.record.details.time_zone
         place = replace(
             place, time_field=TimeField(place.time_field.name, *old_format)
@@ -213,7 +219,7 @@ class DocumentDeletion(DeletionEffects):
                 )
             ):
                 count += hot.documents.insert_missing(hot.collection, missing_batch)
-        return count
+        return [count]
 
 
 def _find_by_ids(place: DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:

@@ -9,7 +9,7 @@ from typing import Protocol
 from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.plan import Span
-from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.request import DeleteRequest, DeleteSelection, TrashedRows
 from tiering.lifecycle import MoveContext
 from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, Unit
@@ -35,6 +35,9 @@ class DeletionEffects(Protocol):
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
         """Return the store and the location that keep the unit's deleted rows."""
 
+    def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
+        """Return the bytes that deleted rows take in the hot store."""
+
     def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the rows with these keys that can still change, so that a later write is not deleted."""
 
@@ -55,7 +58,5 @@ class DeletionEffects(Protocol):
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, trash what it has made."""
 
-    def restore_deleted_rows(
-        self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
-    ) -> int:
-        """Return the deleted rows whose key is in no tier to the hot store, and return how many."""
+    def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
+        """Return the deleted rows whose key is in no tier to the hot store, children first. Count each member's."""

@@ -12,7 +12,10 @@ from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EARLIEST, LATEST
 
 SelectedKeys = Iterable[tuple[bytes, datetime | None]]
-"""Keys, each with its row's time if that is in a unit. A key is a line in COPY's text format, or a raw `_id`."""
+"""Keys, each with its row's time if that is in a unit. A key is a line in COPY's text format, or a raw `_id`.
+
+In an append-only table the line has the row's time and hash, and the hash of a duplicate is followed by its number.
+"""
 
 Span = tuple[datetime, datetime]
 

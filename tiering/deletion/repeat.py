@@ -5,14 +5,13 @@ from __future__ import annotations
 from datetime import datetime
 from functools import cache, partial
 
+from tiering.deletion.api import draw_delete_number
 from tiering.deletion.request import DeleteRequest, DeleteSelection
-from tiering.deletion.stores.postgres import UnitRows
-from tiering.deletion.tables import TableDeletion
+from tiering.deletion.tables import TableDeletion, open_unit_rows
 from tiering.deletion.unit import delete_from_unit
 from tiering.lifecycle import MoveContext
 from tiering.lifecycle.schema import record_layout
 from tiering.model import Dataset
-from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -28,14 +27,14 @@ def repeat_delete(
     """
     effects = TableDeletion()
     _, trash_table = effects.locate_trash(MoveContext(stores, dataset, move, now, actor))
+    read_layout = cache(partial(record_layout, stores, actor=actor))
     with stores.hot.transaction("read", trash_table, read_only=True) as connection:
         if not partitions.relation_exists(connection, trash_table):
             return False
-        keys = UnitRows(connection, dataset, move.unit, dataset.key).read_keys(trash_table)
-    read_layout = cache(partial(record_layout, stores, actor=actor))
     effects.prepare(stores, dataset, read_layout)
-    with stores.warm.transaction("number", "a delete") as connection:
-        number = takeover.new_move_id(connection)
+    with stores.hot.transaction("read", trash_table, read_only=True) as connection:
+        keys = open_unit_rows(connection, dataset, move.unit, read_layout(dataset).live).read_keys(trash_table)
+    number = draw_delete_number(stores)
     reason = f"repeats delete {move.details.delete_number}"
     request = DeleteRequest(stores, dataset, number, now, actor, reason, read_layout)
     if record := stores.ledger.unit(dataset.name, move.unit.begin):

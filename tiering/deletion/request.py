@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from tiering.lifecycle import MoveContext
 from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, Unit
-from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteRequest:
-    """One delete. Its `number` is in the details of its moves and in the names of its trash."""
+    """One delete. Its moves record its `number` and `details`, and the names of its trash have the number."""
 
     stores: Stores
     dataset: Dataset
@@ -24,6 +25,7 @@ class DeleteRequest:
     actor: str
     reason: str
     read_layout: Callable[[Dataset], ColumnLayout]
+    details: MoveDetails = field(default_factory=MoveDetails)
 
     def move_context(self, record: MoveRecord) -> MoveContext:
         """Return the context for a move of the dataset."""
@@ -43,6 +45,15 @@ class DeleteSelection:
     keys: Set[bytes]
     home: UnitRecord | None
     versions: Set[bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class TrashedRows:
+    """The rows that a delete took from one unit: its move, their trash, and the unit's present record."""
+
+    context: MoveContext
+    item: TrashRecord
+    record: UnitRecord | None
 
 
 def is_same_copy(record: UnitRecord | None, other: UnitRecord | None) -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from datetime import datetime
+from functools import partial
 
 import pyarrow as pa
 from psycopg2 import sql
@@ -12,7 +14,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.effects import DeletionEffects
 from tiering.deletion.plan import Span
-from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.request import DeleteRequest, DeleteSelection, TrashedRows
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle import MoveContext, fingerprint_relation, install_dataset, require_equal_fingerprints
 from tiering.lifecycle.lake import open_rewrite, warm_relation, write_verified_file
@@ -29,7 +31,7 @@ from tiering.lifecycle.tables import (
     Stage,
     analyze_stage,
     create_stage,
-    find_positions,
+    find_matching_positions,
     map_trashed_columns,
     open_stored_unit,
     select_positions,
@@ -49,6 +51,7 @@ from tiering.stores.postgres.connection import identifier, map_errors
 from tiering.stores.postgres.copy import stream_table, write_rows
 from tiering.stores.postgres.matching import read_row_filter
 from tiering.stores.postgres.pieces import split_relation
+from tiering.stores.postgres.rows.transfer import datasets_in_batch
 
 
 class TableDeletion(DeletionEffects):
@@ -79,14 +82,17 @@ class TableDeletion(DeletionEffects):
         """Return the store and the name of the table that keeps the unit's deleted rows."""
         return "hot", _trash_table(context)
 
+    def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
+        """Sum the trash tables."""
+        with stores.hot.transaction("measure the trash of", dataset.name, read_only=True) as connection:
+            tables = partitions.existing_relations(connection, [item.location for item in items])
+            return sum(partitions.size_bytes(connection, table) for table in tables)
+
     def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the hot, late and sealed rows that have these keys."""
         with request.stores.hot.transaction("delete from", unit.name) as connection:
-            rows = UnitRows(
-                connection,
-                request.dataset,
-                unit,
-                [c.name for c in request.read_layout(request.dataset).require_compatible()],
+            rows = open_unit_rows(
+                connection, request.dataset, unit, request.read_layout(request.dataset).require_compatible()
             )
             rows.load_keys(rows.hot_table, keys)
             return rows.hash_rows()
@@ -127,7 +133,12 @@ class TableDeletion(DeletionEffects):
         with context.hot_transaction(connection) as hot:
             rows = _unit_rows(context, hot)
             rows.load_keys(rows.hot_table, target.keys)
-            return rows.delete_unchanged(target.versions, _trash_table(context))
+            children = {}
+            for child in datasets_in_batch(context.dataset)[1:]:
+                child_move = replace(context.record, unit=replace(context.unit, dataset=child.name))
+                child_context = replace(context, dataset=child, record=child_move)
+                children[_trash_table(child_context)] = _unit_rows(child_context, hot)
+            return rows.delete_unchanged(target.versions, _trash_table(context), children)
 
     def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
@@ -143,26 +154,34 @@ class TableDeletion(DeletionEffects):
             context.record_trash(connection, "hot", trash)
             return True
 
-    def restore_deleted_rows(
-        self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
-    ) -> int:
-        """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
-        warn_of_unconverted_trash(context.stores, context.dataset, item.move_id)
-        key = tuple(column for column in context.columns() if column.name in context.dataset.key)
-        with context.hot_transaction(connection) as hot:
-            if not partitions.relation_exists(
-                hot, item.location
-            ):  # the delete was killed, or an erasure has emptied it
-                return 0
-            require_table_for_return(hot, context.dataset)
-            rows = _unit_rows(context, hot)
-            rows.create_keys_table(partitions.hot_parent(context.dataset))
-            sources = map_trashed_columns(context, hot, item.location, trash.field_ids(connection, item))
-            if record and record.tier is not Tier.EXPIRED:
-                narrow = read_row_filter(hot, item.location, [c for c in key if sources.get(c.name) == c.name])
-                with open_stored_unit(context.stores, context.dataset, record, key) as copy:
-                    copy.load_part(hot, KEYS, narrow)
-            return rows.insert_absent(item.location, sources, initial_defaults(context.columns()))
+    def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:
+        """Insert the deleted rows in one transaction. Children go to their late table, and on with their parents."""
+        with family[0].context.hot_transaction(connection) as hot:
+            return [_restore_rows(connection, hot, trashed) for trashed in family]
+
+
+def _restore_rows(ledger: Connection, hot: Connection, trashed: TrashedRows) -> int:
+    """Insert the deleted rows of one table, except those whose key is in any tier; return how many."""
+    context = trashed.context
+    dataset = context.dataset
+    table = trashed.item.location
+    warn_of_unconverted_trash(context.stores, dataset, trashed.item.move_id)
+    if not partitions.relation_exists(hot, table):  # the delete was killed, or an erasure has emptied it
+        return 0
+    require_table_for_return(hot, dataset)
+    sources = map_trashed_columns(context, hot, table, trash.field_ids(ledger, trashed.item))
+    rows = _unit_rows(context, hot)
+    if dataset.append_only:  # the trash lacks the columns that were added since
+        rows = replace(rows, key=list(sources))
+    rows.create_keys_table()
+    if trashed.record and trashed.record.tier is not Tier.EXPIRED:
+        key = tuple(column for column in context.columns() if column.name in rows.key)
+        narrow = read_row_filter(
+            hot, table, [c for c in key if c.name in dataset.key and sources.get(c.name) == c.name]
+        )
+        with open_stored_unit(context.stores, dataset, trashed.record, key) as copy:
+            copy.load_part(hot, KEYS, narrow)
+    return rows.insert_absent(table, sources, initial_defaults(context.columns()))
 
 
 @contextmanager
@@ -194,7 +213,9 @@ def _rewrite_cold_unit(
 
     with open_rewrite(context, old_copy, columns) as rewrite:
         with _connect_with_keys(context, target) as connection:
-            positions = find_positions(connection, rewrite, KEYS)
+            rows = _unit_rows(context, connection)
+            like = partitions.warm_parent(context.dataset.name) if context.dataset.append_only else KEYS
+            positions = find_matching_positions(connection, rewrite, KEYS, rows.selected_condition(), rows.key, like)
         if not positions:
             return None
         all_rows = rewrite.expected
@@ -212,7 +233,7 @@ def _rewrite_warm_unit(
     split = split_relation(context.stores.warm, relation, str(context.unit))
     deleted_count = 0
     with _connect_with_keys(context, target) as connection:
-        rows = _unit_rows(context, connection, columns)
+        rows = replace(_unit_rows(context, connection), columns=[column.name for column in columns])
         for piece in split.pieces:
             deleted_rows.pacer.wait()
             with connection:
@@ -220,7 +241,7 @@ def _rewrite_warm_unit(
                 split.require_unchanged(connection)
     if not deleted_count:
         return None
-    stage, row_count = stage_kept_rows(context, old_copy, deleted_rows.table)
+    stage, row_count = stage_kept_rows(context, old_copy, partial(rows.without_keys_of, deleted_rows.table))
     analyze_stage(stage)
     context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
     _verify_parts(
@@ -240,8 +261,14 @@ def _fingerprint(context: MoveContext, relation: sql.Composable) -> Fingerprint:
     return fingerprint_relation(context.stores.warm, relation, context.dataset, columns, str(context.unit))
 
 
-def _unit_rows(context: MoveContext, connection: Connection, columns: Sequence[Column] = ()) -> UnitRows:
-    return UnitRows(connection, context.dataset, context.unit, [column.name for column in columns or context.columns()])
+def open_unit_rows(connection: Connection, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> UnitRows:
+    """Return a unit's rows, given the hot table's columns."""
+    names = [column.name for column in columns]
+    return UnitRows(connection, dataset, unit, names, names if dataset.append_only else dataset.key)
+
+
+def _unit_rows(context: MoveContext, connection: Connection) -> UnitRows:
+    return open_unit_rows(connection, context.dataset, context.unit, context.columns())
 
 
 def _copy_to_trash(context: MoveContext, deleted_table: str) -> int:

@@ -38,21 +38,24 @@ def deletion_effects_of(dataset: Dataset) -> DeletionEffects:
     return select_by_kind(dataset, table=TableDeletion(), documents=DocumentDeletion(), files=None)
 
 
-def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
-    """Delete a unit's selected rows, and return how many. Rows that have changed or moved meanwhile stay."""
+def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[int, bool]:
+    """Delete a unit's selected rows. Return how many, and False if a move came in between.
+
+    Rows that have changed or moved meanwhile stay.
+    """
     started_delete: tuple[MoveContext, UnitRecord | None] | None = retry_patiently(_begin_delete, request, target)
     if started_delete is None:
-        return 0
+        return 0, False
     (context, unit_record) = started_delete
     count = 0
     if unit_record and context.record.state is State.SEALED:
         try:
             with request.stores.ledger.lease(context.record.move_id, request.actor) as record:
                 if record.state is not State.SEALED:  # a scheduled run took it for abandoned
-                    return 0
+                    return 0, False
                 count, unit_record = _rewrite_unit(context.with_record(record), target, unit_record)
         except errors.LeaseHeld:
-            return 0
+            return 0, False
         finally:
             cancel_if_abandoned(context)
         if unit_record is None:
@@ -60,8 +63,9 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> int:
     if target.versions:
         if count:  # so that a restore which loses the commit is noticed before the hot rows go
             guard_move(request.stores, "delete", stores_of(request.stores, request.dataset), advances=True)
-        count += retry_patiently(_delete_hot_rows, context, replace(target, home=unit_record))
-    return count
+        hot_count: int | None = retry_patiently(_delete_hot_rows, context, replace(target, home=unit_record))
+        return count + (hot_count or 0), hot_count is not None
+    return count, True
 
 
 def _lock_unit(stores: Stores, connection: Connection, target: DeleteSelection) -> MoveRecord | None:
@@ -89,14 +93,13 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
             if not is_same_copy(read_unit(connection, target.unit), unit_record):
                 return None
         if not (unit_record and kind_of(dataset).has_leftover_copy(stores, dataset, unit_record.unit)):
-            is_stored = unit_record is not None and unit_record.tier is not Tier.EXPIRED
-            unit = (
-                replace(unit_record.unit, generation=unit_record.unit.generation + is_stored)
-                if unit_record
-                else target.unit
-            )
+            unit = unit_record.unit if unit_record else target.unit
             tier = unit_record.tier if unit_record else Tier.HOT
+            is_stored = bool(target.keys) and tier in (Tier.WARM, Tier.COLD)
+            if is_stored:
+                unit = replace(unit, generation=unit.generation + 1)
             details = MoveDetails(delete_number=request.number, selected_count=len(target.keys), tier=tier)
+            details |= request.details
             if dataset.time_format is not TimeFormat.DATE:  # an undo reads the trash by it
                 details |= MoveDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)
             state = State.SEALED if is_stored else State.COMMITTED
@@ -143,10 +146,11 @@ def _rewrite_unit(context: MoveContext, target: DeleteSelection, old_copy: UnitR
     return count, unit_record
 
 
-def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int:
+def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int | None:
     """Delete the rows that have not changed from the hot tier, while no move of the unit can commit.
 
     An open move has to forget its copy first, in a transaction of its own: the hot store commits before the ledger.
+    Returns how many, or None if the unit has moved.
     """
     stores = context.stores
     effects = deletion_effects_of(context.dataset)
@@ -154,7 +158,7 @@ def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int:
         with stores.warm.transaction("delete from", target.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             open_move = _lock_unit(stores, connection, target)
             if not is_same_copy(read_unit(connection, target.unit), target.home):
-                return 0
+                return None
             if open_move and open_move.transition is not Transition.HOT_TO_WARM:
                 cancel_move(context.with_record(open_move), connection, "a delete")
             elif open_move and (open_move.details.is_checked or open_move.state in (State.COPIED, State.VERIFIED)):

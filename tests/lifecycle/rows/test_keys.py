@@ -60,7 +60,9 @@ def test_an_append_only_table_is_erased_and_refuses_what_needs_a_key(open_shop):
     shop.assert_same_answer("events")
     (shop.directory / "events.csv").write_text("id,n,at\n1,7,2025-01-01T00:10:00Z\n")
     assert "append_only" in shop.tiering("load", "events.csv", "--dataset", "events").err
-    assert "append_only" in shop.tiering("delete", "events", "--where", "id = 1").err
+    deleted = shop.ok("delete", "events", "--where", "id < 9", "--json").json
+    assert deleted["row_count"] == len(shop.twin("DELETE FROM events WHERE id < 9 RETURNING id"))
+    shop.assert_same_answer("events")
     shop.set_policy((APPEND_ONLY[0], "time_column: at, key: [at]"))
     assert "moved with no `key`" in shop.tiering("install").err
 

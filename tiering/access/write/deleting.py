@@ -61,6 +61,8 @@ class Deleter:
         dataset = self._directory.dataset(name)
         loop = asyncio.get_running_loop()
         api.require_deletable(dataset)
+        if dataset.children:
+            raise errors.BadArgument("delete from", name, "it has child tables", "Use `tiering delete`.")
         if not where and bounds == (None, None):
             raise errors.BadArgument("delete from", name, "no rows were chosen", "Pass a time range, `where`, or both.")
         begin = on_clock(dataset, bounds[0] or EARLIEST)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import ExitStack
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from io import BytesIO
 
 from psycopg2 import sql
@@ -18,11 +18,18 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
 from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
+from tiering.stores.postgres.rows import links, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.transfer import copy_rows_back
+from tiering.stores.postgres.rows.children import hot_relation
 
 KEYS = "pg_temp.delete_keys"
 ROWS = "pg_temp.delete_rows"
+
+
+def row_hash(columns: Iterable[str], alias: str) -> str:
+    """Return SQL for the 64 characters that stand for the key of an append-only table's row."""
+    values = ", ".join(f"{partitions.quote_name(alias)}.{partitions.quote_name(name)}" for name in sorted(columns))
+    return f"encode(sha256(textsend(ROW({values})::text)), 'hex')"
 
 
 @dataclass(frozen=True)
@@ -31,16 +38,23 @@ class UnitRows:
 
     Attributes:
         columns: the names of the columns that are kept in the trash.
+        key: those that identify a row: in an append-only table, all that the hot table has.
     """
 
     connection: Connection
     dataset: Dataset
     unit: Unit
     columns: Sequence[str]
+    key: Sequence[str]
 
     @cached_property
     def hot_table(self) -> str:
-        """The hot table. If it was dropped, the sealed parent has all rows that are left in its database."""
+        """The hot table. If it was dropped, the sealed parent has all rows that are left in its database.
+
+        For a child it is the late table, because the rows in the owner's table go and return with their parents.
+        """
+        if self.dataset.parent:
+            return partitions.late_partition(self.connection, self.dataset)
         return partitions.column_template(self.connection, self.dataset)
 
     def _run(self, template: str, **parts: str | sql.Composable) -> int:
@@ -49,29 +63,47 @@ class UnitRows:
     def _format(self, template: str, **parts: str | sql.Composable) -> sql.Composed:
         """Fill in the parts that most statements share. A plain string is a table name."""
         dataset = self.dataset
-        key = self.dataset.key
         is_dated = self.unit.begin < self.unit.end
-        match_columns = key if is_dated else self.dataset.table_key or key  # the time may be NULL
         shared_parts: dict[str, str | sql.Composable] = {
             "hot": self.hot_table,
             "sealed": partitions.sealed_parent(self.dataset.name),
             "keys": KEYS,
             "rows": ROWS,
-            "key": column_list(key),
+            "key": column_list(self.key),
+            "time": sql.Identifier(dataset.time_column),
+            "hash": sql.SQL(row_hash(self.key, "r")),
+            # A seal takes a row's children to other tables, so a parent that was sealed meanwhile counts as changed.
+            "seal_mark": sql.Literal(b"sealed" if dataset.children and not dataset.parent else b""),
             "columns": column_list(self.columns),
             "digest": sql.SQL("sha256(textsend(ROW({})::text))").format(column_list(self.columns, "r")),
             # Unqualified, so that it applies to the innermost table, where it prunes the partitions.
             "within": partitions.unit_condition(self.unit, dataset)
             if is_dated
             else sql.SQL("({}) IS NOT TRUE").format(partitions.dated_condition(dataset)),
-            "same": sql.SQL(" AND ").join(
-                sql.SQL("o.{0} = r.{0}").format(sql.Identifier(name)) for name in match_columns
-            ),
+            "same": self._same_key_condition(),
         }
         all_parts = {name: identifier(p) if isinstance(p, str) else p for name, p in (shared_parts | parts).items()}
         return sql.SQL(template).format(**all_parts)
 
-    def _key_in_condition(self, table: str) -> sql.Composed:
+    def _same_key_condition(self) -> sql.Composable:
+        if self.dataset.append_only:
+            return sql.SQL(f"{row_hash(self.key, 'o')} = {row_hash(self.key, 'r')}")
+        is_dated = self.unit.begin < self.unit.end
+        names = self.key if is_dated else self.dataset.table_key or self.key  # the time may be NULL
+        return sql.SQL(" AND ").join(sql.SQL("o.{0} = r.{0}").format(sql.Identifier(name)) for name in names)
+
+    def selected_condition(self) -> sql.Composed:
+        """Return the condition that a row has one of the keys from `load_keys`."""
+        if self.dataset.append_only:
+            return self._format('EXISTS (SELECT FROM {keys} o WHERE left(o."row hash", 64) = {hash})')
+        return self._key_in_condition(KEYS)
+
+    def without_keys_of(self, table: str, relation: sql.Composable) -> sql.Composable:
+        """Return the rows of a relation whose key a table lacks."""
+        template = "(SELECT * FROM (SELECT * FROM {relation}) r WHERE NOT {is_listed}) AS kept"
+        return self._format(template, relation=relation, is_listed=self._key_in_condition(table))
+
+    def _key_in_condition(self, table: str | sql.Composable) -> sql.Composed:
         return self._format("EXISTS (SELECT FROM {table} o WHERE {within} AND {same})", table=table)
 
     def _hot_key_condition(self) -> sql.Composed:
@@ -81,14 +113,19 @@ class UnitRows:
                        WHERE {within} AND {same})"""
         )
 
-    def create_keys_table(self, like: str, on_commit: str = "DROP") -> None:
-        """Create the temporary table KEYS, with the key columns of a table."""
-        statement = "CREATE TEMP TABLE {keys} ON COMMIT {action} AS SELECT {key} FROM {like} WITH NO DATA"
-        self._run(statement, action=sql.SQL(on_commit), like=like)
+    def create_keys_table(self) -> None:
+        """Create the temporary table KEYS with the key columns, for `insert_absent`."""
+        self._run("DROP TABLE IF EXISTS {keys}")  # that of a child, in the same transaction
+        self._run("CREATE TEMP TABLE {keys} ON COMMIT DROP AS SELECT {key} FROM {hot} WITH NO DATA")
+
+    def _select_keys(self, table: str) -> sql.Composed:
+        values = '{time}, {hash} AS "row hash"' if self.dataset.append_only else "{key}"
+        return self._format(f"SELECT {values} FROM {{table}} r", table=table)
 
     def load_keys(self, like: str, lines: Iterable[bytes], on_commit: str = "DROP") -> None:
         """Create KEYS and fill it from lines in COPY's text format."""
-        self.create_keys_table(like, on_commit)
+        statement = "CREATE TEMP TABLE {keys} ON COMMIT {action} AS {select} WITH NO DATA"
+        self._run(statement, action=sql.SQL(on_commit), select=self._select_keys(like))
         with self.connection.cursor() as cursor:
             cursor.copy_expert(
                 self._format("COPY {keys} FROM STDIN"), BytesIO(b"".join(line + b"\n" for line in lines))
@@ -99,7 +136,7 @@ class UnitRows:
         """Return a table's keys as the lines that `load_keys` takes."""
         lines = BytesIO()
         with self.connection.cursor() as cursor:
-            cursor.copy_expert(self._format("COPY (SELECT {key} FROM {table}) TO STDOUT", table=table), lines)
+            cursor.copy_expert(self._format("COPY ({select}) TO STDOUT", select=self._select_keys(table)), lines)
         return set(lines.getvalue().splitlines())
 
     def create_rows_table(self) -> None:
@@ -110,54 +147,82 @@ class UnitRows:
         """Hash the hot, late and sealed rows that have one of the KEYS."""
         statement = self._format(
             """SELECT {digest} FROM {hot} r WHERE {within} AND {chosen}
-               UNION ALL SELECT {digest} FROM {sealed} r WHERE {within} AND {chosen}""",
-            chosen=self._key_in_condition(KEYS),
+               UNION ALL SELECT {digest} || {seal_mark} FROM {sealed} r WHERE {within} AND {chosen}""",
+            chosen=self.selected_condition(),
         )
         return {bytes(digest) for (digest,) in fetch(self.connection, statement)}
 
     def copy_selected_rows(self, relation: sql.Composable, into: str) -> int:
         """Copy a relation's rows that have one of the KEYS; return how many."""
         statement = "INSERT INTO {into} ({columns}) SELECT {columns} FROM (SELECT * FROM {relation}) r WHERE {chosen}"
-        return self._run(statement, relation=relation, into=into, chosen=self._key_in_condition(KEYS))
+        return self._run(statement, relation=relation, into=into, chosen=self.selected_condition())
 
     def trash_visible_rows(self, trash: str) -> int:
         """Add those of ROWS to the trash table that no hot row hides; return how many."""
-        self._run("DELETE FROM {rows} r WHERE {hidden}", hidden=self._hot_key_condition())
+        if not self.dataset.append_only:
+            self._run("DELETE FROM {rows} r WHERE {hidden}", hidden=self._hot_key_condition())
         return self._copy_to_trash(trash)
 
-    def _copy_to_trash(self, trash: str) -> int:
-        self._run("CREATE TABLE IF NOT EXISTS {trash} AS TABLE {rows} WITH NO DATA", trash=trash)
+    def _copy_to_trash(self, trash: str, source: str = ROWS) -> int:
+        run = partial(self._run, trash=trash, rows=source)
+        run("CREATE TABLE IF NOT EXISTS {trash} AS SELECT {columns} FROM {rows} WITH NO DATA")
         # Without it, a publication FOR ALL TABLES forbids DELETE, also that of an erasure.
-        self._run("ALTER TABLE {trash} REPLICA IDENTITY FULL", trash=trash)
-        self._run("DELETE FROM {trash} r USING {rows} o WHERE {same}", trash=trash)  # left by an earlier round
-        return self._run("INSERT INTO {trash} ({columns}) SELECT {columns} FROM {rows}", trash=trash)
+        run("ALTER TABLE {trash} REPLICA IDENTITY FULL")
+        if not self.dataset.append_only:
+            run("DELETE FROM {trash} r USING {rows} o WHERE {same}")  # older versions
+        return run("INSERT INTO {trash} ({columns}) SELECT {columns} FROM {rows}")
 
-    def delete_unchanged(self, digests: Set[bytes], trash: str) -> int:
+    def delete_unchanged(self, digests: Set[bytes], trash: str, children: Mapping[str, UnitRows]) -> int:
         """Delete the hot, late and sealed rows that have one of the KEYS and one of the digests.
 
-        Those that readers saw are added to the trash table, and their number is returned.
+        Those that readers saw are added to the trash table, and their number is returned. `children` has all
+        descendants of a topmost table by their trash table, parents first.
         """
         self.create_rows_table()
         self._run("CREATE TEMP TABLE delete_digests (digest bytea) ON COMMIT DROP")
         execute(self.connection, "INSERT INTO delete_digests SELECT unnest(%s::bytea[])", (list(digests),))
         execute(self.connection, "ANALYZE delete_digests")
         bypass_guard(self.connection)
-        condition = self._format(
-            "{within} AND {has} AND {digest} IN (TABLE pg_temp.delete_digests)", has=self._key_in_condition(KEYS)
-        )
+        is_unchanged = "{within} AND {has} AND ({digest} || {seal_mark}) IN (TABLE pg_temp.delete_digests)"
+        sealed_condition = self._format(is_unchanged, has=self.selected_condition())
+        hot_condition = self._format(is_unchanged, has=self.selected_condition(), seal_mark=sql.Literal(b""))
         statement = """WITH taken AS (DELETE FROM {table} r WHERE {chosen} RETURNING {columns})
                   INSERT INTO {rows} SELECT * FROM taken r WHERE {is_seen}"""
-        hot = self.dataset.hot_table
-        has_table = self.hot_table == hot
+        hot = self.hot_table
+        has_table = hot != partitions.sealed_parent(self.dataset.name)
         if sealed := self.sealed_table():
-            is_hidden = self._key_in_condition(hot) if has_table else sql.SQL("false")
+            is_hidden = self._key_in_condition(hot) if has_table and not self.dataset.append_only else sql.SQL("false")
             partitions.block_writes(self.connection, sealed)  # an interrupted seal by rows has not done so yet
             execute_format(self.connection, "ALTER TABLE {} DISABLE TRIGGER sealed_rows", sealed)
-            self._run(statement, table=sealed, chosen=condition, is_seen=sql.SQL("NOT ") + is_hidden)
+            self._run(statement, table=sealed, chosen=sealed_condition, is_seen=sql.SQL("NOT ") + is_hidden)
             execute_format(self.connection, "ALTER TABLE {} ENABLE TRIGGER sealed_rows", sealed)
-        if has_table:
-            self._run(statement, table=hot, chosen=condition, is_seen=sql.SQL("true"))
+        if children or (has_table and self.dataset.table and links.list_links(self.connection, self.dataset)):
+            self._take_with_children(hot_condition, children)
+        elif has_table:
+            self._run(statement, table=hot, chosen=hot_condition, is_seen=sql.SQL("true"))
         return self._copy_to_trash(trash)
+
+    def _take_with_children(self, condition: sql.Composable, children: Mapping[str, UnitRows]) -> None:
+        """Move rows of the owner's table to ROWS, and their children to the trash, so that no foreign key acts.
+
+        A row stays if a writer has locked one of its children. Raises SchemaMismatch if other rows are tied to them.
+        """
+        connection = self.connection
+        root, *members = transfer.read_members(connection, self.dataset, ROWS)
+        taken_members = [replace(member, ours=f"pg_temp.deleted_{member.dataset.name}") for member in members]
+        for member, taken in zip(members, taken_members, strict=True):
+            statement = "CREATE TEMP TABLE {taken} (LIKE {late} INCLUDING INDEXES) ON COMMIT DROP"
+            self._run(statement, taken=taken.ours, late=member.ours)
+        locked = fetch(connection, self._format("SELECT ctid FROM {hot} r WHERE {chosen} FOR UPDATE", chosen=condition))
+        locked_rows = transfer.ctid_condition([ctid for (ctid,) in locked])
+        free_rows = transfer.lock_free_rows(connection, [root, *members], locked_rows)
+        if keys := links.find_keys_from_other_rows(connection, self.dataset, free_rows):
+            cause = f"rows that stay refer to the selected ones: {', '.join(key.name for key in keys)}"
+            hint = f"Delete those rows first, or run {links.drop_constraints_hint(keys)}."
+            raise errors.SchemaMismatch("delete from", self.unit.name, cause, hint)
+        transfer.move_rows_out(connection, [root, *taken_members], free_rows, replaces=False)
+        for (trash, child), taken in zip(children.items(), taken_members, strict=True):
+            child._copy_to_trash(trash, taken.ours)
 
     def sealed_table(self) -> str | None:
         """Return the name of the unit's sealed partition, if it has one."""
@@ -181,19 +246,23 @@ class UnitRows:
         generated_kinds = partitions.generated_kinds(self.connection, partitions.hot_parent(self.dataset))
         values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in defaults.items()}
         values |= {name: sql.Identifier("r", name) for name in sources}
-        columns = [name for name in values if not generated_kinds[name]]
+        columns = [name for name in values if not generated_kinds.get(name)]
         aliases = [sql.SQL("{} AS {}").format(*map(sql.Identifier, (old, new))) for new, old in sources.items()]
+        is_hot = self._hot_key_condition()
+        if self.dataset.parent:
+            owner_rows = sql.SQL("(SELECT * FROM {})").format(hot_relation(self.connection, self.dataset))
+            is_hot = sql.SQL("({} OR {})").format(is_hot, self._key_in_condition(owner_rows))
         absent_rows = self._format(
             "(SELECT {renamed} FROM {trash}) r WHERE NOT {is_stored} AND NOT {is_hot}",
             renamed=sql.SQL(", ").join(aliases),
             trash=trash,
             is_stored=self._key_in_condition(KEYS),
-            is_hot=self._hot_key_condition(),
+            is_hot=is_hot,
         )
         bypass_guard(self.connection)
         self._run("ANALYZE {keys}")
         if moves_by_rows(self.connection, self.dataset):
-            return copy_rows_back(
+            return transfer.copy_rows_back(
                 self.connection, absent_rows, self.dataset, {name: name for name in sources}, defaults
             )
         with ExitStack() as stack:

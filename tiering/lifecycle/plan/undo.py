@@ -61,6 +61,11 @@ class UndoPlan:
         """Every trash item that is needed."""
         return [item for item in (self.copy, *self.late, self.replaced) if item]
 
+    @property
+    def passes_delete(self) -> bool:
+        """Whether the returning copy is from before a delete."""
+        return any(move.transition is Transition.DELETE for move in self.moves)
+
     def revived_deletes(self, form: Form) -> list[int]:
         """List the deletes whose rows the returning copy may have again."""
         # Deleted documents in a returning lake file are hidden from readers.

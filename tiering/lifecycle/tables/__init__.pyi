@@ -1,4 +1,4 @@
-from .cold_matches import find_positions as find_positions
+from .cold_matches import find_matching_positions as find_matching_positions
 from .cold_matches import select_positions as select_positions
 from .hot_to_warm import create_stage as create_stage
 from .hot_to_warm import trash_sealed_table as trash_sealed_table

@@ -22,14 +22,27 @@ from tiering.stores.postgres.unique_indexes import UniqueIndex, count_shared_val
 
 def find_positions(connection: Connection, rewrite: FileRewrite, table: str) -> BitSet:
     """Return the positions of the file's rows whose key a row of the table has."""
-    dataset = rewrite.dataset
+    if rewrite.dataset.append_only:
+        return BitSet(rewrite.row_count)
+    has_key = sql.SQL("EXISTS (SELECT FROM {} l WHERE {})").format(
+        identifier(table), same_key(rewrite.dataset, "r", "l")
+    )
+    return find_matching_positions(connection, rewrite, table, has_key, rewrite.dataset.key, table)
+
+
+def find_matching_positions(
+    connection: Connection, rewrite: FileRewrite, table: str, condition: sql.Composable, names: Sequence[str], like: str
+) -> BitSet:
+    """Return the positions of the rows `r` that satisfy a condition, among those whose key columns `table` may have.
+
+    The condition sees the columns `names`, with the types that they have in the table `like`.
+    """
     positions = BitSet(rewrite.row_count)
-    if dataset.append_only:
-        return positions
-    key = [column for column in rewrite.columns if column.name in dataset.key]
-    for chunk in _load_candidates(connection, rewrite, table, key, key):
-        select = sql.SQL("SELECT ARRAY(SELECT {} FROM {} s WHERE EXISTS (SELECT FROM {} l WHERE {}))").format(
-            sql.Identifier(POSITION.name), identifier(chunk), identifier(table), same_key(dataset, "s", "l")
+    columns = [column for column in rewrite.columns if column.name in names]
+    key = [column for column in columns if column.name in rewrite.dataset.key]
+    for chunk in _load_candidates(connection, rewrite, table, columns, key, like):
+        select = sql.SQL("SELECT ARRAY(SELECT {} FROM {} r WHERE {})").format(
+            sql.Identifier(POSITION.name), identifier(chunk), condition
         )
         positions.add(np.array(fetch_value(connection, select), np.int64))
     return positions
@@ -47,17 +60,22 @@ def count_conflicts(connection: Connection, rewrite: FileRewrite, table: str, in
     columns = [c for c in rewrite.columns if c.name in dataset.key or mentions_name(definition, c.name)]
     indexed_columns = [column for column in columns if column.name in index.parts]
     count = 0
-    for chunk in _load_candidates(connection, rewrite, table, columns, indexed_columns):
+    for chunk in _load_candidates(connection, rewrite, table, columns, indexed_columns, table):
         kept_rows = rows_by_keys(dataset, identifier(chunk), table, are_listed=False)
         count += count_shared_values(connection, index, kept_rows, table)
     return count
 
 
 def _load_candidates(
-    connection: Connection, rewrite: FileRewrite, table: str, columns: Sequence[Column], equal_columns: Sequence[Column]
+    connection: Connection,
+    rewrite: FileRewrite,
+    table: str,
+    columns: Sequence[Column],
+    equal_columns: Sequence[Column],
+    like: str,
 ) -> Iterator[str]:
     """Load `columns` of the rows that may equal a row of the table in `equal_columns`."""
     narrow = read_row_filter(connection, table, equal_columns)
     connection.commit()  # no transaction stays open while the file is read
     batches = (narrow(with_positions(batch, position)) for batch, position in rewrite.read(columns, "search"))
-    return load_chunks(connection, table, columns, batches)
+    return load_chunks(connection, like, columns, batches)

@@ -7,6 +7,7 @@ no longer expires becomes warm again, with its late rows alone.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -75,7 +76,8 @@ class TableMerge(CheckedTransitionEffects):
         if old_copy.tier is Tier.COLD:
             return merge_cold.write_merged_file(context, old_copy)
         late_table = _stage_late_rows(context)
-        stage, row_count = stage_kept_rows(context, old_copy, late_table)
+        select_kept = partial(rows_by_keys, context.dataset, table=late_table, are_listed=False)
+        stage, row_count = stage_kept_rows(context, old_copy, select_kept)
         require_unique_values(context, partial(_count_conflicts, context, stage.table, late_table))
         row_count += stage.fill(identifier(late_table), context.columns())
         analyze_stage(stage)
@@ -130,8 +132,10 @@ class TableMerge(CheckedTransitionEffects):
             )
 
 
-def stage_kept_rows(context: MoveContext, old_copy: UnitRecord, keys_table: str) -> tuple[Stage, int]:
-    """Copy those of a unit's warm rows whose key a table lacks to a new stage table. Also return how many."""
+def stage_kept_rows(
+    context: MoveContext, old_copy: UnitRecord, select_kept: Callable[[sql.Composable], sql.Composable]
+) -> tuple[Stage, int]:
+    """Copy what `select_kept` leaves of a unit's warm rows to a new stage table. Also return how many."""
     stage = hot_to_warm.create_stage(context, partitions.stage_table(context.unit, "rows"))
     if old_copy.tier is Tier.EXPIRED:
         return stage, 0
@@ -139,9 +143,8 @@ def stage_kept_rows(context: MoveContext, old_copy: UnitRecord, keys_table: str)
     names = column_list([column.name for column in columns])
 
     def insert_piece(connection: Connection, piece: sql.Composable) -> int:
-        kept_rows = rows_by_keys(context.dataset, piece, keys_table, are_listed=False)
         statement = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2}")
-        return execute(connection, statement.format(identifier(stage.table), names, kept_rows))
+        return execute(connection, statement.format(identifier(stage.table), names, select_kept(piece)))
 
     return stage, stage.fill(lake_file.warm_relation(context, columns), columns, insert_piece)
 

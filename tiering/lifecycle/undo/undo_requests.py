@@ -76,6 +76,8 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
         moves[move.unit.begin].append(move)
     records = [r for r in stores.ledger.units(dataset.name, fingerprints=False) if r.unit.begin in trash]
     plans = [plan for r in records if (plan := plan_undo(dataset.form, r, moves[r.unit.begin], trash[r.unit.begin]))]
+    if dataset.append_only:  # the older copy has the rows that were given back too, and no key would hide them
+        plans = [plan for plan in plans if not plan.passes_delete]
     if not plans:
         return []
     residences, newest = survey_dataset(stores, dataset)

@@ -133,6 +133,7 @@ class MoveDetails(BaseModel):
     overdue_at: datetime | None = None
     """When a hot-to-warm move or a merge found its rows already past their retention."""
     expired_at: datetime | None = None
+    """Also marks a delete by which rows of tenants expired."""
     unusual_reason: str = ""
     keep_until: datetime | None = None
     """Until when the trash of an unusual expiry is kept."""
@@ -151,6 +152,7 @@ class MoveDetails(BaseModel):
     """With `time_format`, how the deleted documents were dated. The policy may change before an undo."""
     is_given_back: bool = False
     """The delete has been undone."""
+    restored_count: int = 0
 
     # Untier
     mark_number: int = 0

@@ -163,7 +163,10 @@ def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int
            WHERE move_id = ANY(%s)""",
         (json.dumps(details.to_json()), _OPEN, list(move_ids)),
     )
-    execute(connection, "UPDATE tiering.trash SET keep_until = NULL WHERE move_id = ANY(%s)", (list(move_ids),))
+    # A cancelled delete may already have removed rows, which only its trash has.
+    statement = """UPDATE tiering.trash t SET keep_until = NULL FROM tiering.move m
+                   WHERE m.move_id = t.move_id AND m.move_id = ANY(%s) AND m.transition <> 'delete'"""
+    execute(connection, statement, (list(move_ids),))
 
 
 def mark_moves_undone(connection: Connection, unit: Unit) -> None:
@@ -173,11 +176,15 @@ def mark_moves_undone(connection: Connection, unit: Unit) -> None:
     mark_undone(connection, [move_id for (move_id,) in fetch(connection, statement, (unit.dataset, unit.begin))], 1)
 
 
-def mark_rows_restored(connection: Connection, move: MoveRecord) -> None:
-    """Record that the rows which a delete took from a unit have been given back."""
-    statement = """UPDATE tiering.move SET details = details || '{"given_back": true}'
-                   WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
-    execute(connection, statement, (move.unit.dataset, move.unit.begin, move.details.delete_number))
+def mark_rows_restored(connection: Connection, move: MoveRecord, row_count: int) -> None:
+    """Record that the rows which a delete took from a unit have been given back, so its trash need not be kept."""
+    details = json.dumps(MoveDetails(is_given_back=True, restored_count=row_count).to_json())
+    statement = """WITH restored AS (UPDATE tiering.move SET details = details || %s::jsonb
+                       WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)
+                       RETURNING move_id)
+                   UPDATE tiering.trash SET keep_until = NULL
+                   WHERE reclaimed_at IS NULL AND move_id IN (TABLE restored)"""
+    execute(connection, statement, (details, move.unit.dataset, move.unit.begin, move.details.delete_number))
 
 
 def cancel_move(connection: Connection, unit: Unit) -> None:

@@ -101,6 +101,18 @@ def find_linked_rows(
     return result
 
 
+def find_keys_from_other_rows(connection: Connection, dataset: Dataset, where: sql.Composable) -> list[ForeignKey]:
+    """List the links by which other rows refer to those that `where` chooses, or to their children."""
+    tables = {member.name: member.table for member in dataset.family}
+    statement = sql.SQL("SELECT far FROM ({}) pairs (near, far) EXCEPT SELECT ctid::text FROM {} WHERE {} LIMIT 1")
+    keys = []
+    for link in list_links(connection, dataset):
+        _, incoming_pairs = _select_pairs(connection, link, tables, where)
+        if fetch(connection, statement.format(incoming_pairs, identifier(dataset.table), where)):
+            keys.append(link.key)
+    return keys
+
+
 def _select_pairs(
     connection: Connection, link: Link, tables: Mapping[str, str], where: sql.Composable
 ) -> Iterator[sql.Composable]:

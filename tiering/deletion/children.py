@@ -1,0 +1,92 @@
+"""Delete the children that have left the owner's tables, before their parents.
+
+Only its parent says whether a child row is selected, so in this order a delete that was killed finds the rest again.
+Children in the owner's tables go in one statement with their parents (stores/postgres.py), to the trash that is
+recorded here.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Set
+from dataclasses import replace
+
+from tiering import errors
+from tiering.deletion import plan
+from tiering.deletion.condition import encode_keys, key_expressions, number_duplicates, span_condition
+from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.unit import delete_from_unit, deletion_effects_of
+from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
+from tiering.model import Dataset, Unit
+from tiering.policy.spans import overlaps_any
+from tiering.query.engine import quote_identifier
+from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
+from tiering.query.postgres.loading import QueryOptions
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.rows.children import columns_equal, foreign_key
+
+log = logging.getLogger(__name__)
+
+
+def require_whole_family(stores: Stores, root: Dataset, units: Collection[Unit]) -> None:
+    """Raise PermanentError unless the children of these units can be found, and given back by an undo."""
+    if dropped := find_dropped_relative(stores, root):
+        cause = f"{dropped.hot_table} was dropped, so no foreign key says which rows belong together"
+        raise errors.PermanentError("delete from", root.name, cause, "See docs/guides/dropped-tables.md.")
+    if any(map(plan.is_undated, units)):
+        hint = "They and their children have never moved. Delete them with SQL first."
+        raise errors.PermanentError("delete from", root.name, "some of the selected rows have no time", hint)
+    ranges = sorted((unit.begin, unit.end) for unit in units)
+    for child in root.family[1:]:
+        for begin, end in set(stores.ledger.unit_bounds(child.name)).difference(ranges):
+            if overlaps_any(begin, end, ranges):
+                cause = f"{Unit(child.name, begin, end).name} has another length than the unit of its parents"
+                hint = f"Run `tiering untier {root.name}` for that time range first."
+                raise errors.PermanentError("delete from", root.name, cause, hint)
+
+
+def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan.Span) -> bool:
+    """Delete the descendants of a unit's selected rows, which are in `span`. Return False if some have just moved."""
+    span = max(span[0], parents.unit.begin), min(span[1], parents.unit.end)
+    for child in reversed(request.dataset.family[1:]):
+        child_request = replace(request, dataset=child)
+        unit = replace(parents.unit, dataset=child.name)
+        keys = _find_child_keys(request, child, parents.keys, span)
+        record = request.stores.ledger.unit(child.name, unit.begin)
+        versions = deletion_effects_of(child).hash_row_versions(child_request, unit, keys)
+        _, is_complete = delete_from_unit(child_request, DeleteSelection(unit, keys, record, versions))
+        if not is_complete:
+            return False
+    return True
+
+
+def _find_child_keys(request: DeleteRequest, child: Dataset, root_keys: Set[bytes], span: plan.Span) -> set[bytes]:
+    """Join a child with its ancestors in all tiers, and return the keys of the rows below the selected ones."""
+    stores = request.stores
+    joins = f"{CHUNK_TABLE} AS {quote_identifier(child.name)}"
+    bounds = [span_condition(child, span)]
+    same_times = []
+    member = child
+    with stores.hot.transaction("find parent of", child.name, read_only=True) as connection:
+        while parent := member.parent:
+            key = foreign_key(connection, member)
+            refers = columns_equal(member.name, key.columns, parent.name, key.referenced)
+            joins += f" JOIN {quote_identifier(parent.name)} ON {refers.as_string(connection)}"
+            same_time = columns_equal(member.name, [member.time_column], parent.name, [parent.time_column])
+            same_times.append(same_time.as_string(connection))
+            bounds.append(span_condition(parent, span))
+            member = parent
+    root_values = key_expressions(stores, request.dataset)
+    # The times tell apart parents whose key was used again. In the join, they would mislead the planner's estimates.
+    values = [" AND ".join(same_times), *root_values, *key_expressions(stores, child)]
+    statement = f"SELECT {', '.join(values)} FROM {joins} WHERE {' AND '.join(bounds)}"
+    keys = []
+    for chunk in query_by_chunks(stores, child, statement, QueryOptions(request.now, log.warning)):
+        for batch in chunk.to_batches():
+            has_same_time, *columns = batch.columns
+            root_lines = encode_keys(columns[: len(root_values)])
+            child_lines = encode_keys(columns[len(root_values) :])
+            for is_own, root_key, child_key in zip(has_same_time.to_pylist(), root_lines, child_lines, strict=True):
+                if is_own == "t" and root_key in root_keys:
+                    keys.append(child_key)
+    return set(number_duplicates(keys) if child.append_only else keys)
