@@ -18,6 +18,7 @@ from tiering.lifecycle.plan import MoveGroup as MoveGroup
 from tiering.lifecycle.plan import group_of as group_of
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.space import BudgetWait, SpaceUsage
+from tiering.model.tenants import TenantExpiry
 from tiering.model.text import abbreviate, plural
 from tiering.settings import load_settings
 
@@ -86,6 +87,18 @@ def defer_moves(plan: Plan) -> BudgetWait:
         wait = record_wait(stores, plan)
     get_run_logger().warning("%s: %s", wait.dataset, wait.text)
     return wait
+
+
+@task(name="expire tenants", task_run_name="expire tenants of {dataset}", **EFFECT)
+def expire_tenants(dataset: str, now: datetime, moved_at: datetime, owner: str, dry_run: bool) -> TenantExpiry:
+    """Delete the rows that are past their tenant's retention."""
+    from tiering.deletion.tenants import expire
+
+    with open_task_stores() as stores:
+        expiry = expire.expire_tenants(stores, dataset, now, moved_at, owner, dry_run=dry_run)
+    for warning in expiry.warnings:
+        get_run_logger().warning("%s", warning)
+    return expiry
 
 
 def _task_run_namer(step: MoveStep) -> Callable[..., str]:

@@ -21,6 +21,7 @@ from tiering.lifecycle.plan import FLOW_TRANSITIONS, LateRows, MoveGroup
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.results import MoveResult
 from tiering.model.space import BudgetWait
+from tiering.model.tenants import TenantExpiry
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
@@ -78,6 +79,10 @@ class TaskSteps:
         with self._measure("moving"):
             self.move_groups(groups, on_end)
 
+    def expire_tenants(self, dataset: str) -> TenantExpiry:
+        """Apply a dataset's `tenant_retention`."""
+        return lifecycle.expire_tenants(dataset, self.now, self.moved_at(), self.owner, self.dry_run)
+
     def defer(self, plan: Plan) -> BudgetWait:
         """Record the wait."""
         return lifecycle.defer_moves(plan)
@@ -123,7 +128,13 @@ class TaskSteps:
 def run_moves(steps: TaskSteps, transition: Transition, dataset_names: Sequence[str]) -> MoveResult:
     """Run what the flow of a transition does for the families of these datasets."""
     policies = load_policies(load_settings().policies)
-    run = MoveRun(steps, dry_run=steps.dry_run, pass_bytes=policies.run_budget_bytes, hands_over=can_hand_over())
+    run = MoveRun(
+        steps,
+        dry_run=steps.dry_run,
+        pass_bytes=policies.run_budget_bytes,
+        hands_over=can_hand_over(),
+        expire_tenants=steps.expire_tenants,
+    )
     with reuse_stores():
         run_report = run.run(select_families(policies, dataset_names), FLOW_TRANSITIONS[transition])
     for unit, reason in run_report.leased.items():

@@ -89,6 +89,7 @@ EXCEPTIONS = {
         "tiering/lifecycle/definitions/pin.py",
         "_drop_empty_companions",
     ): "its own tables, locked and without rows",
+    ("destroys", "tiering/deletion/tenants/expire.py", "_delete_range"): "calls deletion, which has a trash",
     ("destroys", "tiering/cli/deletion.py", "delete"): "calls deletion, which keeps the rows in the trash",
     (
         "destroys",

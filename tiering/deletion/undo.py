@@ -141,7 +141,7 @@ def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
 
 def _lock_family_trash(context: MoveContext, connection: Connection) -> dict[str, TrashedRows]:
     """Lock what a delete took from a unit in each table, children first. One that was killed lacks the parents."""
-    family = {}
+    family: dict[str, TrashedRows] = {}
     for member in reversed(require_dataset(context.stores, context.dataset.root.name).family):
         trashed = _lock_trash(context, connection, member)
         if trashed is None:

@@ -161,6 +161,29 @@ class Field:
 
 
 @dataclass(frozen=True, slots=True)
+class TenantLookup:
+    """The owner's table or collection whose `value` is the plan, or the retention, of the tenant in `key`."""
+
+    key: str
+    value: str
+    table: str = ""
+    collection: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TenantRetention:
+    """Shorter retentions for the rows that the value of `column` selects.
+
+    Attributes:
+        keep: (plan, retention) pairs. Without a `lookup`, the column's value is the plan.
+    """
+
+    column: str
+    keep: tuple[tuple[str, Span], ...] = ()
+    lookup: TenantLookup | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Dataset:
     """A table, collection or bucket prefix, and how it is tiered. Its policy includes its overrides.
 
@@ -231,6 +254,7 @@ class Dataset:
     append_only: bool = False
     history_schema: str = "history"
     time_path: str = ""
+    tenant_retention: TenantRetention | None = None
 
     @property
     def is_tiered(self) -> bool:

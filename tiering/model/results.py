@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from tiering.model import Move, Receipt
 from tiering.model.backup import CatalogueEntry
 from tiering.model.space import BudgetWait
+from tiering.model.tenants import TenantExpiry
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,7 @@ class MoveResult(FlowResult):
         quarantined: the units of the run's datasets that wait for `tiering release`.
         waiting: why due units were left to a later run.
         backlog: how many due units were beyond `sweep.run_budget`. Only a deployment's own run leaves any.
+        tenant_expiries: one for each dataset with `tenant_retention`.
     """
 
     due: tuple[Move, ...] = ()
@@ -42,6 +44,7 @@ class MoveResult(FlowResult):
     quarantined: tuple[str, ...] = ()
     waiting: tuple[BudgetWait, ...] = ()
     backlog: int = 0
+    tenant_expiries: tuple[TenantExpiry, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -55,7 +55,9 @@ def _with_inherited_keys(
         raise (at / name).error(
             "missing", "A child needs parent, table and key. If it has no key, write `append_only: true`."
         )
-    inherited_keys = {key: value for key, value in root_body.items() if key not in (*CHILD_KEYS, "schema")}
+    inherited_keys = {
+        key: value for key, value in root_body.items() if key not in (*CHILD_KEYS, "schema", "tenant_retention")
+    }
     inherited_keys["time_column"] = f"{root.name}_{root.time_column}"
     inherited_keys["subject"] = root.subject and f"{root.name}_{root.subject}"
     return inherited_keys | dict(body)

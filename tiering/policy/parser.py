@@ -40,6 +40,7 @@ from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
 from tiering.policy.spans import is_never_longer, unit_problem
 from tiering.policy.suites import read_suite_key
+from tiering.policy.tenants import read_tenant_retention
 
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")
@@ -57,7 +58,7 @@ PRICED_PLACES = ("hot", "warm", *StorageClass)
 SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
 REQUIRED_KEYS = ("class", "time_column", "key", "unit")
 OPTIONAL_KEYS = (
-    *("parent", "acknowledge", "replica_lag_seconds", "append_only", "history_schema"),
+    *("parent", "acknowledge", "replica_lag_seconds", "append_only", "history_schema", "tenant_retention"),
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
@@ -173,6 +174,9 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(_with_acknowledgements(dataset, fields, at / "acknowledge"), fields, at)
     _check_form(dataset, at)
+    if "tenant_retention" in fields:
+        rule = read_tenant_retention(fields["tenant_retention"], dataset, at / "tenant_retention")
+        dataset = replace(dataset, tenant_retention=rule)
     return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import astuple
 from datetime import datetime
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,6 +14,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
+from tiering.cli.lifecycle import tenants
 from tiering.context import choose_datasets, open_current_stores, select_families
 from tiering.model import State, Transition
 from tiering.model.conflicts import CONFLICTS_COMMAND
@@ -63,7 +65,10 @@ def run(
         targets = select_families(stores.policies, [target.name for target in chosen])
         if transition is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
-        result = run_due_moves(stores, targets, transition, now, actor(), settings.fan_out, output.progress)
+        expire_tenants = partial(tenants.run_expiry, stores, now)
+        result = run_due_moves(
+            stores, targets, transition, now, actor(), settings.fan_out, output.progress, expire_tenants
+        )
     _show_run(transition, now, result, as_json)
 
 
@@ -87,7 +92,7 @@ def _show_run(transition: Transition, now: datetime, result: DueMovesResult, as_
         "space": result.usages,
     }
     table = output.Table(f"{transition} moves at {format_time(now)}", headers, rows, ["seconds", "size"])
-    output.emit(document, as_json, table, *_space_tables(result.usages))
+    tenants.emit_with_expiries(document, report.tenant_expiries, as_json, table, *_space_tables(result.usages))
     output.notes(f"{text}." for text in report.describe_waits())
     for warning in result.expiry_warnings:
         output.note(f"WARNING: {warning}")
@@ -114,6 +119,8 @@ def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) 
 
     units = list_expiring_units(stores, datasets, now)
     rows = [(name, count, None if size is None else format_bytes(size)) for name, count, size in units]
+    for expiry in tenants.preview_expiries(stores, datasets, now):
+        rows += [(f"{unit}, by tenant", row_count, None) for unit, row_count in expiry.rows.items()]
     return output.Table("would expire", ["unit", "rows", "size"], rows)
 
 

@@ -22,6 +22,7 @@ from tiering.cli.common import (
     parse_time_option,
     parse_unit,
 )
+from tiering.cli.lifecycle import tenants
 from tiering.cli.table import format_value
 from tiering.context import choose_datasets, open_current_stores, select_datasets
 from tiering.model import State
@@ -75,6 +76,7 @@ def plan(
         datasets = select_datasets(stores.policies, dataset, data_class)
         explained = explain_plans(stores, datasets, now, is_routine=not out_file)  # a saved plan must be exact
         version = stores.policies.version
+        expiries = tenants.preview_expiries(stores, datasets, now)
     plans = explained.plans
     if out_file:
         write_plan(plans_to_document(plans, version), out_file)
@@ -92,7 +94,7 @@ def plan(
         "waiting": plans.waits,
     }
     tables = () if as_json else _plan_tables(plans)
-    output.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
+    tenants.emit_with_expiries(document | ({"file": out_file} if out_file else {}), expiries, as_json, *tables)
     for name, reasons in explained.notes.items():
         output.notes(f"{name}: {reason.code}: {reason.text}" for reason in reasons)
     for child in plans.children:
@@ -232,10 +234,13 @@ def explain(
         target = select_datasets(stores.policies, dataset)[0]
         only_unit = parse_unit(stores, name) if name else None
         explanation = explain_dataset(load_settings(), stores, target, now, only_unit, with_placement=in_full)
+        expiries = tenants.preview_expiries(stores, [target], now)
     if only_unit and not explanation.units:
         hint = f"See `tiering explain {dataset}`."
         raise errors.BadArgument("read unit name", str(name), "this unit has no rows", hint)
-    output.emit(explanation, as_json, *(() if as_json else _explain_tables(explanation, in_full)))
+    tenants.emit_with_expiries(
+        explanation, expiries, as_json, *(() if as_json else _explain_tables(explanation, in_full))
+    )
     output.notes(f"{target.name}: {note.code}: {note.text}" for note in explanation.notes)
     if not as_json:
         results = [entry.validation for entry in explanation.units if entry.validation]

@@ -1,4 +1,4 @@
-"""Encode the `_id`s that the application client has read."""
+"""Encode the `_id`s that the application client has read, and decode the documents of a lookup."""
 
 from __future__ import annotations
 
@@ -17,3 +17,8 @@ def raw_id(value: Any) -> bytes:
     """Encode an `_id` as `bson.batches.document_keys` returns it."""
     document = bson.encode({"": value}, codec_options=_CODEC)
     return id_key(document[4:5] + document[6:-1])
+
+
+def decode_documents(data: bytes) -> list[dict[str, Any]]:
+    """Decode a batch of raw documents."""
+    return bson.decode_all(data, _CODEC)

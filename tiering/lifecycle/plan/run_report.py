@@ -9,6 +9,7 @@ from tiering.lifecycle.plan.steps import name_units
 from tiering.model import Move, Plan, Receipt, State, Transition, Unit
 from tiering.model.results import MoveResult
 from tiering.model.space import BudgetWait
+from tiering.model.tenants import TenantExpiry
 from tiering.model.text import abbreviate, plural
 
 BLOCKING_REASONS = ("waiting_for_backup", "family", "overlap")
@@ -45,6 +46,7 @@ class RunReport:
     found_quarantined: list[Unit] = field(default_factory=list)
     waits: list[BudgetWait] = field(default_factory=list)
     backlog: int = 0
+    tenant_expiries: list[TenantExpiry] = field(default_factory=list)
 
     def add_plan(self, plan: Plan) -> None:
         """Note a plan's moves, and the units that it cannot move. A unit's latest plan counts."""
@@ -83,6 +85,7 @@ class RunReport:
             clauses = [f"{plural(len(self.due), 'move')} due", "dry run, nothing was changed"]
         if quarantined:
             clauses.append(f"{len(quarantined)} in quarantine until `tiering release`: {abbreviate(quarantined)}")
+        clauses += map(str, self.tenant_expiries)
         clauses += self.describe_waits()
         if self.leased:
             clauses.append(f"{len(self.leased)} left to another run")
@@ -99,6 +102,7 @@ class RunReport:
             quarantined=quarantined,
             waiting=tuple(self.waits),
             backlog=self.backlog,
+            tenant_expiries=tuple(self.tenant_expiries),
         )
 
 

@@ -16,6 +16,7 @@ from tiering.lifecycle.runs.run import MoveRun
 from tiering.lifecycle.space.reclaim import read_usage
 from tiering.model import Dataset, Receipt, Transition
 from tiering.model.space import SpaceUsage
+from tiering.model.tenants import TenantExpiry
 from tiering.stores.opening import Stores
 
 
@@ -52,13 +53,15 @@ def run_due_moves(
     owner: str,
     fan_out: int,
     progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]],
+    expire_tenants: Callable[[str], TenantExpiry],
 ) -> DueMovesResult:
     """Run a transition for whole families. A merge also runs the searches that scheduled runs skip for their cost."""
     is_merge = transition is Transition.MERGE
     steps = InPlaceSteps(
         stores, now, owner, fan_out, checks_conflicts=is_merge, forces_search=is_merge, progress_bar=progress_bar
     )
-    report = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes).run(datasets, [transition])
+    run = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes, expire_tenants=expire_tenants)
+    report = run.run(datasets, [transition])
     moved_names = {receipt.unit.dataset for receipt in report.receipts}
     usages = {dataset.name: read_usage(stores, dataset) for dataset in datasets if dataset.name in moved_names}
     return DueMovesResult(report, steps.conflict_warnings, steps.expiry_warnings, usages)

@@ -20,6 +20,7 @@ from tiering.lifecycle.plan.run_report import RunReport, is_finished
 from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.model import Dataset, Move, Plan, Receipt, Transition, Unit
 from tiering.model.space import BudgetWait
+from tiering.model.tenants import TenantExpiry
 
 UnitFilter = Callable[[Unit], bool]
 
@@ -56,6 +57,7 @@ class MoveRun:
     """One run of moves, for the units that `includes` accepts. `report` collects what it did.
 
     `pass_bytes` is the policy's `sweep.run_budget`. With `hands_over`, the run makes one pass through each family.
+    `expire_tenants` is the step for a dataset with `tenant_retention`. It is built on `delete`, above this package.
     """
 
     def __init__(
@@ -66,11 +68,13 @@ class MoveRun:
         dry_run: bool = False,
         pass_bytes: int | None = None,
         hands_over: bool = False,
+        expire_tenants: Callable[[str], TenantExpiry] | None = None,
     ) -> None:
         self._steps = steps
         self._includes = includes
         self._pass_bytes = pass_bytes
         self._hands_over = hands_over
+        self._expire_tenants = expire_tenants
         self._postponed: set[Unit] = set()
         self.report = RunReport(is_dry_run=dry_run)
 
@@ -82,6 +86,11 @@ class MoveRun:
                 continue
             try:
                 self.run_family(root.family, plan_rounds(root, transitions))
+                if Transition.EXPIRE in transitions and root.tenant_retention:
+                    assert self._expire_tenants is not None
+                    expiry = self._expire_tenants(root.name)
+                    self.report.tenant_expiries.append(expiry)
+                    self.report.problems |= expiry.problems
             except Exception as exc:
                 self._steps.report_error(root.name, exc)
                 self.report.problems[root.name] = str(exc)

@@ -32,7 +32,7 @@ TEMP_MB_MAX = 1024
 class QueryOptions:
     """The arguments that `query.api.query` has too, and the limit on the temporary tables' size on the server."""
 
-    now: datetime
+    now: datetime | None
     warn: Callable[[str], None]
     progress: Progress = lambda *_: None
     memory_limit: str = MEMORY_LIMIT

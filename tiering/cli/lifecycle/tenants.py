@@ -1,0 +1,49 @@
+"""What `run`, `plan` and `explain` show of retention by tenant. Only its users import the code that deletes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from tiering.cli import output
+from tiering.cli.common import actor
+
+if TYPE_CHECKING:
+    from tiering.model import Dataset
+    from tiering.model.tenants import TenantExpiry
+    from tiering.stores.opening import Stores
+
+
+def run_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
+    """Apply a dataset's `tenant_retention`."""
+    from tiering.deletion.tenants.expire import expire_tenants
+
+    with output.progress(f"expire tenants of {dataset}"):
+        return expire_tenants(stores, dataset, now, now, actor())
+
+
+def preview_expiries(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> list[TenantExpiry]:
+    """Count what would expire by tenant in the families of these datasets."""
+    names = dict.fromkeys(dataset.root.name for dataset in datasets if dataset.root.tenant_retention)
+    if not names:
+        return []
+    from tiering.deletion.tenants.expire import expire_tenants
+
+    return [expire_tenants(stores, name, now, now, actor(), dry_run=True) for name in names]
+
+
+def emit_with_expiries(
+    document: object, expiries: Sequence[TenantExpiry], as_json: bool, *tables: output.Table
+) -> None:
+    """Like `output.emit`, and add the expiries if there are any."""
+    if expiries:
+        document = output.plain(document) | {"tenant_expiries": expiries}
+    if rows := [row for expiry in expiries for row in expiry.rows.items()]:
+        tables += (output.Table("rows past their tenant's retention", ["unit", "rows"], rows),)
+    output.emit(document, as_json, *tables)
+    for expiry in expiries:
+        output.note(f"{expiry}.")
+        output.notes(f"WARNING: {warning}" for warning in expiry.warnings)
+        if expiry.is_dry_run:  # a run exits with them
+            output.notes(f"WARNING: {problem}" for problem in expiry.problems.values())

@@ -1,0 +1,229 @@
+"""Expire the rows that are past their tenant's retention, as one delete. Can be killed at any time, and run again.
+
+All units are searched before any is changed, because the total decides how long the trash is kept. A unit enters the
+index only when a search finds nothing due in it, so no crash, race or undo makes a later run skip due rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from tiering import errors
+from tiering.deletion import api as deletion
+from tiering.deletion.plan import SelectedKeys, Span
+from tiering.deletion.tenants import plan, search
+from tiering.deletion.unit import deletion_effects_of
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.pacer import pacer_of
+from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.model import Dataset, Residence, TenantRetention, Tier, Unit
+from tiering.model.table_time import on_clock
+from tiering.model.tenants import TenantExpiry, TenantIndex
+from tiering.model.text import plural
+from tiering.policy.spans import EARLIEST
+from tiering.stores.ledger import searches
+from tiering.stores.ledger.audit import audit_position
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import UNUSUAL_KEEP
+from tiering.stores.ledger.tenant_indexes import put_tenant_index, read_tenant_index
+from tiering.stores.ledger.trash import server_time
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+
+
+def expire_tenants(
+    stores: Stores, name: str, now: datetime, moved_at: datetime, actor: str, *, dry_run: bool = False
+) -> TenantExpiry:
+    """Apply a dataset's `tenant_retention` at `now`. The undo window counts from `moved_at`.
+
+    A bad lookup, or a unit that fails, is among the result's problems. Raises StoreUnavailable.
+    """
+    dataset = lifecycle.require_dataset(stores, name)
+    assert dataset.tenant_retention is not None
+    result = TenantExpiry(name, dry_run)
+    with _report_errors(result, name):
+        residences, newest = lifecycle.survey_dataset(stores, dataset, is_routine=True)
+        if newest is not None:
+            reference = min(on_clock(dataset, now), newest)
+            index = _read_index(stores, name, dataset.tenant_retention.column)
+            expiry = _ExpiryRun(
+                stores, dataset, dataset.tenant_retention, now, reference, moved_at, actor, index, result
+            )
+            expiry.run(residences)
+    return result
+
+
+@contextmanager
+def _report_errors(result: TenantExpiry, subject: str) -> Iterator[None]:
+    try:
+        yield
+    except (errors.StoreUnavailable, errors.NoProgress):
+        raise  # each further unit would wait too
+    except (errors.HeldError, errors.InDeepArchive, errors.LeaseHeld, errors.ObjectLocked) as exc:
+        result.waiting[subject] = exc.cause
+    except errors.TieringError as exc:
+        result.problems[subject] = str(exc)
+
+
+def _read_index(stores: Stores, name: str, column: str) -> TenantIndex:
+    with stores.warm.transaction("read the tenants of", name, read_only=True) as connection:
+        audit_id = audit_position(connection)
+        index = read_tenant_index(connection, name)
+        if index is None or index.column != column:
+            index = TenantIndex(column)
+        elif searches.is_outdated(connection, name, index.audit_id):
+            # An undo or a restore may have brought rows back. Only a lake file cannot change under its name.
+            index.versions = {begin: text for begin, text in index.versions.items() if text.startswith(Tier.COLD)}
+    index.audit_id = audit_id
+    return index
+
+
+@dataclass
+class _ExpiryRun:
+    """Ages count up to `reference`, as they do for whole units."""
+
+    stores: Stores
+    dataset: Dataset
+    rule: TenantRetention
+    now: datetime
+    reference: datetime
+    moved_at: datetime
+    actor: str
+    index: TenantIndex
+    result: TenantExpiry
+    due_tenants: set[str] = field(default_factory=set)
+
+    def run(self, residences: list[Residence]) -> None:
+        search.require_searchable(self.stores, self.dataset, self.rule.column)
+        plans = search.read_plans(self.stores, self.dataset, self.rule)
+        cutoffs = plan.find_cutoffs(self.dataset, plans, self.reference)
+        self._report_lookup(cutoffs, is_empty=not plans)
+        # What today's retentions would already have taken at the last search has come due suddenly.
+        last_cutoffs = plan.find_cutoffs(self.dataset, plans, self.index.reference or self.reference)
+        due_units = self._search_units(residences, cutoffs, last_cutoffs)
+        reason = ""
+        if due_units:
+            reason = plan.explain_unusual(due_units, residences) or self.index.unusual_reason
+        if self.result.is_dry_run:
+            self.result.rows = {due.unit.name: due.due_count for due in due_units}
+            if reason:
+                self.result.warnings.append(f"The expiry of {self.dataset.name} would be unusual: {reason}.")
+            return
+        if self.result.searched_units:
+            self._save_index(reason)
+        if due_units:
+            self._delete_units(due_units, reason)
+        if self.result.rows:
+            residences, _ = lifecycle.survey_dataset(self.stores, self.dataset, is_routine=True)
+            remaining_units = self._search_units(residences, cutoffs, last_cutoffs)
+            self._save_index(reason if remaining_units else "")
+
+    def _report_lookup(self, cutoffs: plan.TenantCutoffs, *, is_empty: bool) -> None:
+        lookup = f"The lookup of {self.dataset.name}"
+        default = f"the dataset's retention of {self.dataset.policy.retention}"
+        if is_empty:
+            self.result.warnings.append(f"{lookup} is empty, so every tenant has {default}.")
+        if cutoffs.longer_count:
+            rows = plural(cutoffs.longer_count, "row")
+            self.result.warnings.append(f"{lookup} has {rows} beyond {default}, which applies instead.")
+        if cutoffs.invalid_count:
+            self.result.problems[f"{self.dataset.name} lookup"] = (
+                f"{lookup} has {plural(cutoffs.invalid_count, 'row')} without a valid retention, so {default} applies. "
+                "Write NULL or a positive length such as 30d, or list the plans in `tenant_retention.keep`."
+            )
+
+    def _save_index(self, unusual_reason: str) -> None:
+        self.index.reference = self.reference
+        self.index.unusual_reason = unusual_reason
+        with self.stores.warm.transaction("record the tenants of", self.dataset.name) as connection:
+            put_tenant_index(connection, self.dataset.name, self.index)
+
+    def _search_units(
+        self, residences: list[Residence], cutoffs: plan.TenantCutoffs, last_cutoffs: plan.TenantCutoffs
+    ) -> list[plan.DueUnit]:
+        """Read the units that are old enough and that the index cannot rule out. Index those with nothing due."""
+        expired_until = plan.dataset_cutoff(self.dataset, self.reference)
+        residences = [home for home in residences if home.tier is not Tier.EXPIRED and home.unit.end > expired_until]
+        versions = plan.list_versions(residences, self.now)
+        plan.forget_stale_units(self.index, [residence.unit for residence in residences], versions, cutoffs)
+        latest_end = max(cutoffs.ends.values(), default=EARLIEST)
+        due_units = []
+        for residence in residences:
+            unit = residence.unit
+            if unit.end > latest_end or unit.begin in self.index.versions:
+                continue
+            if reason := plan.explain_wait(self.dataset, residence):
+                self.result.waiting[unit.name] = reason
+                continue
+            with _report_errors(self.result, unit.name):
+                self._require_readable(unit)
+                counts = search.count_tenant_rows(self.stores, self.dataset, self.rule.column, unit)
+                self.result.searched_units += 1
+                if tenants := cutoffs.select_due(counts, unit.end):
+                    self.due_tenants.update(tenants)
+                    due_count = sum(counts[tenant] for tenant in tenants)
+                    sudden_count = sum(counts[tenant] for tenant in last_cutoffs.select_due(tenants, unit.end))
+                    due_units.append(plan.DueUnit(unit, counts.total(), due_count, sudden_count))
+                else:
+                    plan.index_unit(self.index, unit, versions[unit.begin], counts)
+        return due_units
+
+    def _require_readable(self, unit: Unit) -> None:
+        """Request the restores of the whole family at once: one after the other, the first could end too early."""
+        records = [self.stores.ledger.unit(member.name, unit.begin) for member in self.dataset.family]
+        archived = [record for record in records if record and readable.is_deep_archived(record)]
+        if archived and self.result.is_dry_run:
+            raise errors.InDeepArchive("read", unit.name, "in deep archive, from which the run restores it")
+        readable.require_all_readable(self.stores, archived, self.moved_at)
+
+    def _delete_units(self, due_units: list[plan.DueUnit], unusual_reason: str) -> None:
+        name = self.dataset.name
+        details = MoveDetails(delete_number=deletion.draw_delete_number(self.stores), expired_at=self.now)
+        if unusual_reason:
+            with self.stores.warm.transaction("review the expiry of", name) as connection:
+                details |= MoveDetails(unusual_reason=unusual_reason, keep_until=server_time(connection) + UNUSUAL_KEEP)
+                append_audit(connection, self.actor, "unusual-expiry", name, None, details.to_json())
+        for due in due_units:
+            if self._is_trash_full():
+                self.result.waiting[due.unit.name] = "deleted rows fill `sweep.disk_budget` until they are swept"
+                continue
+            with _report_errors(self.result, due.unit.name):
+                for span in due.split():
+                    self._delete_range(due.unit, span, details)
+        if unusual_reason and self.result.rows:
+            self.result.warnings.append(
+                f"The expiry of {name} is unusual: {unusual_reason}. Its trash is kept until "
+                f"{details.keep_until:%Y-%m-%d}. If it is a mistake, correct the retentions and run `tiering undo "
+                f"--delete {details.delete_number}`. If it is intended, run `tiering sweep --accept-expiry {name}`."
+            )
+
+    def _is_trash_full(self) -> bool:
+        """Rows from the lake are trashed in the hot database, which a backlog could fill."""
+        budget_bytes = self.stores.policies.budget.disk_bytes
+        if not budget_bytes:
+            return False
+        size_bytes = 0
+        for member in self.dataset.family:
+            items = [item for item in self.stores.ledger.trash(member.name) if has_deleted_rows(item.location)]
+            size_bytes += deletion_effects_of(member).measure_trash(self.stores, member, items)
+        return size_bytes >= budget_bytes
+
+    def _delete_range(self, unit: Unit, span: Span, details: MoveDetails) -> None:
+        stores = self.stores
+        pacer_of(stores, stores.hot, self.dataset).wait()
+        # A backlog takes hours, during which a tenant may change to a longer plan.
+        cutoffs = plan.find_cutoffs(self.dataset, search.read_plans(stores, self.dataset, self.rule), self.reference)
+        tenants = cutoffs.select_due(self.due_tenants, unit.end)
+
+        def find_keys(_: Span | None) -> SelectedKeys:
+            return search.find_tenant_keys(stores, self.dataset, self.rule.column, tenants, span, self.moved_at)
+
+        selection = deletion.select_rows(stores, self.dataset, find_keys, span)
+        deleted = deletion.delete(stores, selection, self.moved_at, self.actor, "tenant retention", details=details)
+        if deleted.row_count:
+            self.result.number = deleted.number
+            self.result.rows[unit.name] = self.result.rows.get(unit.name, 0) + deleted.row_count

@@ -1,0 +1,178 @@
+"""Decide which tenants are due in which units, and which units have to be read to know.
+
+A tenant is known by the hash of its value's text, so no value reaches a statement, a log or the ledger.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cache
+from hashlib import sha256
+from itertools import pairwise
+from math import ceil
+
+from tiering.errors import PolicyError
+from tiering.lifecycle.plan.expiry import SHARE_MAX
+from tiering.model import Dataset, Residence, Span, Tier, Unit
+from tiering.model.tenants import TenantIndex
+from tiering.policy.spans import EARLIEST, merge_ranges, overlaps_any, parse_span, subtract_span
+
+HASH_LENGTH = 24
+
+SMALL_HOT_ROWS_MAX = 20_000
+HOT_SEARCH_INTERVAL = timedelta(days=8)
+"""Nothing tells of a backdated write to a hot unit. A small hot tier is searched by every run, a large one so often."""
+
+PIECE_ROWS = 5_000_000
+PIECE_DUE_ROWS = 1_000_000
+"""A delete holds its keys in memory, so a larger unit is done in several time ranges."""
+
+
+@dataclass(frozen=True, slots=True)
+class TenantCutoffs:
+    """When each tenant's rows are due.
+
+    Attributes:
+        ends: by tenant, the latest end of a unit in which it is due. Only tenants with a shorter retention have one.
+        invalid_count, longer_count: lookup rows that have no valid retention, or a longer one than the dataset's.
+    """
+
+    ends: Mapping[str, datetime]
+    invalid_count: int
+    longer_count: int
+
+    def select_due(self, tenants: Iterable[str], end: datetime) -> list[str]:
+        """Return the tenants that are due in a unit with this end."""
+        return [tenant for tenant in tenants if end <= self.ends.get(tenant, EARLIEST)]
+
+
+@dataclass(frozen=True, slots=True)
+class DueUnit:
+    """A unit with rows to delete.
+
+    Attributes:
+        sudden_count: those of them that did not come due by the passing of time, but by a new plan or a late arrival.
+    """
+
+    unit: Unit
+    row_count: int
+    due_count: int
+    sudden_count: int
+
+    def split(self) -> list[tuple[datetime, datetime]]:
+        """Divide the unit into the time ranges of its deletes."""
+        count = ceil(max(self.row_count / PIECE_ROWS, self.due_count / PIECE_DUE_ROWS))
+        length = self.unit.end - self.unit.begin
+        return list(pairwise(self.unit.begin + length * number // count for number in range(count + 1)))
+
+
+def hash_tenant(value: str) -> str:
+    """Hash a value of the tenant column, as search.py does in SQL."""
+    return sha256(value.encode()).hexdigest()[:HASH_LENGTH]
+
+
+def dataset_cutoff(dataset: Dataset, reference: datetime) -> datetime:
+    """Return the latest end of a unit that expires as a whole."""
+    return subtract_span(reference, dataset.policy.retention) if dataset.policy.retention else EARLIEST
+
+
+def find_cutoffs(dataset: Dataset, plans: Iterable[tuple[str, str | None]], reference: datetime) -> TenantCutoffs:
+    """Evaluate (tenant, plan or retention) pairs. In any doubt, and of several pairs, the longer retention counts."""
+    assert dataset.tenant_retention is not None
+    keep = dict(dataset.tenant_retention.keep)
+    default_end = dataset_cutoff(dataset, reference)
+
+    @cache
+    def end_of(plan: str | None) -> datetime | None:
+        if plan is None or (keep and plan not in keep):
+            return default_end
+        try:
+            retention = keep[plan] if keep else parse_span(plan)
+        except PolicyError:
+            return None
+        # Many applications write zero for "forever".
+        return None if retention == Span() else subtract_span(reference, retention)
+
+    ends: dict[str, datetime] = {}
+    invalid_count = 0
+    longer_count = 0
+    for value, plan in plans:
+        end = end_of(plan)
+        if end is None:
+            invalid_count += 1
+            end = default_end
+        elif end < default_end:
+            longer_count += 1
+        ends[value] = min(end, ends.get(value, end))
+    shorter_ends = {hash_tenant(value): end for value, end in ends.items() if end > default_end}
+    return TenantCutoffs(shorter_ends, invalid_count, longer_count)
+
+
+def list_versions(residences: Sequence[Residence], now: datetime) -> dict[datetime, str]:
+    """Return, by its start, a text for each unit that changes when the unit may have gained rows."""
+    hot_count = sum(residence.row_count for residence in residences if residence.tier is Tier.HOT)
+    versions = {}
+    for residence in residences:
+        unit = residence.unit
+        if residence.tier is not Tier.HOT:
+            state = f"{residence.location} {unit.generation} {residence.row_count} {residence.late_count}"
+        elif hot_count <= SMALL_HOT_ROWS_MAX:
+            state = f"{now} {residence.row_count}"
+        else:
+            state = str((now - unit.end) // HOT_SEARCH_INTERVAL)
+        versions[unit.begin] = f"{residence.tier} {unit.end:%F %H} {state}"
+    return versions
+
+
+def forget_stale_units(
+    index: TenantIndex, units: Sequence[Unit], versions: Mapping[datetime, str], cutoffs: TenantCutoffs
+) -> None:
+    """Take those units out of the index that have changed, or in which a tenant may have come due."""
+    unit_ends = [EARLIEST, *sorted(unit.end for unit in units)]
+    due_ranges = set()
+    for tenant, (begin, end) in list(index.ranges.items()):
+        due_end = unit_ends[bisect_right(unit_ends, cutoffs.ends.get(tenant, EARLIEST)) - 1]
+        if begin < due_end:
+            due_ranges.add((begin, min(end, due_end)))
+            index.ranges[tenant] = due_end, end
+        if not units or end <= max(due_end, units[0].begin):
+            del index.ranges[tenant]
+    merged_ranges = merge_ranges(due_ranges)
+    index.versions = {
+        unit.begin: versions[unit.begin]
+        for unit in units
+        if index.versions.get(unit.begin) == versions[unit.begin]
+        and not overlaps_any(unit.begin, unit.end, merged_ranges)
+    }
+
+
+def index_unit(index: TenantIndex, unit: Unit, version: str, tenants: Iterable[str]) -> None:
+    """Add a unit in which nothing is due. `version` is from before its search, so a write meanwhile is not missed."""
+    index.versions[unit.begin] = version
+    for tenant in tenants:
+        begin, end = index.ranges.get(tenant, (unit.begin, unit.end))
+        index.ranges[tenant] = min(begin, unit.begin), max(end, unit.end)
+
+
+def explain_wait(dataset: Dataset, residence: Residence) -> str:
+    """Say what would keep a unit from expiring as a whole, and so keeps its tenants' rows too; otherwise ""."""
+    if residence.hold:
+        return f"under legal hold: {residence.hold}"
+    if residence.is_kept:
+        return "`tiering untier` keeps it"
+    if residence.quarantine:
+        return "in quarantine"
+    if dataset.wait_for_backup and (residence.backed_up_at or EARLIEST) < (residence.written_at or residence.unit.end):
+        return "no backup contains it yet"
+    return ""
+
+
+def explain_unusual(due_units: Sequence[DueUnit], residences: Sequence[Residence]) -> str:
+    """Say so if too large a share of the dataset has come due suddenly; otherwise ""."""
+    row_counts = {residence.unit.begin: residence.row_count for residence in residences}
+    row_counts |= {due.unit.begin: due.row_count for due in due_units}  # counted, where the survey estimates
+    share = sum(due.sudden_count for due in due_units) / max(1, sum(row_counts.values()))
+    return f"the retention of tenants suddenly takes {share:.0%} of the dataset" if share > SHARE_MAX else ""

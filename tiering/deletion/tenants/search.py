@@ -1,0 +1,128 @@
+"""Read the plans of tenants, and find their rows in all tiers. Read-only."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+
+from psycopg2 import sql
+
+from tiering import errors
+from tiering.deletion.condition import build_condition, span_condition
+from tiering.deletion.plan import SelectedKeys, Span
+from tiering.deletion.stores.mongo import decode_documents
+from tiering.deletion.tenants.plan import HASH_LENGTH
+from tiering.lifecycle.planning.table_search import read_estimate
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.model import Dataset, Form, TenantLookup, TenantRetention, Unit
+from tiering.model.table_time import time_axis
+from tiering.policy.kinds import row_datasets
+from tiering.query.api import query
+from tiering.query.engine import quote_identifier
+from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
+from tiering.query.postgres.loading import QueryOptions
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import fetch, identifier
+
+log = logging.getLogger(__name__)
+
+TENANTS_PER_QUERY = 100_000
+"""Their hashes fit into the longest statement that a query accepts."""
+
+OPERATION = "expire tenants of"
+
+
+def require_searchable(stores: Stores, dataset: Dataset, column: str) -> None:
+    """Raise SchemaMismatch if a table lacks the column, or would be scanned whole for each of its units."""
+    if dataset.form is not Form.TABLE:
+        return
+    if all(live.name != column for live in read_layout(stores, dataset).live):
+        cause = f"{dataset.hot_table} has no column {column}"
+        raise errors.SchemaMismatch(OPERATION, dataset.name, cause, "Correct `tenant_retention` in the policy file.")
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        estimate = read_estimate(stores, connection, dataset)
+    if estimate and not estimate.table.has_brin:
+        cause = f"{estimate.table.name} is large, and no index begins with {dataset.time_column}"
+        raise errors.SchemaMismatch(OPERATION, dataset.name, cause, "Create one, with CREATE INDEX CONCURRENTLY.")
+
+
+def read_plans(stores: Stores, dataset: Dataset, rule: TenantRetention) -> list[tuple[str, str | None]]:
+    """Return the text of each tenant with that of its plan or retention. Raises PermanentError for a bad lookup."""
+    lookup = rule.lookup
+    if lookup is None:
+        return [(plan, plan) for plan, _ in rule.keep]
+    hint = "No tenant's rows expire until you correct that, or `tenant_retention.lookup` in the policy file."
+    for other in row_datasets(stores.policies):
+        if lookup.table == other.hot_table or (
+            other.form is Form.DOCUMENTS and lookup.collection == other.hot_collection
+        ):
+            raise errors.PermanentError(OPERATION, dataset.name, f"its lookup is tiered, as {other.name}", hint)
+    try:
+        return _read_table(stores, lookup) if lookup.table else list(_read_collection(stores, lookup))
+    except errors.PermanentError as exc:
+        cause = f"its lookup {lookup.table or lookup.collection} cannot be read: {exc.cause}"
+        raise errors.PermanentError(OPERATION, dataset.name, cause, hint) from exc
+
+
+def _read_table(stores: Stores, lookup: TenantLookup) -> list[tuple[str, str | None]]:
+    # PostgreSQL writes an interval as `2 mons 3 days 04:00:00`.
+    statement = sql.SQL(
+        """SELECT {key}::text, CASE WHEN pg_typeof({value}) = 'interval'::regtype
+                  THEN replace(replace({value}::text, 'mons', 'mo'), ':00:00', 'h') ELSE {value}::text END
+           FROM {table} WHERE {key} IS NOT NULL"""
+    ).format(key=sql.Identifier(lookup.key), value=sql.Identifier(lookup.value), table=identifier(lookup.table))
+    with stores.hot.transaction("read", lookup.table, read_only=True) as connection:
+        return fetch(connection, statement)
+
+
+def _read_collection(stores: Stores, lookup: TenantLookup) -> Iterator[tuple[str, str | None]]:
+    if not stores.hot_documents.exists(lookup.collection):
+        raise errors.NotFound("read", lookup.collection, "it does not exist")
+    has_key = {lookup.key: {"$ne": None}}
+    for batch in stores.hot_documents.read_matching(lookup.collection, has_key, fields=(lookup.key, lookup.value)):
+        for document in decode_documents(bytes(batch.data)):
+            plan = document.get(lookup.value)
+            yield _field_text(document[lookup.key]), None if plan is None else _field_text(plan)
+
+
+def _field_text(value: object) -> str:
+    """Write a value as SQL does. JavaScript stores whole numbers as doubles."""
+    return str(value).lower().removesuffix(".0") if isinstance(value, bool | float) else str(value)
+
+
+def count_tenant_rows(stores: Stores, dataset: Dataset, column: str, unit: Unit) -> Counter[str]:
+    """Count a unit's rows by tenant. This is no access for placement, and requests no restore."""
+    select = f"SELECT coalesce({_hash_expression(dataset, column)}, ''), count(*)"
+    rows = f"{quote_identifier(dataset.name)} WHERE {span_condition(dataset, (unit.begin, unit.end))}"
+    if dataset.form is Form.TABLE:
+        time = time_axis(dataset).micros_sql(quote_identifier(dataset.time_column))
+        statement = f"{select} FROM {CHUNK_TABLE} AS {rows} AND ({time}) IS NOT NULL GROUP BY 1"
+        results = query_by_chunks(stores, dataset, statement, QueryOptions(None, log.warning))
+    else:
+        results = [query(stores, f"{select} FROM {rows} GROUP BY 1")]
+    counts = Counter[str]()
+    for result in results:
+        for tenant, count in zip(result[0].to_pylist(), result[1].to_pylist(), strict=True):
+            counts[tenant] += int(count)
+    return counts
+
+
+def find_tenant_keys(
+    stores: Stores, dataset: Dataset, column: str, tenants: Sequence[str], span: Span, now: datetime
+) -> SelectedKeys:
+    """Select the rows of these tenants in a time range."""
+    for start in range(0, len(tenants), TENANTS_PER_QUERY):
+        hashes = ",".join(tenants[start : start + TENANTS_PER_QUERY])
+        text = f"{_hash_expression(dataset, column)} = ANY(string_to_array('{hashes}', ','))"
+        for key, at in build_condition(stores, dataset, text, now).find_keys(span):
+            if at is not None:  # a key without a time, such as a UUIDv4, can sort into the range
+                yield key, at
+
+
+def _hash_expression(dataset: Dataset, column: str) -> str:
+    text = f'CAST({quote_identifier(column)} AS text) COLLATE "C"'
+    if dataset.form is Form.TABLE:
+        return f"left(encode(sha256(convert_to({text}, 'UTF8')), 'hex'), {HASH_LENGTH})"
+    return f"left(sha256({text}), {HASH_LENGTH})"
