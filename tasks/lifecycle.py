@@ -92,10 +92,10 @@ def defer_moves(plan: Plan) -> BudgetWait:
 @task(name="expire tenants", task_run_name="expire tenants of {dataset}", **EFFECT)
 def expire_tenants(dataset: str, now: datetime, moved_at: datetime, owner: str, dry_run: bool) -> TenantExpiry:
     """Delete the rows that are past their tenant's retention."""
-    from tiering.deletion.tenants import expire
+    from tiering import deletion
 
     with open_task_stores() as stores:
-        expiry = expire.expire_tenants(stores, dataset, now, moved_at, owner, dry_run=dry_run)
+        expiry = deletion.expire_tenants(stores, dataset, now, moved_at, owner, dry_run=dry_run)
     for warning in expiry.warnings:
         get_run_logger().warning("%s", warning)
     return expiry

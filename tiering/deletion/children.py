@@ -16,12 +16,11 @@ from tiering.deletion import plan
 from tiering.deletion.condition import encode_keys, key_expressions, number_duplicates, span_condition
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
-from tiering.lifecycle.schema.dropped_tables import find_dropped_relative
+from tiering.lifecycle.schema import find_dropped_relative
 from tiering.model import Dataset, Unit
 from tiering.policy.spans import overlaps_any
-from tiering.query.engine import quote_identifier
+from tiering.query import QueryOptions, quote_identifier
 from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
-from tiering.query.postgres.loading import QueryOptions
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key
 

@@ -15,8 +15,8 @@ import pyarrow as pa
 from typing_extensions import override
 
 from tiering.deletion.plan import SelectedKeys, Span, table_time
-from tiering.lifecycle.schema import read_layout
 from tiering.deletion.stores.postgres import row_hash
+from tiering.lifecycle.schema import read_layout
 from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model.table_time import time_axis, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST

@@ -29,8 +29,8 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.integrity import require_reconciled, stores_of
 from tiering.lifecycle.lake import require_readable
 from tiering.lifecycle.plan import has_deleted_rows
+from tiering.lifecycle.planning import require_dataset
 from tiering.lifecycle.schema import read_change_state, record_layout, require_not_replaced
-from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import Dataset, Tier, Transition
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash

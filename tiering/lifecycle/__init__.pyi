@@ -24,6 +24,7 @@ from .move_context import compared_columns as compared_columns
 from .move_context import fingerprint_relation as fingerprint_relation
 from .move_context import require_equal_fingerprints as require_equal_fingerprints
 from .move_context import require_no_hold as require_no_hold
+from .pacer import pacer_of as pacer_of
 from .resolve import Combination as Combination
 from .resolve import ConflictDescription as ConflictDescription
 from .resolve import check_collection as check_collection

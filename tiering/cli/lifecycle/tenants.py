@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def run_expiry(stores: Stores, now: datetime, dataset: str) -> TenantExpiry:
     """Apply a dataset's `tenant_retention`."""
-    from tiering.deletion.tenants.expire import expire_tenants
+    from tiering.deletion import expire_tenants
 
     with output.progress(f"expire tenants of {dataset}"):
         return expire_tenants(stores, dataset, now, now, actor())
@@ -28,7 +28,7 @@ def preview_expiries(stores: Stores, datasets: Sequence[Dataset], now: datetime)
     names = dict.fromkeys(dataset.root.name for dataset in datasets if dataset.root.tenant_retention)
     if not names:
         return []
-    from tiering.deletion.tenants.expire import expire_tenants
+    from tiering.deletion import expire_tenants
 
     return [expire_tenants(stores, name, now, now, actor(), dry_run=True) for name in names]
 

@@ -17,9 +17,9 @@ from tiering.deletion.plan import SelectedKeys, Span
 from tiering.deletion.tenants import plan, search
 from tiering.deletion.unit import deletion_effects_of
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.lake import readable
-from tiering.lifecycle.pacer import pacer_of
-from tiering.lifecycle.plan.undo import has_deleted_rows
+from tiering.lifecycle import pacer_of
+from tiering.lifecycle.lake import is_deep_archived, require_all_readable
+from tiering.lifecycle.plan import has_deleted_rows
 from tiering.model import Dataset, Residence, TenantRetention, Tier, Unit
 from tiering.model.table_time import on_clock
 from tiering.model.tenants import TenantExpiry, TenantIndex
@@ -175,10 +175,10 @@ class _ExpiryRun:
     def _require_readable(self, unit: Unit) -> None:
         """Request the restores of the whole family at once: one after the other, the first could end too early."""
         records = [self.stores.ledger.unit(member.name, unit.begin) for member in self.dataset.family]
-        archived = [record for record in records if record and readable.is_deep_archived(record)]
+        archived = [record for record in records if record and is_deep_archived(record)]
         if archived and self.result.is_dry_run:
             raise errors.InDeepArchive("read", unit.name, "in deep archive, from which the run restores it")
-        readable.require_all_readable(self.stores, archived, self.moved_at)
+        require_all_readable(self.stores, archived, self.moved_at)
 
     def _delete_units(self, due_units: list[plan.DueUnit], unusual_reason: str) -> None:
         name = self.dataset.name

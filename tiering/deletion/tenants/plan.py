@@ -15,7 +15,7 @@ from itertools import pairwise
 from math import ceil
 
 from tiering.errors import PolicyError
-from tiering.lifecycle.plan.expiry import SHARE_MAX
+from tiering.lifecycle.plan import SHARE_MAX
 from tiering.model import Dataset, Residence, Span, Tier, Unit
 from tiering.model.tenants import TenantIndex
 from tiering.policy.spans import EARLIEST, merge_ranges, overlaps_any, parse_span, subtract_span

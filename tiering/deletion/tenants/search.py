@@ -14,15 +14,14 @@ from tiering.deletion.condition import build_condition, span_condition
 from tiering.deletion.plan import SelectedKeys, Span
 from tiering.deletion.stores.mongo import decode_documents
 from tiering.deletion.tenants.plan import HASH_LENGTH
-from tiering.lifecycle.planning.table_search import read_estimate
-from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.planning import read_estimate
+from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset, Form, TenantLookup, TenantRetention, Unit
 from tiering.model.table_time import time_axis
 from tiering.policy.kinds import row_datasets
+from tiering.query import QueryOptions, quote_identifier
 from tiering.query.api import query
-from tiering.query.engine import quote_identifier
 from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
-from tiering.query.postgres.loading import QueryOptions
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch, identifier
 

@@ -19,6 +19,7 @@ from .definitions import refuse_taken_names as refuse_taken_names
 from .estimates import DEFAULT_SIZE_RATIOS as DEFAULT_SIZE_RATIOS
 from .estimates import GIB as GIB
 from .estimates import PlanTotals as PlanTotals
+from .expiry import SHARE_MAX as SHARE_MAX
 from .fsck import FSCK_REMEDIES as FSCK_REMEDIES
 from .fsck import FindingCode as FindingCode
 from .fsck import FsckFinding as FsckFinding
