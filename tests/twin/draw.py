@@ -7,15 +7,16 @@ from itertools import cycle, islice
 from random import Random
 
 from tests.history.flow_calls import draw_flows
-from tests.twin import document_reads, documents, existing, table_reads, tables, view_reads
+from tests.twin import document_reads, documents, existing, keys, table_reads, tables, view_reads
 from tests.twin import operations as op
 from tests.twin.columns import KEY_TYPES, TYPES
 from tests.twin.fields import TIME_FORMATS
 from tests.twin.migrations import MIGRATIONS
 from tests.twin.world import SETTINGS
 
-FORMS = ("tables", "documents", *existing.LAYOUTS, "views")
-"""The form `views` has `cold_rows: read`, on each of the three forms of tables in turn."""
+FORMS = ("tables", "documents", *existing.LAYOUTS, "views", "keys")
+"""The form `views` has `cold_rows: read`, on each of the three forms of tables in turn. The form `keys` is `rows`
+with each kind of time-ordered key, and with views for every third seed."""
 
 COLUMNS = 9
 READS_PER_CHANGE = 11
@@ -28,17 +29,24 @@ def draw_history(form, seed, reads):
     """Draw a history with this many reads. Its units grow older as it proceeds, so that each is read in every tier."""
     random = Random(f"{form} {seed}")
     has_views = form == "views"
-    if has_views:
+    times = list(existing.TIMES)
+    if form == "keys":
+        form = "rows"
+        times = list(keys.TIMES)
+        has_views = seed % 3 == 2
+    elif has_views:
         form = ("tables", *existing.LAYOUTS)[seed % 3]
     setup = _draw_table(random, seed) if form != "documents" else _draw_collection(seed)
     writes = tables.WRITES if form != "documents" else documents.WRITES
     readers = (table_reads if form != "documents" else document_reads).READERS
     if form in existing.LAYOUTS:
-        time = list(existing.TIMES)[seed % len(existing.TIMES)]
+        time = times[seed % len(times)]
         late = "replace" if form == "rows" else setup.late
         on_delete = existing.ON_DELETE[seed % len(existing.ON_DELETE)]
         setup = replace(setup, layout=form, time=time, late=late, on_delete=on_delete)
         readers = existing.READERS
+        if time in keys.TIMES:  # with `error`, no read of the view would be compared once a unit is cold
+            setup = replace(setup, cold_rows="omit")
     if has_views:
         setup = replace(setup, databases=1, cold_rows="read")
         readers = view_reads.READERS

@@ -38,9 +38,10 @@ class ExistingTables(Tables):
     """`corrected` has the symbol and time of each row written to an ordinary table while its older one was away."""
 
     hot = '"Shop"."Price Bars"'
+    times = TIMES
 
     def create(self):
-        (self.time_type, self.keys), self.corrected = TIMES[self.setup.time], set()
+        (self.time_type, self.keys), self.corrected = self.times[self.setup.time], set()
         super().create()
 
     def create_hot(self, body):

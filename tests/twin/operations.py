@@ -31,7 +31,7 @@ class Table:
         types: of the other columns, as named in columns.py.
         is_extreme: some values are beyond Python's types, such as dates BC.
         layout: `partitions` or `rows` for an owner's table (existing.py).
-        time: the kind of its time column, a key of `TIMES` there.
+        time: the kind of its time column, a key of `TIMES` there or in keys.py.
         on_delete: the action of its foreign key, if it has one.
         long_bytes: the size of a quarter of the `text`, `bytea` and `jsonb` values.
         settings: of its databases, as names in `SETTINGS` of world.py.

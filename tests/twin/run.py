@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 from tests.history.model import Violation
 from tests.history.simulator import Outcome
-from tests.twin import document_reads, existing, table_reads, view_reads
+from tests.twin import document_reads, existing, keys, table_reads, view_reads
 from tests.twin.conflicts import UpsertedDocuments
 from tests.twin.operations import Table
 from tests.twin.tables import Tables
@@ -14,12 +14,13 @@ from tests.twin.world import open_world
 
 
 def open_pair(world, setup, report=lambda line: None):
+    existing_tables = keys.KeyedTables if getattr(setup, "time", "") in keys.TIMES else existing.ExistingTables
     if isinstance(setup, Table) and setup.cold_rows == "read":
-        pair = (existing.ExistingTables if setup.layout else Tables)(world, setup, view_reads.READERS, report)
+        pair = (existing_tables if setup.layout else Tables)(world, setup, view_reads.READERS, report)
         world.lake_service.start(world.site)
         return pair
     if isinstance(setup, Table) and setup.layout:
-        return existing.ExistingTables(world, setup, existing.READERS, report)
+        return existing_tables(world, setup, existing.READERS, report)
     if isinstance(setup, Table):
         return Tables(world, setup, table_reads.READERS, report)
     return UpsertedDocuments(world, setup, document_reads.READERS, report)

@@ -31,7 +31,7 @@ _STATEMENTS = (
     "SELECT t::text FROM <table> t WHERE {where} ORDER BY ts DESC, symbol, n LIMIT 3",
     "SELECT t::text FROM <table> t WHERE {where} AND symbol = (SELECT 'AA') ORDER BY ts, n",
     "SELECT t::text FROM <table> t WHERE {where} AND {column} >= {value} ORDER BY {column}, ts, symbol, n",
-    "SELECT count(*), min(ts)::text, max(ts)::text FROM <table> WHERE {where}",
+    "SELECT count(*), {extremes} FROM <table> WHERE {where}",
     "SELECT symbol, count(DISTINCT {column}) FROM <table> WHERE {where} GROUP BY 1 ORDER BY 1",
     "SELECT count(*) FROM (SELECT * FROM <table> WHERE {where}) t JOIN twin USING (symbol, ts, n)",
     "SELECT (SELECT count(*) FROM <table> WHERE {where} AND symbol = s) FROM unnest(ARRAY['AA', 'BB', NULL]) s",
@@ -45,6 +45,7 @@ def compare_history(pair, reader, begin, end, random):
     statement = random.choice(_STATEMENTS).format(
         where=pair.as_sql(begin, end, pair.choose_filter(random, is_for_sql=True)),
         column=quoted(column),
+        extremes="min(ts)::text, max(ts)::text" if TYPES[pair.time_type].has_extremes else "max(ts::text)",
         value=f"{literal(random.choice(types[column].plain))}::{types[column].sql}",
     )
     view = f"history.{pair.hot.partition('.')[2]}"

@@ -48,7 +48,7 @@ from tiering.access.write.through import Written
 from tiering.deletion.plan import Deleted
 from tiering.model import Tier
 from tiering.model.document_time import instant_of
-from tiering.model.table_time import on_clock, time_of
+from tiering.model.table_time import on_clock, time_axis, time_of
 from tiering.policy.spans import EARLIEST, LATEST
 
 Where = Literal["auto", "hot", "warm", "cold"]
@@ -181,7 +181,8 @@ class Access(ClientParts):
 
         async def load() -> dict[str, Any] | None:
             rows: Sequence[Any] = ()
-            if not definition.is_tiered or definition.time_column not in key:
+            time_value = key.get(definition.time_column)
+            if not definition.is_tiered or time_of(definition, time_value) is None:
                 parameters = StatementParameters()
                 conditions = " AND ".join(
                     parameters.match_condition(column, [key[column.name]]) for column in shape.column_types(shape.key)
@@ -189,7 +190,7 @@ class Access(ClientParts):
                 statement = f"SELECT * FROM {hot_table(definition)} WHERE {conditions}"
                 rows = await self.hot.fetch(statement, *parameters.values, seconds=self.budgets.warm, subject=dataset)
             if definition.is_tiered and not rows:
-                at = time_of(definition, key.get(definition.time_column))
+                at = time_axis(definition).position_of(time_value)
                 where = {n: [v] for n, v in key.items()}
                 span = (at, at + timedelta(microseconds=2)) if at else (EARLIEST, LATEST)  # a float is rounded down
                 request = make_range(dataset, *span, where, (), False, 0)

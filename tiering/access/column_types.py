@@ -40,6 +40,7 @@ class ColumnType:
         base: the type without domain and modifier. A filter's value is cast to it, which neither rounds nor truncates.
         element: the type without domain; of an array, that of its elements.
         collation: the name of a nondeterministic collation, under which different strings can be equal.
+        own_collation: the name of its collation, unless that is the database's.
     """
 
     name: str
@@ -48,6 +49,7 @@ class ColumnType:
     element: str
     is_collatable: bool = False
     collation: str = ""
+    own_collation: str = ""
 
     @property
     def is_array(self) -> bool:

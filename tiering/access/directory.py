@@ -6,7 +6,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from operator import itemgetter
@@ -50,7 +50,9 @@ _COLUMNS = f"""
            attgenerated <> '' OR attidentity = 'a', {SIGNATURE.format("$1")},
            EXISTS (SELECT FROM t JOIN pg_enum ON enumtypid = id WHERE t.attnum = a.attnum AND NOT is_element) is_enum,
            lower('I') <> 'i' AS is_turkic,
-           EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND confrelid = attrelid) AS refers_to_itself
+           EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND confrelid = attrelid) AS refers_to_itself,
+           coalesce((SELECT oid::regcollation::text FROM pg_collation WHERE oid = attcollation
+                     AND collname <> 'default'), '') AS own_collation
     FROM a ORDER BY attnum"""
 _VIEW = """SELECT attname, format_type(atttypid, NULL) FROM pg_attribute
            WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
@@ -177,7 +179,7 @@ class DatasetDirectory:
                 hint = "Run `tiering install`. The moved rows of a dropped table are read by `tiering query`."
                 raise errors.NotFound("describe", table, "no such table, or no primary key", hint)
             writable = tuple((row[0], row[1]) for row in columns if not row[6])
-            types = tuple(ColumnType(*row[:6]) for row in columns)
+            types = tuple(replace(ColumnType(*row[:6]), own_collation=row["own_collation"]) for row in columns)
             names = tuple(row[0] for row in key)
             row_keys = RowKeys(dataset.name, tuple(_key_column(row) for n in names for row in columns if row[0] == n))
             shape = TableShape(writable, names, types, columns[0][7], row_keys, columns[0]["refers_to_itself"])

@@ -10,7 +10,7 @@ from uuid import UUID
 from tiering.lake_service.plan.hints import Hint
 from tiering.lake_service.plan.statements import ListedFile
 from tiering.model import Column, Dataset, Kind
-from tiering.model.table_time import time_of
+from tiering.model.table_time import time_axis
 from tiering.query import BoundFilter, DatasetScan, may_match, quote_identifier, quote_literal
 from tiering.stores.postgres.slices import has_plain_equality
 
@@ -59,7 +59,7 @@ def skip_by_time(scan: DatasetScan, files: Sequence[ListedFile]) -> tuple[Listed
     """Return the files that can have a row within a scan's bounds on the time."""
     for bound in scan.bounds:
         if bound.column == scan.dataset.time_column and bound.operator == "=":
-            times = sorted(filter(None, (time_of(scan.dataset, value) for value in bound.values)))
+            times = sorted(filter(None, map(time_axis(scan.dataset).position_of, bound.values)))
             files = [file for file in files if may_match("=", times, (file.begin, file.end - _MICROSECOND))]
     return tuple(file for file in files if scan.overlaps(file.begin, file.end))
 

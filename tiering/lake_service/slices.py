@@ -19,7 +19,7 @@ from tiering.lake_service.plan.statements import SliceScan
 from tiering.lifecycle.integrity import require_reconciled_read
 from tiering.lifecycle.lake import require_all_readable, require_objects_exist
 from tiering.model import Column, Kind
-from tiering.model.table_time import time_literal
+from tiering.model.table_time import time_axis
 from tiering.query import (
     COMPACT_HINT,
     KINDS_WITH_SPECIALS,
@@ -92,7 +92,8 @@ class SliceReader:
         table.require_token(request)
         columns = table.require_columns({*filter(None, request.field_ids), *(hint.field_id for hint in hints)})
         time = table.dataset.time_column
-        bounds = BoundFilter(time, ">=", (request.begin,)), BoundFilter(time, "<", (request.end,))
+        time_filters = time_axis(table.dataset).range_filters(request.begin, request.end)
+        bounds = [BoundFilter(time, operator, values) for operator, values in time_filters]
         filters = bind_hints(table.dataset, hints, columns)
         scan = TableScan(table.dataset, tuple(columns.values()), (*bounds, *filters), wants_exact=True)
         if not (records := self._choose_units(request, scan)):
@@ -160,7 +161,7 @@ def _conditions(scan: TableScan, request: SliceScan, filters: Sequence[BoundFilt
     dataset = scan.dataset
     time = quote_identifier(dataset.time_column)
     if any(file.begin < request.begin or file.end > request.end for file in request.files):
-        yield f"{time} >= {time_literal(dataset, request.begin)} AND {time} < {time_literal(dataset, request.end)}"
+        yield time_axis(dataset).range_sql(time, request.begin, request.end)
     columns = {column.name: column for column in scan.columns}
     for bound in filters:
         yield filter_condition(bound, columns[bound.column])

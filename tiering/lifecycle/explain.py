@@ -74,7 +74,7 @@ def explain_plans(stores: Stores, datasets: Iterable[Dataset], now: datetime, *,
     notes = {}
     past_retention = []
     for survey in plans.surveyed:
-        if reasons := saved_plans.find_unmovable_reasons(stores, survey.dataset):
+        if reasons := saved_plans.find_plan_notes(stores, survey.dataset):
             notes[survey.dataset.name] = reasons
         if overdue := past_retention_of(stores, survey.dataset, survey.residences, survey.newest, now):
             past_retention.append(overdue)

@@ -188,6 +188,13 @@ def find_dataset_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     return surveyor_of(stores, dataset).explain_undated() + find_unmovable_reasons(stores, dataset)
 
 
+def find_plan_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
+    """Report what never moves. Undated rows are counted only by a key, where they can be most of the table."""
+    if dataset.time_format.is_key and not dataset.parent:
+        return find_dataset_notes(stores, dataset)
+    return find_unmovable_reasons(stores, dataset)
+
+
 def find_unmovable_reasons(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     """Report a dataset's partitions that can never move, or the obstacles of an ordinary table. Read-only."""
     return surveyor_of(stores, dataset).explain_unmovable()

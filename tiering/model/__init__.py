@@ -204,6 +204,7 @@ class Dataset:
         storage: (storage class, age) pairs for its lake objects or files, in order; empty means STANDARD.
         prefix: the key prefix of a files dataset.
         time_format, time_zone: how the time is written, and the zone of times that have none.
+        time_epoch, time_shift: the epoch of snowflake IDs in milliseconds since 1970, and their bits after the time.
         late: what a plain INSERT does to a row that has left the hot tier: "replace", "keep" or "refuse".
             For a collection, which documents may replace a moved one: "complete" ones, all ("replace") or none.
         wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
@@ -255,6 +256,8 @@ class Dataset:
     history_schema: str = "history"
     time_path: str = ""
     tenant_retention: TenantRetention | None = None
+    time_epoch: int = 0
+    time_shift: int = 22
 
     @property
     def is_tiered(self) -> bool:
@@ -280,7 +283,13 @@ class Dataset:
     def inherited(self) -> dict[str, str]:
         """The columns that a child has in addition to its table's, each with its name in the root's table."""
         sources = (self.root.time_column, self.root.subject) if self.parent else ()
-        return {f"{self.root.name}_{source}": source for source in sources if source}
+        return {self.root.name_in_children(source): source for source in sources if source}
+
+    def name_in_children(self, column: str) -> str:
+        """Return the name under which its descendants inherit a column."""
+        if column == self.time_column and self.time_format.is_key:
+            return f"{self.name}_{column}_key"  # `order_id` is usually the foreign key's name
+        return f"{self.name}_{column}"
 
     @property
     def hot_table(self) -> str:

@@ -6,6 +6,7 @@ import json
 from dataclasses import asdict, dataclass
 
 from tiering.model import Dataset, Form
+from tiering.model.table_time import describe_time_format
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +57,7 @@ class Definition:
             time_column=time_column,
             key=() if dataset.append_only else tuple(map(PinnedColumn, dataset.table_key or dataset.key)),
             subject=PinnedColumn(dataset.root.subject if dataset.parent else ""),
-            time_format=str(dataset.time_format),
+            time_format=describe_time_format(dataset),
             time_zone=dataset.time_zone,
         )
 

@@ -13,6 +13,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from tiering.model import Dataset, Form, TimeFormat
+from tiering.model.key_axes import SnowflakeAxis, UlidAxis, Uuid7Axis
 from tiering.model.time_axis import CalendarAxis, EpochAxis, TimeAxis
 
 _AXES: dict[TimeFormat, Callable[[Dataset], TimeAxis]] = {
@@ -20,12 +21,22 @@ _AXES: dict[TimeFormat, Callable[[Dataset], TimeAxis]] = {
     TimeFormat.EPOCH_SECONDS: lambda _: EpochAxis(TimeFormat.EPOCH_SECONDS),
     TimeFormat.EPOCH_MILLIS: lambda _: EpochAxis(TimeFormat.EPOCH_MILLIS),
     TimeFormat.EPOCH_MICROS: lambda _: EpochAxis(TimeFormat.EPOCH_MICROS),
+    TimeFormat.UUID7: lambda _: Uuid7Axis(),
+    TimeFormat.ULID: lambda _: UlidAxis(),
+    TimeFormat.ULID_LOWERCASE: lambda _: UlidAxis(is_lowercase=True),
+    TimeFormat.SNOWFLAKE: lambda dataset: SnowflakeAxis(dataset.time_shift, dataset.time_epoch),
 }
 
 
 def time_axis(dataset: Dataset) -> TimeAxis:
     """Return the encoding of a dataset's time column. In queries and in the lake, documents have a timestamptz."""
     return _AXES[dataset.time_format](dataset) if dataset.form is Form.TABLE else CalendarAxis()
+
+
+def describe_time_format(dataset: Dataset) -> str:
+    """Return a table's `time_format`, followed by the policy keys that complete it."""
+    parameters = [f"{name}: {value}" for name, value in time_axis(dataset).parameters.items()]
+    return ", ".join([str(dataset.time_format), *parameters])
 
 
 def has_wall_clock(dataset: Dataset) -> bool:

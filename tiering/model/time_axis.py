@@ -1,6 +1,6 @@
 """How a table's time column encodes times: the interface `TimeAxis`, and its classes for dates and epoch numbers.
 
-A new encoding is a subclass, a value of `TimeFormat`, and an entry in `table_time.py`.
+A new encoding is a subclass, a value of `TimeFormat`, and an entry in table_time.py. key_axes.py has those of keys.
 
 Methods whose names end in `_sql` take and return PostgreSQL expressions. They add no braces and no percent signs, so
 their results can be templates. stores/postgres/times.py builds conditions from them.
@@ -32,7 +32,10 @@ DATED_RANGE = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
 NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
 _CALENDAR_KINDS = (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE)
 _MICRO = timedelta(microseconds=1)
-_TYPE_HINT = "Choose a time_column of type timestamptz, timestamp, date, integer, bigint or double precision."
+_TYPE_HINT = (
+    "Choose a time_column of type timestamptz, timestamp, date, integer, bigint or double precision. "
+    "For a key that begins with its time, write time_format: uuid7, ulid or ulid_lowercase."
+)
 
 TimeFilter = tuple[str, tuple[Any, ...]]
 """An operator and its operands. Only `=` can have several, and then accepts any of them."""
@@ -43,6 +46,27 @@ class TimeAxis(ABC):
 
     is_native: ClassVar[bool] = False
     """Whether Iceberg and TimescaleDB see times in the column, and so can partition by it."""
+
+    partitions_can_be_units: ClassVar[bool] = True
+    """Whether an owner's range partition can leave as a whole, because it has no undated rows."""
+
+    has_marker_bounds: ClassVar[bool] = True
+    """Whether the ledger's function `marker_bound` can write its bounds."""
+
+    @property
+    def parameters(self) -> dict[str, int]:
+        """The policy keys that it depends on, besides `time_format`."""
+        return {}
+
+    @property
+    def dated_range(self) -> tuple[datetime, datetime]:
+        """The times that a row of a unit can have."""
+        return DATED_RANGE
+
+    @property
+    def alphabet(self) -> str:
+        """The characters that a collation must sort by their bytes; none unless the values are text."""
+        return ""
 
     @property
     def tick_micros(self) -> int | None:
@@ -67,6 +91,11 @@ class TimeAxis(ABC):
         """Return whether `timestamptz_sql` applies to a column of this type, or to its elements. "" is no column."""
         return bool(pg_type)
 
+    def describe_undated(self, dataset: Dataset) -> str:
+        """Say which rows belong to no unit, in words that follow "rows"."""
+        text = "with a time outside the calendar (infinity, BC, year 9999 or later)"
+        return f"{text} or without a time" if dataset.table else text
+
     # -- from values to times -----------------------------------------------------------------------------------
 
     @abstractmethod
@@ -76,6 +105,14 @@ class TimeAxis(ABC):
     @abstractmethod
     def time_of(self, value: Any) -> datetime | None:
         """Return the time of a value, limited to the years 1 to 9999; None if it is not a time."""
+
+    def position_of(self, value: Any) -> datetime | None:
+        """Return the time at which a bound or an operand sorts, even if a row with that value would be undated."""
+        return self.time_of(value)
+
+    def well_formed_sql(self, value: str) -> str:
+        """Return the condition that a value within the `dated_range` is dated; "" if all are."""
+        return ""
 
     def day_of(self, text: str) -> str:
         """Return the date of PostgreSQL's text of a value, as YYYY-MM-DD; "" if it has none."""
@@ -119,12 +156,16 @@ class TimeAxis(ABC):
     def literal(self, at: datetime) -> str:
         """Return SQL for exactly this time, which DuckDB or PostgreSQL in UTC can compare with the column."""
 
-    @abstractmethod
-    def between_parameters_sql(self, column: str, pg_type: str) -> str:
-        """Return the condition that a column is in `[$1, $2)`, two timestamptz, in a session with any time zone."""
+    def range_sql(self, column: str, begin: datetime, end: datetime) -> str:
+        """Return the condition for `[begin, end)` among the rows that `range_filters` have fetched, also for DuckDB."""
+        return f"{column} >= {self.literal(begin)} AND {column} < {self.literal(end)}"
 
-    def checkpoint_bounds(self, unit: Unit) -> tuple[int | str, int | str]:
-        """Return a unit's bounds as Great Expectations takes them."""
+    @abstractmethod
+    def between_parameters_sql(self, column: str, pg_type: str, end: datetime | None = None) -> str:
+        """Return the condition that a column is in `[$1, $2)`, two timestamptz, in any session. `end` is $2."""
+
+    def checkpoint_bounds(self, unit: Unit) -> tuple[int | str, int | str] | None:
+        """Return a unit's bounds as Great Expectations takes them; None if it cannot compare the values exactly."""
         return self.bound(unit.begin), self.bound(unit.end)
 
     # -- the filters that a query pushes down -------------------------------------------------------------------
@@ -155,7 +196,7 @@ class CalendarAxis(TimeAxis):
     def find_problems(self, dataset: Dataset, column: Column) -> Iterator[tuple[str, str]]:
         type_text = describe_type(column)
         if column.kind in NUMBER_KINDS:
-            hint = "Write time_format: epoch_seconds, epoch_millis or epoch_micros."
+            hint = "Write time_format: epoch_seconds, epoch_millis, epoch_micros or snowflake."
             yield f"{type_text}, and its unit is unknown", hint
         elif column.kind not in _CALENDAR_KINDS:
             yield type_text, _TYPE_HINT
@@ -212,7 +253,7 @@ class CalendarAxis(TimeAxis):
         return f"TIMESTAMPTZ '{at.isoformat()}'"
 
     @override
-    def between_parameters_sql(self, column: str, pg_type: str) -> str:
+    def between_parameters_sql(self, column: str, pg_type: str, end: datetime | None = None) -> str:
         bound = "{}" if pg_type.endswith("with time zone") else "({}::timestamptz AT TIME ZONE 'UTC')"
         return _between_sql(column, bound)
 
@@ -308,7 +349,7 @@ class EpochAxis(TimeAxis):
         return f"{Decimal((at - UNIX_EPOCH) // _MICRO) / self.tick_micros:f}"
 
     @override
-    def between_parameters_sql(self, column: str, pg_type: str) -> str:
+    def between_parameters_sql(self, column: str, pg_type: str, end: datetime | None = None) -> str:
         number = f"extract(epoch FROM {{}}::timestamptz) * {self.marker_scale}"
         bound = number if pg_type == "double precision" else f"ceil(least(greatest({number}, -9e18), 9e18))::bigint"
         return _between_sql(column, bound)

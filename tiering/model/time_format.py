@@ -14,3 +14,12 @@ class TimeFormat(StrEnum):
     EPOCH_MICROS = "epoch_micros"
     ISO = "iso"
     OBJECT_ID = "object_id"
+    UUID7 = "uuid7"
+    ULID = "ulid"
+    ULID_LOWERCASE = "ulid_lowercase"
+    SNOWFLAKE = "snowflake"
+
+    @property
+    def is_key(self) -> bool:
+        """Whether the time is the leading part of a table's key (key_axes.py)."""
+        return self in (TimeFormat.UUID7, TimeFormat.ULID, TimeFormat.ULID_LOWERCASE, TimeFormat.SNOWFLAKE)

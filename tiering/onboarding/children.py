@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
+from tiering.model import TimeFormat
 from tiering.onboarding.plan.time_columns import TimeColumn, is_written_later, rank_time_columns
 from tiering.onboarding.stores.reflection import DatabaseReflection, TableReference
 from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
@@ -75,6 +76,8 @@ def _find_objection(
         if other.is_required and other.on_delete == "CASCADE" and not reference.is_required:
             return f"its rows belong to those of {other.parent}"
     for time_path, time in _age_sources(database, table, reference.parent):
+        if time.format is TimeFormat.SNOWFLAKE and root_time.format is not TimeFormat.SNOWFLAKE:
+            continue  # its epoch is a guess
         time_pairs = database.sample_time_pairs(table, (time_path, time), (path, root_time))
         if is_written_later(time_pairs):
             return f"its rows are written long after those of {root}, so recent ones would leave"

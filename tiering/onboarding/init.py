@@ -202,7 +202,7 @@ class _Inspection:
         by_name = {column.name: column for column in columns}
         if name := self.stated_times.get(candidate.name):
             if name not in by_name:
-                hint = f"Columns with dates, timestamps or epoch numbers: {', '.join(by_name) or 'none'}."
+                hint = f"Columns with dates, timestamps, epoch numbers or dated keys: {', '.join(by_name) or 'none'}."
                 raise errors.BadArgument("inspect", candidate.name, f"it has no column {name} with times", hint)
             return by_name[name]
         if partition_column in by_name and not by_name[partition_column].is_plain_number:

@@ -58,6 +58,6 @@ def _with_inherited_keys(
     inherited_keys = {
         key: value for key, value in root_body.items() if key not in (*CHILD_KEYS, "schema", "tenant_retention")
     }
-    inherited_keys["time_column"] = f"{root.name}_{root.time_column}"
-    inherited_keys["subject"] = root.subject and f"{root.name}_{root.subject}"
+    inherited_keys["time_column"] = root.name_in_children(root.time_column)
+    inherited_keys["subject"] = root.subject and root.name_in_children(root.subject)
     return inherited_keys | dict(body)

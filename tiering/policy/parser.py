@@ -35,6 +35,7 @@ from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, rea
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
 from tiering.policy.field_kinds import FIELD_KINDS
+from tiering.policy.key_times import SNOWFLAKE_KEYS, with_key_time
 from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING
 from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
@@ -60,7 +61,7 @@ REQUIRED_KEYS = ("class", "time_column", "key", "unit")
 OPTIONAL_KEYS = (
     *("parent", "acknowledge", "replica_lag_seconds", "append_only", "history_schema", "tenant_retention"),
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
-    *("time_format", "time_zone", "schema", "index", "table", "collection"),
+    *("time_format", "time_zone", *SNOWFLAKE_KEYS, "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
 )
 
@@ -173,6 +174,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(_with_acknowledgements(dataset, fields, at / "acknowledge"), fields, at)
+    dataset = with_key_time(dataset, fields, at)
     _check_form(dataset, at)
     if "tenant_retention" in fields:
         rule = read_tenant_retention(fields["tenant_retention"], dataset, at / "tenant_retention")
@@ -259,11 +261,11 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
     elif dataset.time_format in (TimeFormat.ISO, TimeFormat.OBJECT_ID) or (
         dataset.hot == "s3" and dataset.time_format is not TimeFormat.DATE
     ):
-        hint = "A table's time column is a timestamp, a date or an epoch number."
+        hint = "A table's time column is a timestamp, a date, an epoch number or a time-ordered key."
         raise (at / "time_format").error("only documents have a time format of this kind", hint)
     if dataset.hot == "postgresql":
         if dataset.time_zone and dataset.time_format is not TimeFormat.DATE:
-            raise (at / "time_zone").error("does not apply to epoch numbers", "Remove time_zone.")
+            raise (at / "time_zone").error("does not apply to epoch numbers or keys", "Remove time_zone.")
     elif dataset.time_zone and dataset.time_format is not TimeFormat.ISO:
         raise (at / "time_zone").error("applies only to ISO text", "Write time_format: iso, or remove time_zone.")
     if dataset.late != "replace" and dataset.hot == "s3":

@@ -245,16 +245,19 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
     unique_key = f"no two rows share a key ({', '.join(key)})"
     if dataset.table:
         unique_key += "; a table that may have such rows needs `append_only: true` instead of `key`"
-    begin, end = time_axis(dataset).checkpoint_bounds(unit)
-    unit_range = {"min_value": begin, "max_value": end, "strict_max": True}
     expectations = [
         expect("table_row_count_to_be_between", ROW_COUNT, has_rows, min_value=floor),
         *(expect("column_values_to_not_be_null", KEY_NOT_NULL, not_null, column=name) for name in key),
-        expect("column_values_to_be_between", INSIDE_UNIT, f"{time} lies inside the unit", column=time, **unit_range),
-        expect("compound_columns_to_be_unique", KEY_UNIQUE, unique_key, column_list=list(key))
-        if len(key) > 1
-        else expect("column_values_to_be_unique", KEY_UNIQUE, unique_key, column=key[0]),
     ]
+    # Without this expectation, the sealed table's CHECK constraint still keeps other rows out.
+    if bounds := time_axis(dataset).checkpoint_bounds(unit):
+        in_unit = {"column": time, "min_value": bounds[0], "max_value": bounds[1], "strict_max": True}
+        description = f"{time} lies inside the unit"
+        expectations.append(expect("column_values_to_be_between", INSIDE_UNIT, description, **in_unit))
+    if len(key) > 1:
+        expectations.append(expect("compound_columns_to_be_unique", KEY_UNIQUE, unique_key, column_list=list(key)))
+    else:
+        expectations.append(expect("column_values_to_be_unique", KEY_UNIQUE, unique_key, column=key[0]))
     if dataset.append_only:
         return [expectation for expectation in expectations if expectation.rule in (ROW_COUNT, INSIDE_UNIT)]
     return expectations

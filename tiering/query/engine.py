@@ -16,7 +16,7 @@ from psycopg2 import sql
 
 from tiering.hooks.registry import trading_names
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
-from tiering.model.table_time import time_axis, time_of
+from tiering.model.table_time import time_axis
 from tiering.policy.spans import EARLIEST
 from tiering.query import memory
 from tiering.query.plan.aggregates import AggregateSummary
@@ -180,8 +180,9 @@ class DatasetScan(ABC):
 
     def _bound_times(self, bound: BoundFilter) -> Iterator[datetime]:
         """Yield the earliest and the latest time of a bound, and perhaps others."""
-        times = [time_of(self.dataset, value) for value in bound.extremes]
-        return filter(None, times if all(times) else (time_of(self.dataset, value) for value in bound.values))
+        position_of = time_axis(self.dataset).position_of
+        times = [position_of(value) for value in bound.extremes]
+        return filter(None, times if all(times) else map(position_of, bound.values))
 
     def overlaps(self, begin: datetime | None, end: datetime | None) -> bool:
         """Return whether `[begin, end)` can contain a matching row. None means unbounded."""
@@ -189,10 +190,11 @@ class DatasetScan(ABC):
             if bound.column == self.dataset.time_column:
                 if bound.operator in (">", ">=", "=") and end is not None and end <= min(self._bound_times(bound)):
                     return False
+                # Many keys share a time, so only the range's own bound excludes all of it.
                 if (
                     bound.operator == "<"
-                    and isinstance(bound.values[0], int)
                     and begin
+                    and bound.values[0] == time_axis(self.dataset).bound(begin)
                     and begin in self._bound_times(bound)
                 ):
                     return False

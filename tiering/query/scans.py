@@ -85,10 +85,11 @@ def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kin
 def _is_comparable(kind: Kind, operator: str, value: object) -> bool:
     """Return whether PostgreSQL compares a column with a constant as DuckDB does."""
     if isinstance(value, str):
-        return kind in (Kind.TEXT, Kind.UUID) and operator == "=" and "\0" not in value
+        return kind is Kind.UUID or (kind is Kind.TEXT and operator == "=" and "\0" not in value)
     if isinstance(value, Decimal):
         return kind is Kind.DECIMAL
-    return kind in _NUMBERS and type(value) is int and abs(value) < 2**53
+    limit = 2**63 if kind is Kind.INT8 else 2**53
+    return kind in _NUMBERS and type(value) is int and abs(value) < limit
 
 
 def _evaluate_constants(engine: duck.Connection, constants: Sequence[Node], form: str) -> Iterator[Any]:

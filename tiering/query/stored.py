@@ -19,7 +19,7 @@ from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.schema import read_layout, require_not_replaced
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
-from tiering.model.table_time import time_axis, time_literal
+from tiering.model.table_time import time_axis
 from tiering.query.api import open_stored_view
 from tiering.query.document_versions import hide_other_spellings
 from tiering.query.engine import (
@@ -128,9 +128,7 @@ def _range_bounds(dataset: Dataset, span: Span) -> tuple[BoundFilter, ...]:
 
 
 def _range_condition(dataset: Dataset, span: Span) -> str:
-    time = quote_identifier(dataset.time_column)
-    (begin, end) = (time_literal(dataset, at) for at in span)
-    return f"{time} >= {begin} AND {time} < {end}"
+    return time_axis(dataset).range_sql(quote_identifier(dataset.time_column), *span)
 
 
 def _can_use_literals(column: Column, equality: EqualityFilter) -> bool:

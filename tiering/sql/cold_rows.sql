@@ -116,6 +116,20 @@ LANGUAGE sql STABLE AS $$
     WHERE named.name IS NULL OR present.name IS NULL
 $$;
 
+-- A time as a bound of the cold table. A dataset whose time is in its key has a function of its own for that.
+CREATE OR REPLACE FUNCTION tiering_cold.slice_bound(of_dataset text, at timestamptz, scale integer) RETURNS text
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    encoder regproc := to_regproc(format('tiering_cold.%I', of_dataset || ' bound'));
+    bound   text;
+BEGIN
+    IF encoder IS NULL THEN
+        RETURN tiering.marker_bound(at, scale);
+    END IF;
+    EXECUTE format('SELECT %s($1)', encoder) INTO bound USING at;
+    RETURN bound;
+END $$;
+
 -- Give the planner each slice's row count and time range. Before PostgreSQL 18 it can only be given the mean count.
 CREATE OR REPLACE FUNCTION tiering_cold.update_estimates(of_dataset text, scale integer) RETURNS void
 LANGUAGE plpgsql AS $$
@@ -134,7 +148,8 @@ BEGIN
         PERFORM pg_restore_relation_stats('schemaname', 'tiering_cold', 'relname', relname::text, 'reltuples', row_count),
                 pg_restore_attribute_stats(
                     'schemaname', 'tiering_cold', 'relname', relname::text, 'attnum', partattrs[0], 'inherited', false,
-                    'histogram_bounds', ARRAY[tiering.marker_bound(begins, scale), tiering.marker_bound(ends, scale)]::text)
+                    'histogram_bounds', ARRAY[tiering_cold.slice_bound(of_dataset, begins, scale),
+                                              tiering_cold.slice_bound(of_dataset, ends, scale)]::text)
         FROM pg_partitioned_table JOIN pg_inherits ON inhparent = partrelid JOIN pg_class ON oid = inhrelid
         JOIN pg_foreign_table ON ftrelid = oid,
         regexp_match(ftoptions::text, 'table_name=(-?[0-9]+)_(-?[0-9]+)') seconds,
@@ -169,8 +184,9 @@ BEGIN
         EXECUTE format('CREATE FOREIGN TABLE tiering_cold.%I PARTITION OF tiering_cold.%I (CHECK (%s))
                             FOR VALUES FROM (%L) TO (%L)
                             SERVER tiering_lake OPTIONS (async_capable ''false'', schema_name %L, table_name %L%s)',
-                       change.name, change.parent, change.key_condition, tiering.marker_bound(change.begins, scale),
-                       tiering.marker_bound(change.ends, scale), change.parent,
+                       change.name, change.parent, change.key_condition,
+                       tiering_cold.slice_bound(of_dataset, change.begins, scale),
+                       tiering_cold.slice_bound(of_dataset, change.ends, scale), change.parent,
                        floor(extract(epoch FROM change.begins)) || '_' || ceil(extract(epoch FROM change.ends)),
                        ', fetch_size ' || quote_literal(change.fetch_rows));
         -- ANALYZE gets no rows. If it wants no large sample, it takes the row count from the service instead.

@@ -65,7 +65,10 @@ class SelectBuilder(StatementParameters):
         self._shape = shape
         self._request = request
         (time,) = shape.column_types([dataset.time_column])
-        self._within = time_axis(dataset).between_parameters_sql(quote_name(time.name), time.base)
+        self._time = quote_name(time.name)
+        if time.own_collation:  # a function's result lacks it, and would put an undated ULID into a second range
+            self._time += f" COLLATE {time.own_collation}"
+        self._within = time_axis(dataset).between_parameters_sql(self._time, time.base, request.end)
 
     def condition(self, where: Sequence[tuple[str, tuple[Any, ...]]]) -> str:
         """Return the condition of some of the request's filters."""
@@ -88,7 +91,7 @@ class SelectBuilder(StatementParameters):
         # The names are qualified, because ORDER BY would otherwise take a column of the result, which may be cast.
         keys = [key.sort_expression(f"t.{quote_name(key.name)}") for key in self._shape.tie_breakers(self._dataset)]
         direction = " DESC" if self._request.newest_first else ""
-        order = ", ".join(key + direction for key in (f"t.{quote_name(self._dataset.time_column)}", *keys))
+        order = ", ".join(key + direction for key in (f"t.{self._time}", *keys))
         select = (
             f"SELECT {', '.join(select_list)} FROM {relation} t WHERE {self._within} AND {condition} ORDER BY {order}"
         )

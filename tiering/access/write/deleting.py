@@ -107,6 +107,9 @@ class Deleter:
         rows = await self._read(dataset.name, begin, end, where=where, columns=(*key, time), budget=seconds)
         if is_documents:
             return ((deletion.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
+        if dataset.time_format.is_key and (begin, end) != (EARLIEST, LATEST):
+            # An undated key can sort into the range, but that says nothing about its row's age.
+            rows = [row for row in rows if time_of(dataset, row[time])]
         types = list(map((await self._directory.shape(dataset, seconds)).type_of, key))
         return _encode_keys(rows, key, types, dataset)
 

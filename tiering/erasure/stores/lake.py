@@ -186,7 +186,7 @@ def _read_subject_columns(
                 if subject_chunk is None:
                     return
                 columns = [dataset.subject]
-                if with_time and dataset.time_column in chunks:
+                if with_time and dataset.time_column in chunks and dataset.time_column != dataset.subject:
                     columns.append(dataset.time_column)
                 if EXACT_COLUMN in chunks and (with_time or not has_only_nulls(chunks[EXACT_COLUMN])):
                     columns.append(EXACT_COLUMN)

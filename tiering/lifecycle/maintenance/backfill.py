@@ -27,6 +27,7 @@ from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.retries import retry_patiently
 from tiering.lifecycle.tables.stored_rows import find_stored_rows, same_key
 from tiering.model import Dataset, State, Unit
+from tiering.model.table_time import time_axis
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier, map_errors
@@ -95,8 +96,12 @@ def _stage_rows(
     rows = fetch(connection, sql.SQL("SELECT DISTINCT {} FROM {}").format(period, identifier(_INPUT_TABLE)))
     connection.commit()  # hold no locks while units move
     if any(instant is None for (instant,) in rows):
+        cause = f"a row without {dataset.time_column}"
         hint = "The time column is part of the key."
-        raise errors.PermanentError("write", dataset.name, f"a row without {dataset.time_column}", hint)
+        if dataset.time_format.is_key:
+            cause = f"a row {time_axis(dataset).describe_undated(dataset)}"
+            hint = "Such a row never leaves the hot tier, so write it there."
+        raise errors.PermanentError("write", dataset.name, cause, hint)
     ranges = {grid.unit_at(instant) for (instant,) in rows}
     return tuple(Unit(dataset.name, begin, end) for begin, end in sorted(ranges))
 

@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
-from tiering.model.table_time import time_of
+from tiering.model.table_time import time_axis, time_of
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, times
@@ -76,6 +76,25 @@ def count_rows(connection: Connection, table: str, where: sql.Composable) -> int
     return max(count, _estimate_rows(connection, table, where)) if count == COUNTED_MAX else count
 
 
+def count_undated_rows(connection: Connection, dataset: Dataset) -> int:
+    """Count the hot rows that belong to no unit.
+
+    No index finds the undated keys that sort among the dated ones. They are counted among the COUNTED_MAX lowest keys,
+    where the moves leave them behind.
+    """
+    axis = time_axis(dataset)
+    table = partitions.late_partition(connection, dataset)
+    time = sql.Identifier(dataset.time_column)
+    in_range = times.bounds_condition(dataset, time, *axis.dated_range)
+    count = count_rows(connection, table, sql.SQL("(NOT ({}) OR {} IS NULL)").format(in_range, time))
+    if is_well_formed := axis.well_formed_sql("value"):
+        statement = sql.SQL(
+            "SELECT count(*) FROM (SELECT {} FROM {} WHERE {} ORDER BY 1 LIMIT {}) lowest (value) WHERE NOT ({})"
+        ).format(time, identifier(table), in_range, sql.Literal(COUNTED_MAX), sql.SQL(is_well_formed))
+        count += fetch_value(connection, statement)
+    return count
+
+
 def _estimate_rows(connection: Connection, table: str, where: sql.Composable) -> int:
     statement = sql.SQL("EXPLAIN (FORMAT JSON) SELECT FROM {} WHERE {}").format(identifier(table), where)
     [query_plan] = fetch_value(connection, statement)
@@ -119,9 +138,14 @@ def add_unsealed_rows(
 def _iter_units(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[Unit]:
     """Skip through the index from one unit's end to the next row."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
-    min_query = sql.SQL("SELECT min({}) FROM {} WHERE ").format(sql.Identifier(dataset.time_column), identifier(table))
+    oldest_query = sql.SQL("SELECT {} FROM {} WHERE {} ORDER BY 1 LIMIT 1")  # PostgreSQL has no min(uuid)
+    time = sql.Identifier(dataset.time_column)
     remaining_range = Unit(dataset.name, *times.DATED_RANGE)
-    while at := time_of(dataset, fetch_value(connection, min_query + times.unit_condition(remaining_range, dataset))):
+    while True:
+        where = times.unit_condition(remaining_range, dataset)
+        at = time_of(dataset, fetch_value(connection, oldest_query.format(time, identifier(table), where)))
+        if at is None:
+            return
         unit = Unit(dataset.name, *grid.unit_at(at))
         yield unit
         remaining_range = Unit(dataset.name, unit.end, remaining_range.end)

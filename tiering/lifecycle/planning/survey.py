@@ -24,7 +24,7 @@ from tiering.lifecycle.plan.moves import LateRows, hold_back_expiries, plan_move
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
 from tiering.lifecycle.planning.row_survey import (
     add_unsealed_rows,
-    count_rows,
+    count_undated_rows,
     count_units,
     estimate_units,
     without_tied_rows,
@@ -34,6 +34,7 @@ from tiering.lifecycle.schema.dropped_tables import describe_drop, find_dropped_
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
 from tiering.model.kinds import select_by_kind
+from tiering.model.table_time import time_axis
 from tiering.model.text import plural
 from tiering.policy.spans import due_time, overlaps_any
 from tiering.stores.ledger import catalogue as backup_rows
@@ -52,7 +53,6 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.time_survey import SMALL_BYTES_MAX, estimate_newest, find_large_table, read_row_counters
-from tiering.stores.postgres.times import undated_condition
 
 T = TypeVar("T")
 HotSurvey = tuple[list[Residence], list[tuple[Unit, int]], datetime | None]
@@ -156,10 +156,8 @@ class _TableSurveyor(DatasetSurveyor):
             if estimate := read_estimate(self.stores, connection, self.dataset):
                 count = estimate.record.undated_count if estimate.record else 0
             else:
-                late = tables.late_partition(connection, self.dataset)
-                count = count_rows(connection, late, undated_condition(self.dataset))
-        text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
-        text += " or without a time" if self.dataset.table else ""
+                count = count_undated_rows(connection, self.dataset)
+        text = f"{plural(count, 'row')} {time_axis(self.dataset).describe_undated(self.dataset)}"
         return (Reason("undated", text + _STAYS_HOT),) if count else ()
 
     def explain_unmovable(self) -> tuple[Reason, ...]:

@@ -24,6 +24,7 @@ from tiering import errors
 from tiering.lifecycle.plan.grid import Bounds, UnitGrid
 from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_histogram
 from tiering.model import Dataset, Unit
+from tiering.model.table_time import describe_time_format
 from tiering.stores.ledger import searches
 from tiering.stores.ledger.audit import audit_position
 from tiering.stores.ledger.searches import SearchRecord
@@ -219,7 +220,7 @@ def confirm_time_reached(stores: Stores, dataset: Dataset, at: datetime) -> bool
 
 def _signature(dataset: Dataset, table: LargeTable) -> str:
     file_numbers = [heap.file_number for heap in table.heaps]
-    return f"{dataset.time_column} {dataset.time_format} {dataset.unit} {file_numbers}"
+    return f"{dataset.time_column} {describe_time_format(dataset)} {dataset.unit} {file_numbers}"
 
 
 def _count_writes(table: LargeTable) -> int:

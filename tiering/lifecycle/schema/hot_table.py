@@ -17,6 +17,7 @@ from tiering.model import ColdRows, Column, Dataset
 from tiering.model.table_time import time_axis
 from tiering.model.time_axis import NUMBER_KINDS
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.collations import column_sorts_bytewise, sorts_bytewise
 from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.history_views import view_name
 
@@ -32,6 +33,10 @@ def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         for cause, remedy in find_problems(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
+    if not stores.is_one_database and time_axis(dataset).alphabet:
+        with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
+            for cause, remedy in _collation_problems(connection, dataset):
+                raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
 def _require_history_view_possible(stores: Stores, dataset: Dataset) -> None:
@@ -83,8 +88,21 @@ def find_problems(connection: Connection, dataset: Dataset, columns: Sequence[Co
     axis = time_axis(dataset)
     if axis.rival_formats and not dataset.parent and kinds[dataset.time_column] in NUMBER_KINDS:
         yield from _epoch_problems(connection, dataset)
+    if axis.alphabet:
+        yield from _collation_problems(connection, dataset)
     time_column = next(column for column in columns if column.name == dataset.time_column)
     yield from table_layout_of(connection, dataset).find_problems(connection, axis.find_problems(dataset, time_column))
+
+
+def _collation_problems(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
+    """Refuse a collation under which a range of keys is not a range of times. Our tables have the database's."""
+    alphabet = time_axis(dataset).alphabet
+    failure = f"does not sort the values of {dataset.time_column} in time order"
+    if not sorts_bytewise(connection, alphabet):
+        yield f"the collation of the database {connection.info.dbname} {failure}", "Choose another time_column."
+    elif not column_sorts_bytewise(connection, alphabet, dataset.hot_table, dataset.time_column):
+        hint = 'Alter its type to `text COLLATE "C"`, or choose another time_column.'
+        yield f"the column's collation is nondeterministic, or {failure}", hint
 
 
 def _epoch_problems(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:

@@ -18,6 +18,7 @@ from tiering.stores.postgres import partitions, slices
 from tiering.stores.postgres.connection import column_list, identifier
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
 from tiering.stores.postgres.rows.children import hot_relation
+from tiering.stores.postgres.times import newest_value_query
 
 
 def may_hide_late_rows(helpers: ViewFunctions, security: RowSecurity) -> bool:
@@ -45,7 +46,7 @@ def warm_row_condition(
     """Return the condition for a waiting or warm row that no row of the hot table replaces."""
     dataset = helpers.dataset
     time = sql.Identifier(helpers.dataset.time_column)
-    ends = [sql.SQL("(SELECT max({}) FROM {})").format(time, identifier(table)) for table in waiting_tables(helpers)]
+    ends = [sql.SQL("({})").format(newest_value_query(dataset, identifier(table))) for table in waiting_tables(helpers)]
     if has_ledger:
         newest = sql.SQL(UNIT_AGGREGATE)
         ends.append(newest.format(_as_time(dataset, columns, "max(end_at)"), sql.Literal(dataset.name)))

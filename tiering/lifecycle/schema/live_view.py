@@ -37,6 +37,7 @@ from tiering.lifecycle.schema.live_policies import (
 )
 from tiering.model import ColdRows, Column, Dataset
 from tiering.model.table_time import time_axis
+from tiering.model.time_axis import CalendarAxis
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier
@@ -119,7 +120,7 @@ def _replace_views(stores: Stores, connection: Connection, dataset: Dataset, vie
         slices.create_cold_table(connection, dataset, columns)
         create_token_table(connection, dataset.name, is_secured=view.is_barrier)
     if has_marker:
-        create_marker(connection, dataset, _time_type(dataset, columns), by_range=stores.is_one_database)
+        create_marker(connection, dataset, _marker_type(dataset, columns), by_range=stores.is_one_database)
     # Checking a body applies row-level security, which our sessions turn into an error.
     execute(connection, "SET LOCAL check_function_bodies = off")
     view.helpers.create()
@@ -183,6 +184,8 @@ def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
     rows = "cold rows that are not rehydrated" if is_one_database else "the rows of the other database and cold rows"
     if dataset.cold_rows is ColdRows.OMIT:
         return f"leaves out {rows}, without an error"
+    if is_one_database and not time_axis(dataset).has_marker_bounds:
+        return f"leaves out {rows}, so every query fails while there are any"
     return f"leaves out {rows}, so {'a query that reaches them' if is_one_database else 'every query'} fails"
 
 
@@ -325,7 +328,11 @@ def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
 def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: bool, within: bool) -> sql.Composed:
     """Select from the marker table. A scan evaluates its TABLESAMPLE argument before any row or filter."""
     name = dataset.name
-    if is_one_database:
+    axis = time_axis(dataset)
+    if is_one_database and not axis.has_marker_bounds:
+        message = f"live.{name} has cold rows, and cannot tell from {dataset.time_column} whether a query reaches them"
+        hint = f"Write `cold_rows: read` in the policy, run `tiering rehydrate {name}` for all cold units,"
+    elif is_one_database:
         relation = f"live.{name}_within" if within else f"live.{name}"
         message = f"this query of {relation} reaches cold rows, which are in the lake"
         hint = (
@@ -339,7 +346,7 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
     opaque_null = sql.SQL("CASE half WHEN 0 THEN NULL::{0} ELSE NULL::{0} END AS {1}")
     select_list = sql.SQL(", ").join(
         sql.SQL("at AS {}").format(sql.Identifier(c.name))
-        if c.name == dataset.time_column and is_one_database
+        if c.name == dataset.time_column and is_one_database and axis.has_marker_bounds
         else opaque_null.format(sql.SQL(c.pg_type), sql.Identifier(c.name))
         for c in columns
     )
@@ -350,11 +357,14 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
         sql.Literal(message),
         sql.Literal(hint),
     )
-    in_range = sql.SQL(f" WHERE {time_axis(dataset).between_parameters_sql('at', _time_type(dataset, columns))}")
+    marker_axis = axis if axis.has_marker_bounds else CalendarAxis()
+    in_range = sql.SQL(f" WHERE {marker_axis.between_parameters_sql('at', _marker_type(dataset, columns))}")
     return rows + in_range if within and is_one_database else rows
 
 
-def _time_type(dataset: Dataset, columns: Sequence[Column]) -> str:
+def _marker_type(dataset: Dataset, columns: Sequence[Column]) -> str:
+    if not time_axis(dataset).has_marker_bounds:
+        return "timestamptz"
     return next(column.pg_type for column in columns if column.name == dataset.time_column)
 
 

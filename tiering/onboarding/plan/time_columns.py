@@ -2,7 +2,8 @@
 
 It is the partition column, or the best in 2,000 random rows: one that has values, follows a serial key, is indexed and
 is named for creation, in that order. Documents are searched three levels deep, and then `_id` is used. Numbers get the
-epoch unit that puts nine in ten of them between 1979 and 2255.
+epoch unit that puts nine in ten of them between 1979 and 2255. A key that begins with a time is chosen unless an
+indexed column is as good.
 """
 
 from __future__ import annotations
@@ -13,12 +14,22 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
 
-from tiering.model import TimeFormat
+from tiering.model import Kind, TimeFormat
 from tiering.model.document_time import MICROS_PER
+from tiering.model.key_axes import KeyAxis, SnowflakeAxis, UlidAxis, Uuid7Axis
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, split_words
 
 OUTLIER_SHARE = 0.02
 """The share of sampled rows that may contradict a conclusion."""
+
+TWITTER_EPOCH = 1_288_834_974_657
+KEY_AXES: dict[TimeFormat, KeyAxis] = {
+    TimeFormat.UUID7: Uuid7Axis(),
+    TimeFormat.ULID: UlidAxis(),
+    TimeFormat.ULID_LOWERCASE: UlidAxis(is_lowercase=True),
+    TimeFormat.SNOWFLAKE: SnowflakeAxis(shift=22, epoch_millis=TWITTER_EPOCH),
+}
+"""How keys are read for a draft. Snowflake IDs do not show their epoch, so the owner has to confirm it."""
 
 _HOUR = 3600
 _DAY = 86_400
@@ -76,6 +87,8 @@ class TimeColumn:
     @property
     def is_plain_number(self) -> bool:
         """Whether only its values suggest a time, as those of a phone number may."""
+        if self.format is TimeFormat.SNOWFLAKE:
+            return True
         return self.format in MICROS_PER and not _has_word(self.name, _TIME_WORD)
 
 
@@ -86,6 +99,18 @@ def epoch_format(values: Iterable[object]) -> TimeFormat | None:
         if numbers and sum(3e14 <= number * micros < 9e15 for number in numbers) >= 0.9 * len(numbers):
             return time_format
     return None
+
+
+def key_format(kind: Kind, values: Sequence[object]) -> TimeFormat | None:
+    """Return the format that dates most of a key's values, unless so few could have a time by chance."""
+    best_format = None
+    best_count = OUTLIER_SHARE * len(values)
+    for time_format, axis in KEY_AXES.items():
+        times = list(filter(None, map(axis.time_of, values))) if axis.kind is kind else []
+        if len(times) > best_count:
+            best_format = time_format
+            best_count = len(times)
+    return best_format
 
 
 def shortlist_fields(fields: Sequence[TimeColumn]) -> list[TimeColumn]:
@@ -106,7 +131,7 @@ def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
         column
         for column in columns
         if column.filled_share
-        and (column.format is TimeFormat.OBJECT_ID or not _has_word(column.name, _NO_AGE_WORD))
+        and (column.format is TimeFormat.OBJECT_ID or column.format.is_key or not _has_word(column.name, _NO_AGE_WORD))
         and (column.is_indexed or not column.is_plain_number)
     ]
     return sorted(
@@ -119,6 +144,7 @@ def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
             column.filled_share < 1 - OUTLIER_SHARE,
             not column.is_identifying,
             not column.is_indexed,
+            column.format.is_key,  # queries are more likely to filter by a timestamp
             not column.means_creation,
             not column.is_required,
         ),
@@ -128,12 +154,14 @@ def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
 def find_doubt(ranked_columns: Sequence[TimeColumn]) -> str | None:
     """Return why the first column may not give a row's age, or None if the sample supports it."""
     chosen, *others = ranked_columns
+    if chosen.format is TimeFormat.SNOWFLAKE:
+        return "it looks like a snowflake ID, whose epoch is unknown"
     if chosen.is_plain_number:
         return "it is a number that need not be a time"
     if chosen.format is TimeFormat.OBJECT_ID and min(filter(None, chosen.seconds)) < _YEAR_2008:
         return "some of its ObjectIds are older than MongoDB, so they may be hashes or counters"
     if chosen.filled_share < 0.5:
-        return "most rows have no value"
+        return "most of its values have no time" if chosen.format.is_key else "most rows have no value"
     if chosen.means_update and not (chosen.follows_key and chosen.is_indexed):
         return "the application seems to update it"
     if rival_names := ", ".join(other.name for other in others if _is_rival(other, chosen)):
@@ -154,10 +182,16 @@ def is_written_later(time_pairs: Collection[tuple[float, float]]) -> bool:
     return sum(time - parent_time > delay_max for time, parent_time in time_pairs) > OUTLIER_SHARE * len(times)
 
 
-def time_entry(time: TimeColumn, zone: str) -> dict[str, str]:
+def time_entry(time: TimeColumn, zone: str) -> dict[str, object]:
     """Return the policy keys for a time column."""
-    format_entry = {} if time.format is TimeFormat.DATE else {"time_format": str(time.format)}
-    return {"time_column": time.name, **format_entry, **({"time_zone": zone} if time.needs_zone else {})}
+    entry: dict[str, object] = {"time_column": time.name}
+    if time.format is not TimeFormat.DATE:
+        entry["time_format"] = str(time.format)
+    if time.format.is_key:
+        entry |= KEY_AXES[time.format].parameters
+    if time.needs_zone:
+        entry["time_zone"] = zone
+    return entry
 
 
 def time_findings(candidate: TieringCandidate, time: TimeColumn, zone: str) -> Iterator[CandidateFinding]:
@@ -165,13 +199,16 @@ def time_findings(candidate: TieringCandidate, time: TimeColumn, zone: str) -> I
     if time.needs_zone:
         remedy = "Change `time_zone` if that is wrong."
         yield CandidateFinding(f"{time.name} has no time zone; the draft says {zone}", remedy)
+    if time.format is TimeFormat.SNOWFLAKE:
+        remedy = "Change `time_epoch` and `time_shift` to those of your generator."
+        yield CandidateFinding(f"{time.name} does not show its epoch; the draft has Twitter's", remedy)
     if undated_count := round(candidate.days.get(None, 0)):
         yield CandidateFinding(f"{time.name} has no time in about {undated_count:,} of the rows, which never move")
 
 
 def _is_rival(other: TimeColumn, chosen: TimeColumn) -> bool:
     """Return whether another column would move other rows, and the sample does not show that it is worse."""
-    if other.means_update or other.filled_share < 0.9 * chosen.filled_share:
+    if other.means_update or other.format.is_key or other.filled_share < 0.9 * chosen.filled_share:
         return False
     has_advantage = other.is_identifying or other.is_indexed > chosen.is_indexed or chosen.means_update
     if chosen.follows_key and not other.follows_key and not has_advantage:

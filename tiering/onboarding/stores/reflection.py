@@ -8,15 +8,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any
 
 import sqlalchemy
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import Dataset, TimeFormat
+from tiering.model import Dataset, Kind, TimeFormat
 from tiering.model.document_time import MICROS_PER
 from tiering.onboarding.plan.candidates import TieringCandidate
-from tiering.onboarding.plan.time_columns import TimeColumn, epoch_format
+from tiering.onboarding.plan.time_columns import KEY_AXES, TimeColumn, epoch_format, key_format
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, map_errors
 from tiering.stores.postgres.rows.catalog import TREE
@@ -26,6 +27,7 @@ SAMPLE_BYTES = 32 << 20
 SAMPLE_ROWS = 2000
 _INTEGER_TYPES = ("integer", "bigint")
 _NUMBER_TYPES = (*_INTEGER_TYPES, "double precision")
+_KEY_KINDS = {"uuid": Kind.UUID, "bigint": Kind.INT8} | dict.fromkeys(("text", "character varying"), Kind.TEXT)
 
 _TABLES = r"""
     WITH RECURSIVE tree (root, id) AS (
@@ -181,7 +183,7 @@ class DatabaseReflection:
         return self._dimensions.get(table) or partitions.partition_column(self.connection, table)
 
     def time_columns(self, table: str) -> list[TimeColumn]:
-        """Sample the dates, the timestamps, and the numbers whose values are those of a time."""
+        """Sample the dates, the timestamps, and the numbers and keys whose values are those of a time."""
         if table not in self._time_columns:
             self._time_columns[table] = list(self._sample_time_columns(table))
         return self._time_columns[table]
@@ -200,7 +202,7 @@ class DatabaseReflection:
                 condition = columns_equal(child_alias, reference.columns, alias, reference.referenced)
                 join = sql.SQL("JOIN {} {} ON {}")
                 joins.append(join.format(identifier(reference.parent), sql.Identifier(alias), condition))
-            values.append(_as_number(sql.Identifier(alias, time.name), time.format in MICROS_PER))
+            values.append(_sampled_value(sql.Identifier(alias, time.name), time.format is TimeFormat.DATE))
         statement = sql.SQL("SELECT {} FROM {} t {}").format(
             sql.SQL(", ").join(values), self._sampled_rows(table), sql.SQL(" ").join(joins)
         )
@@ -240,45 +242,59 @@ class DatabaseReflection:
         return subquery.format(identifier(table), sample, order, sql.Literal(SAMPLE_ROWS))
 
     def _sample_time_columns(self, table: str) -> Iterator[TimeColumn]:
-        columns = [
-            (name, pg_type, is_required)
-            for name, pg_type, is_required in partitions.described_columns(self.connection, table)
-            if pg_type in ("date", *_NUMBER_TYPES) or (pg_type.startswith("timestamp") and pg_type.endswith("zone"))
-        ]
         keys = self.read_keys(table)
         foreign_names = {name for reference in keys.references for name in reference.columns}
+        columns = []
+        key_kinds = {}
+        for name, pg_type, is_required in partitions.described_columns(self.connection, table):
+            # A foreign key, or a part of a key such as the tenant, has the time of another row.
+            is_own_key = keys.key == [name] and name not in foreign_names
+            if is_own_key and (kind := _KEY_KINDS.get(pg_type.partition("(")[0])):
+                key_kinds[name] = kind
+            if name in key_kinds or pg_type in _NUMBER_TYPES or _is_calendar_type(pg_type):
+                columns.append((name, pg_type, is_required))
         serial_names = [name for name, pg_type, _ in columns if keys.key == [name] and pg_type in _INTEGER_TYPES]
-        values = (_as_number(sql.Identifier(name), pg_type in _NUMBER_TYPES) for name, pg_type, _ in columns)
+        values = (_sampled_value(sql.Identifier(name), _is_calendar_type(pg_type)) for name, pg_type, _ in columns)
         statement = sql.SQL("SELECT {} FROM {} t").format(sql.SQL(", ").join(values), self._sampled_rows(table))
         if serial_names:
             statement += sql.SQL(" ORDER BY t.{}").format(sql.Identifier(*serial_names))
         rows = fetch(self.connection, statement) if columns else []
         for position, (name, pg_type, is_required) in enumerate(columns):
-            numbers = [row[position] for row in rows]
-            if not (time_format := epoch_format(numbers) if pg_type in _NUMBER_TYPES else TimeFormat.DATE):
+            sample = [row[position] for row in rows]
+            time_format = TimeFormat.DATE if _is_calendar_type(pg_type) else epoch_format(sample)
+            if not time_format and name in key_kinds:
+                time_format = key_format(key_kinds[name], sample)
+            if not time_format:
                 continue
             indexes = [index for index in keys.indexes if name in index.columns]
             yield TimeColumn(
                 name,
-                [_to_seconds(number, time_format) for number in numbers],
+                [_to_seconds(value, time_format) for value in sample],
                 time_format,
                 needs_zone="without" in pg_type,
                 is_required=is_required,
-                is_indexed=bool(indexes) and name not in (*serial_names, *foreign_names),
-                is_identifying=any(index.is_unique for index in indexes),
+                is_indexed=time_format.is_key or (bool(indexes) and name not in (*serial_names, *foreign_names)),
+                is_identifying=not time_format.is_key and any(index.is_unique for index in indexes),
                 has_serial_key=bool(serial_names),
             )
 
 
-def _as_number(column: sql.Identifier, is_number: bool) -> sql.Composable:
-    return column if is_number else sql.SQL("date_part('epoch', {})").format(column)
+def _is_calendar_type(pg_type: str) -> bool:
+    return pg_type == "date" or (pg_type.startswith("timestamp") and pg_type.endswith("zone"))
 
 
-def _to_seconds(number: float | None, time_format: TimeFormat) -> float | None:
-    """Convert a value of `_as_number`. Applications write 0 and infinity for no time."""
-    if not number or not math.isfinite(number):
+def _sampled_value(column: sql.Identifier, is_calendar: bool) -> sql.Composable:
+    return sql.SQL("date_part('epoch', {})").format(column) if is_calendar else column
+
+
+def _to_seconds(value: Any, time_format: TimeFormat) -> float | None:
+    """Convert a `_sampled_value`. Applications write 0 and infinity for no time."""
+    if time_format.is_key:
+        at = KEY_AXES[time_format].time_of(value)
+        return at.timestamp() if at else None
+    if not value or not math.isfinite(value):
         return None
-    return number * MICROS_PER.get(time_format, 1e6) / 1e6
+    return float(value * MICROS_PER.get(time_format, 1e6) / 1e6)
 
 
 @contextmanager

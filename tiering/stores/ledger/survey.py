@@ -16,7 +16,8 @@ from tiering.model.table_time import time_of
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import LEASE_SPACE, unit_from_row
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
-from tiering.stores.postgres.partitions import dated_condition, regclass
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.times import newest_value_query
 
 PROBES_MAX = 100
 """Tables probed per statement. Longer statements cost more in planning than they save in round trips."""
@@ -82,11 +83,7 @@ def estimate_row_counts(connection: Connection, tables: Sequence[str]) -> dict[s
 
 def newest_row_time(connection: Connection, table: str, dataset: Dataset) -> datetime | None:
     """Return the newest time in a table, ignoring times outside the supported range of years."""
-    statement = sql.SQL("SELECT max({}) FROM {} WHERE {}")
-    row = fetch_one(
-        connection, statement.format(sql.Identifier(dataset.time_column), identifier(table), dated_condition(dataset))
-    )
-    return time_of(dataset, row[0]) if row else None
+    return time_of(dataset, fetch_value(connection, newest_value_query(dataset, identifier(table))))
 
 
 def list_unit_records(

@@ -186,7 +186,7 @@ def find_table_obstacles(connection: Connection, dataset: Dataset, part: TablePa
     root_oid = fetch_value(connection, "SELECT to_regclass(%s)::oid", (regclass(table),))
     if root_oid is None:
         return []
-    if partitions.partition_column(connection, table) == dataset.time_column:
+    if partitions.has_unit_partitions(connection, dataset):
         default_query = "SELECT partdefid FROM pg_partitioned_table WHERE partrelid = %s"
         target_oid = fetch_value(connection, default_query, (root_oid,))
         oids = [root_oid, target_oid]

@@ -77,7 +77,7 @@ def column_template(connection: Connection, dataset: Dataset) -> str:
 
 def late_partition(connection: Connection, dataset: Dataset) -> str:
     """Return the table with the hot rows whose range has no partition: the default one, or an ordinary table itself."""
-    if dataset.table and not dataset.parent and partition_column(connection, dataset.table) != dataset.time_column:
+    if dataset.table and not dataset.parent and not has_unit_partitions(connection, dataset):
         return dataset.table
     return (dataset.table and default_partition(connection, dataset.table)) or f"hot.{dataset.name}_late"
 
@@ -181,7 +181,7 @@ def list_partitions(
     Bounds come from the catalog, never from the name. Sizes take most of the time, because the server stats every file.
     Without them no table is opened, as pg_get_expr is not given a relation.
     """
-    if parent == dataset.table and partition_column(connection, parent) != dataset.time_column:
+    if parent == dataset.table and not has_unit_partitions(connection, dataset):
         return []  # it moves by rows, and any partitions that it has are not units
     estimate, size = (_ROWS, _SIZE) if with_sizes else ("greatest(c.reltuples, 0)", "0")
     rows = fetch(
@@ -225,7 +225,7 @@ def _parse_bounds(dataset: Dataset, bound: str, name: str) -> tuple[datetime | N
     if match:
         axis = time_axis(dataset)
         with suppress(ValueError, ArithmeticError):
-            begin, end = (_WITHOUT_BOUND.get(text) or axis.time_of(axis.parse(text)) for text in match.groups())
+            begin, end = (_WITHOUT_BOUND.get(text) or axis.position_of(axis.parse(text)) for text in match.groups())
             return begin, end
     hint = "Partition it by range of its time column, and declare `time_format` if that is a number."
     raise errors.SchemaMismatch("read bounds of", name, f"not a range of one timestamp: {bound}", hint)
@@ -300,14 +300,19 @@ def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
 
 
 def copy_collations(connection: Connection, table: str, like: str) -> None:
-    """Give an empty table's columns the collations of the columns with the same names in another table."""
+    """Give an empty table's columns the collations of the columns with the same names in another table.
+
+    A partition key cannot be altered. If it is text, it has ULIDs, which both collations sort alike (collations.py).
+    """
     rows = fetch(
         connection,
         """SELECT own.attname, format_type(own.atttypid, own.atttypmod), n.nspname, c.collname
            FROM pg_attribute own JOIN pg_attribute other USING (attname)
              JOIN pg_collation c ON c.oid = other.attcollation JOIN pg_namespace n ON n.oid = c.collnamespace
            WHERE own.attrelid = to_regclass(%s) AND other.attrelid = to_regclass(%s) AND own.attnum > 0
-             AND own.attcollation NOT IN (0, other.attcollation) ORDER BY own.attnum""",
+             AND own.attcollation NOT IN (0, other.attcollation)
+             AND own.attnum NOT IN (SELECT partattrs[0] FROM pg_partitioned_table WHERE partrelid = own.attrelid)
+           ORDER BY own.attnum""",
         (regclass(table), regclass(like)),
     )
     statement = "ALTER TABLE {} ALTER COLUMN {} TYPE {} COLLATE {}"
@@ -464,6 +469,13 @@ def partition_column(connection: Connection, table: str) -> str | None:
         (regclass(table),),
     )
     return str(row[0]) if row else None
+
+
+def has_unit_partitions(connection: Connection, dataset: Dataset) -> bool:
+    """Return whether the partitions of a dataset's hot table are its units."""
+    if not time_axis(dataset).partitions_can_be_units:
+        return False
+    return partition_column(connection, dataset.hot_table) == dataset.time_column
 
 
 def default_partition(connection: Connection, table: str) -> str | None:

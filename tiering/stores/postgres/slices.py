@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 import tiering.sql
 from tiering import errors
 from tiering.model import Column, Dataset, Kind
+from tiering.model.table_time import time_axis
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
     column_list,
@@ -36,7 +37,12 @@ SCHEMA = "tiering_cold"
 _PLAIN_TYPES = re.compile(r"smallint|integer|bigint|uuid|text|character varying(\(\d+\))?")
 _STATISTICS_VERSION = 180000
 """From this version on, the owner of a foreign table can set its statistics."""
-_INTEGER_BITS = {Kind.INT4: 31, Kind.INT8: 63}
+_EXTREMES = {
+    Kind.INT4: (str(-(2**31)), str(2**31 - 1)),
+    Kind.INT8: (str(-(2**63)), str(2**63 - 1)),
+    Kind.UUID: ("0" * 32, "f" * 32),
+    Kind.TEXT: ("", "8"),  # a ULID begins with a digit up to 7
+}
 _CHECKED_MONEY = """CASE WHEN (SELECT cash_send('$1.23'::text::money) = int8send(123)
                                       OR live.refuse_setting('lc_monetary', 'C')) THEN {} END"""
 """The lake has money as in the locale C. Others, such as es_CL, parse that text as another amount."""
@@ -96,6 +102,10 @@ def create_cold_table(connection: Connection, dataset: Dataset, columns: Sequenc
         "CREATE TABLE {0} (LIKE {1}) PARTITION BY LIST (scan); ALTER TABLE {0} ATTACH PARTITION {1} FOR VALUES IN ('')"
     )
     execute_format(connection, create, f"{table} probes", f"{table} probe")
+    axis = time_axis(dataset)
+    if not axis.has_marker_bounds:  # for tiering_cold.slice_bound
+        create = "CREATE FUNCTION {}(timestamptz) RETURNS text LANGUAGE sql STABLE RETURN {}::text"
+        execute_format(connection, create, f"{table} bound", sql.SQL(axis.bound_sql("$1")))
     if connection.server_version < _STATISTICS_VERSION:
         create = """CREATE FUNCTION {0}() RETURNS SETOF integer LANGUAGE plpgsql STABLE PARALLEL SAFE ROWS 1
                     AS 'BEGIN RETURN NEXT 1; END'; GRANT EXECUTE ON FUNCTION {0} TO PUBLIC"""
@@ -226,12 +236,13 @@ def probe_service(connection: Connection, dataset: str) -> bool:
 
 
 def drop_cold_table(connection: Connection, dataset: str) -> None:
-    """Drop a dataset's cold table with its slices, probes, token, domains and function, if it has one."""
+    """Drop a dataset's cold table with its slices, probes, token, domains and functions, if it has one."""
     listing = "SELECT typname FROM pg_type WHERE typnamespace = to_regnamespace(%s) AND typtype = 'd' AND typname ^@ %s"
     if domains := fetch(connection, listing, (SCHEMA, f"{dataset} ")):
         table = cold_table(dataset)
         execute_format(connection, "DROP TABLE IF EXISTS {}; DROP FUNCTION IF EXISTS {}", table, f"{table} weight")
         execute_format(connection, "DROP TABLE IF EXISTS {}, {}", f"{table} probes", token_table(dataset))
+        execute_format(connection, "DROP FUNCTION IF EXISTS {}", f"{table} bound")
         for (name,) in domains:
             execute_format(connection, "DROP DOMAIN {}", f"{SCHEMA}.{name}")
 
@@ -266,6 +277,4 @@ def _time_type(connection: Connection, time: Column) -> str:
 
 
 def _extreme_values(time: Column) -> tuple[str, str]:
-    if bits := _INTEGER_BITS.get(time.kind):
-        return str(-(2**bits)), str(2**bits - 1)
-    return "-infinity", "infinity"
+    return _EXTREMES.get(time.kind, ("-infinity", "infinity"))

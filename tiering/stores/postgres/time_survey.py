@@ -276,11 +276,12 @@ def count_periods(
 ) -> list[PeriodCount]:
     """Count the matching rows by `times.period_start`."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL max_parallel_workers_per_gather = 0")
-    time = sql.Identifier(dataset.time_column)
+    value = sql.Identifier(dataset.time_column)
+    time = times.as_timestamptz(dataset, value)
     statement = sql.SQL(
         "SELECT CASE WHEN {0} THEN {1} END, count(*), max({2}) FILTER (WHERE {0}) FROM {3} WHERE {4} GROUP BY 1"
-    ).format(times.dated_condition(dataset), times.period_start(time, dataset, edges), time, identifier(table), where)
-    return [PeriodCount(at, count, time_of(dataset, newest)) for at, count, newest in fetch(connection, statement)]
+    ).format(times.dated_condition(dataset), times.period_start(value, dataset, edges), time, identifier(table), where)
+    return [PeriodCount(*row) for row in fetch(connection, statement)]
 
 
 def count_periods_by_brin(

@@ -37,17 +37,31 @@ def dated_condition(dataset: Dataset) -> sql.Composed:
     return _range_condition(dataset, sql.Identifier(dataset.time_column), *DATED_RANGE)
 
 
-def undated_condition(dataset: Dataset) -> sql.Composed:
-    """Return the condition for all other rows, including those without a time."""
-    return sql.SQL("(NOT ({}) OR {} IS NULL)").format(dated_condition(dataset), sql.Identifier(dataset.time_column))
-
-
-def _range_condition(dataset: Dataset | str, value: sql.Composable, begin: datetime, end: datetime) -> sql.Composed:
+def bounds_condition(dataset: Dataset | str, value: sql.Composable, begin: datetime, end: datetime) -> sql.Composed:
+    """Return the condition that a value sorts into a time range. An undated key can do so too."""
     return sql.SQL("{0} >= {1} AND {0} < {2}").format(value, bound_literal(dataset, begin), bound_literal(dataset, end))
 
 
+def _range_condition(dataset: Dataset | str, value: sql.Composable, begin: datetime, end: datetime) -> sql.Composed:
+    axis = _axis_of(dataset)
+    if axis.dated_range != DATED_RANGE:  # otherwise the bounds stay, which may be those of an owner's partition
+        begin = max(begin, axis.dated_range[0])
+        end = min(end, axis.dated_range[1])
+    condition = bounds_condition(dataset, value, begin, end)
+    if is_well_formed := axis.well_formed_sql("{0}"):
+        # The planner expects nearly all rows to pass an IS NOT NULL, and hardly any to pass the test itself.
+        condition += sql.SQL(f" AND CASE WHEN {is_well_formed} THEN 1 END IS NOT NULL").format(value)
+    return condition
+
+
+def newest_value_query(dataset: Dataset, table: sql.Composable) -> sql.Composed:
+    """Return the query for the greatest dated value in a table. PostgreSQL has no max(uuid)."""
+    select = sql.SQL("SELECT {} FROM {} WHERE {} ORDER BY 1 DESC LIMIT 1")
+    return select.format(sql.Identifier(dataset.time_column), table, dated_condition(dataset))
+
+
 def as_timestamptz(dataset: Dataset, value: sql.Composable) -> sql.Composed:
-    """Convert a value of the time column to timestamptz, in a session in UTC. A number out of range gives NULL."""
+    """Convert a value of the time column to timestamptz, in a session in UTC. Undated numbers and keys give NULL."""
     template = sql.SQL(time_axis(dataset).timestamptz_sql("{0}", "{1}"))
     return template.format(value, _range_condition(dataset, value, *DATED_RANGE))
 

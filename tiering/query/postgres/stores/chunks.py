@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from tiering.model import EXACT_COLUMN, Kind
+from tiering.model.table_time import time_axis
 from tiering.query.engine import DatasetScan, quote_identifier
 from tiering.query.stores import duck
 from tiering.query.stores.streaming import stream_result
@@ -16,6 +17,7 @@ CHUNK_BYTES = 16 << 20
 
 def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.RecordBatch]]:
     """Yield at least the rows that pass a scan's filters, about CHUNK_BYTES at a time."""
+    axis = time_axis(scan.dataset)
     values = []
     tests = ["true"]
     parameters: list[object] = []
@@ -26,8 +28,11 @@ def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.
         name = quote_identifier(bound.column)
         operator = "IN" if bound.operator == "=" else bound.operator
         test = f"{name} {operator} ({', '.join('?' * len(bound.values))})"
-        # An infinite time is NULL here.
-        tests.append(f"({test} OR {name} IS NULL)" if bound.column == scan.dataset.time_column else test)
+        if bound.column == scan.dataset.time_column:
+            test += f" OR {name} IS NULL"  # an infinite time is NULL here
+            if axis.alphabet and bound.operator != "=":  # undated text may sort otherwise in PostgreSQL
+                test += f" OR NOT ({axis.well_formed_sql(name)})"
+        tests.append(f"({test})")
         parameters.extend(bound.values)
     rows = f"{quote_identifier(scan.dataset.name)} WHERE {' AND '.join(tests)}"
     chunk = []

@@ -39,7 +39,7 @@ class ForeignKey:
 
 def moves_by_rows(connection: Connection, dataset: Dataset) -> bool:
     """Return whether a dataset's units leave its table by rows, because they are not its partitions."""
-    return bool(dataset.table) and partitions.partition_column(connection, dataset.table) != dataset.time_column
+    return bool(dataset.table) and not partitions.has_unit_partitions(connection, dataset)
 
 
 def referencing_keys(connection: Connection, table: str) -> list[ForeignKey]:

@@ -1,0 +1,37 @@
+"""Parse the keys of a dataset whose age is in its key (model/key_axes.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from tiering.model import Dataset, TimeFormat
+from tiering.policy.reader import PolicyKey
+
+SNOWFLAKE_KEYS = ("time_epoch", "time_shift")
+
+_EPOCHS = range(10**11, 4 * 10**12)
+"""The years 1973 to 2096. A lower number is probably in seconds."""
+
+_SHIFTS = range(10, 25)
+
+
+def with_key_time(dataset: Dataset, fields: Mapping[str, Any], at: PolicyKey) -> Dataset:
+    """Check a `time_format` of keys, and add the layout of snowflake IDs. Raises PolicyError."""
+    if dataset.time_format.is_key and not dataset.table:
+        raise (at / "time_format").error("applies only to a dataset with `table`", "Name your table with `table:`.")
+    if dataset.time_format is not TimeFormat.SNOWFLAKE:
+        for name in SNOWFLAKE_KEYS:
+            if name in fields:
+                raise (at / name).error("applies only with `time_format: snowflake`", "Remove the key.")
+        return dataset
+    epoch = fields.get("time_epoch")
+    if type(epoch) is not int or (epoch != 0 and epoch not in _EPOCHS):
+        hint = "Copy it from the generator's settings. Twitter's is 1288834974657, and Discord's 1420070400000."
+        raise (at / "time_epoch").error("must be the epoch of the IDs, in milliseconds since 1970", hint)
+    shift = fields.get("time_shift", dataset.time_shift)
+    if type(shift) is not int or shift not in _SHIFTS:
+        hint = "It is the number of bits after the time: those of the machine and of the sequence."
+        raise (at / "time_shift").error(f"must be a number from {_SHIFTS[0]} to {_SHIFTS[-1]}", hint)
+    return replace(dataset, time_epoch=epoch, time_shift=shift)
