@@ -404,6 +404,15 @@ deployments:
     concurrency_limit: null
     schedules: []
 
+  - name: on-demand
+    description: Gets rows back after a mistaken DELETE, UPDATE or DROP; waits for approval in the UI before it writes.
+    tags: [tiering, recovery]
+    entrypoint: flows.repair.repair
+    parameters: {table: '', to: null, where: '', replace: false, columns: null, into: '', collection: false, reason: ''}
+    work_pool: *work_pool
+    concurrency_limit: null
+    schedules: []
+
   - name: tier-1
     description: Restores the components of recovery tier 1 onto scratch servers, and measures RTO and RPO.
     tags: [tiering, recovery, drill]
@@ -654,6 +663,7 @@ generated:
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
   flows.drill.recover/on-demand: ab6304 886549 8aa589 dda446 74234e 4f53cd
+  flows.repair.repair/on-demand: 3ea7d0 886549 82910c dda446 74234e 4f53cd
   flows.drill.dr_drill/tier-1: 522aae 344dd5 8e3e35 dda446 809c68 ca9715
   flows.drill.dr_drill/tier-2: c7e665 344dd5 225a2a dda446 809c68 12b844
   flows.drill.dr_drill/tier-3: 772308 344dd5 85dcc0 dda446 809c68 1f841c

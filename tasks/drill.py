@@ -34,6 +34,7 @@ from tiering.model.text import markdown
 
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
+    from tiering.model.repair import RepairReport
     from tiering.recovery import RecoveryDrill, RecoveryPlan
 
 T = TypeVar("T")
@@ -235,7 +236,7 @@ def finish_recovery(at: datetime, approved_by: str) -> RecoveryOutcome:
     return outcome if outcome.reconciled else mark_skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)
 
 
-def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> str:
+def request_approval(plan: RecoveryPlan | SwitchPlan | RepairReport, seconds: int) -> str:
     """Pause the run until an operator submits the form with the plan; return who approved, or "" if nobody did.
 
     After a mistyped phrase the form is shown again, for the same plan. No task runs meanwhile, so no watchdog does.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from dotenv import set_key
 
@@ -12,6 +13,7 @@ from tests.deployed.sources import Collection, Files
 from tests.support.servers.prefect_server import as_client
 from tests.support.setups.flow_runs import phrase_of, read_form, submit_form
 from tests.support.setups.rented_postgres import run_sql
+from tiering.backup.api import backups_of
 from tiering.embedded.processes import chown_to_nobody
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.backup import BackupState, StoreName
@@ -120,14 +122,26 @@ def drill(project, name):
     assert len(list(vault.list_objects(evidence.PREFIX))) > before
 
 
+def _approve(project, run):
+    project.wait_until(lambda: project.state(run)["type"] not in ("SCHEDULED", "PENDING", "RUNNING"), "the form")
+    with as_client(project.prefect_client):
+        submit_form(run, phrase_of(read_form(run)))
+
+
+def repair(project, name):
+    """The deleted hot rows of a family return after an approval, which the comparison with the twin shows."""
+    root = next(dataset for dataset in project.policies.datasets if dataset.children and not dataset.parent)
+    [(before,)] = project.sql("SELECT clock_timestamp()")
+    for member in reversed(root.family):
+        assert project.sql(f"DELETE FROM {member.table} RETURNING 1")
+    backups = backups_of(project.catalogue(), StoreName.POSTGRESQL, "main")
+    project.wait_until(lambda: backups.is_logical or backups.window().ends > before, "the WAL of the mistake")
+    project.run_deployment(name, partial(_approve, project), table=root.name, to=before.isoformat(), replace=True)
+
+
 def recover(project, name):
     """Restore PostgreSQL beside the original, after an approval. The copy has the twin and the ledger."""
-
-    def approve(run):
-        project.wait_until(lambda: project.state(run)["type"] not in ("SCHEDULED", "PENDING", "RUNNING"), "the form")
-        with as_client(project.prefect_client):
-            submit_form(run, phrase_of(read_form(run)))
-
+    approve = partial(_approve, project)
     restore = _restore_logical if "method: logical" in project.case.policy else _restore_physical
     with ExitStack() as until_end:
         hot_url, warm_url = restore(project, lambda into: project.run_deployment(name, approve, into=into), until_end)
@@ -201,6 +215,7 @@ STEPS = {
     "log-gaps": log_gaps,
     "dr-drill": drill,
     "recover": recover,
+    "repair": repair,
     "backup-retention": backup_retention,
     "sweep": sweep,
 }

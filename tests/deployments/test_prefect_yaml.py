@@ -65,7 +65,8 @@ def test_its_parameters_fit_the_flow(entry: dict[str, Any]) -> None:
 def test_deployment_has_a_description_and_queues_its_runs(entry: dict[str, Any]) -> None:
     assert entry["description"]
     assert entry["tags"]
-    pauses = entry["entrypoint"].endswith((".recover", ".failover", ".failback"))  # a limit would kill their runs
+    # A limit would kill their runs.
+    pauses = entry["entrypoint"].endswith((".recover", ".repair", ".failover", ".failback"))
     assert entry["concurrency_limit"] == (None if pauses else {"limit": 1, "collision_strategy": "ENQUEUE"})
     assert entry["work_pool"]["name"] == "local"
 

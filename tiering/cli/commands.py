@@ -80,6 +80,7 @@ SECTIONS = {
         "backups": "backup:backups_app",
         "verify": "backup:verify",
         "restore": "backup:restore",
+        "repair": "repair:repair",
         "stream": "backup:stream_app",
         "wal-push": "backup:wal_push",
         "wal-fetch": "backup:wal_fetch",

@@ -24,6 +24,7 @@ from .move_context import compared_columns as compared_columns
 from .move_context import fingerprint_relation as fingerprint_relation
 from .move_context import require_equal_fingerprints as require_equal_fingerprints
 from .move_context import require_no_hold as require_no_hold
+from .pacer import WritePacer as WritePacer
 from .pacer import pacer_of as pacer_of
 from .resolve import Combination as Combination
 from .resolve import ConflictDescription as ConflictDescription
@@ -67,6 +68,7 @@ from .undo.undo_requests import nothing_to_undo_error as nothing_to_undo_error
 from .undo.undo_requests import undo_moves as undo_moves
 from .undo.undo_unit import return_to_superseded as return_to_superseded
 from .untier.api import TieredUnit as TieredUnit
+from .untier.api import list_kept_ranges as list_kept_ranges
 from .untier.api import list_tiered_units as list_tiered_units
 from .untier.api import resume_tiering as resume_tiering
 from .untier.api import untier_dataset as untier_dataset

@@ -365,6 +365,10 @@ def _backup_maintenance_deployments() -> Iterator[Deployment]:
     target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None, "incident": "complete_outage"}
     target |= {"cluster": "", "stores": None, "check": None, "directory": "recovered"}
     yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs, pauses=True)
+    text = "Gets rows back after a mistaken DELETE, UPDATE or DROP; waits for approval in the UI before it writes."
+    rows: dict[str, object] = {"table": "", "to": None, "where": "", "replace": False, "columns": None}
+    rows |= {"into": "", "collection": False, "reason": ""}
+    yield Deployment("repair.repair", "on-demand", text, ("recovery",), rows, (), needs, pauses=True)
 
 
 def _drill_deployments(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:

@@ -1,3 +1,4 @@
+from .baseline import site_of as site_of
 from .baseline import store_if_changed as store_if_changed
 from .baseline import take_baseline as take_baseline
 from .drill import RecoveryDrill as RecoveryDrill
@@ -13,6 +14,7 @@ from .notify import Notice as Notice
 from .notify import send_notification as send_notification
 from .notify import send_to_url as send_to_url
 from .probes import UNREACHABLE_URL as UNREACHABLE_URL
+from .probes import open_restored_stores as open_restored_stores
 from .probes import run_probe_query as run_probe_query
 from .rebuild.plan import RebuildPlan as RebuildPlan
 from .rebuild.plan import format_point as format_point

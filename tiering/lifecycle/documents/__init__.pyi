@@ -7,6 +7,7 @@ from .collections import read_file_batches as read_file_batches
 from .collections import warm_collection_of as warm_collection_of
 from .collections import without_ids as without_ids
 from .conflicts import ConflictFinder as ConflictFinder
+from .conflicts import document_times as document_times
 from .conflicts import whole_digest as whole_digest
 from .locations import DatasetCollection as DatasetCollection
 from .locations import count_by_unit as count_by_unit

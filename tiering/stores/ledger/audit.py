@@ -89,3 +89,10 @@ def list_abandoned_anchors(connection: Connection, action: str) -> list[tuple[in
            WHERE action = %s AND jsonb_typeof(details->'abandoned_anchors') = 'array' ORDER BY audit_id""",
         (action,),
     )
+
+
+def list_actions_since(database: Postgres, dataset: str, since: datetime) -> set[str]:
+    """Return the actions that were audited for a dataset from a time on."""
+    with database.transaction("read the audit trail of", dataset, read_only=True) as connection:
+        statement = "SELECT DISTINCT action FROM tiering.audit WHERE dataset = %s AND at >= %s"
+        return {action for (action,) in fetch(connection, statement, (dataset, since))}

@@ -20,6 +20,16 @@ def kept_ranges(connection: Connection, dataset: str) -> list[tuple[datetime, da
     return fetch(connection, statement, (dataset,))
 
 
+def list_ranges_kept_by(connection: Connection, dataset: str, actor_prefix: str) -> list[tuple[datetime, datetime]]:
+    """List the ranges that such an actor has kept, and that nobody has released or kept again since."""
+    statement = """
+        WITH change AS (SELECT audit_id, action, actor, tstzrange(begin_at, (details ->> 'end')::timestamptz) AS span
+                        FROM tiering.audit WHERE dataset = %s AND action IN ('keep-hot', 'resume-tiering'))
+        SELECT lower(span), upper(span) FROM change c WHERE action = 'keep-hot' AND starts_with(actor, %s)
+           AND NOT EXISTS (SELECT FROM change later WHERE later.audit_id > c.audit_id AND later.span && c.span)"""
+    return fetch(connection, statement, (dataset, actor_prefix))
+
+
 def set_range_kept(connection: Connection, dataset: str, begin: datetime, end: datetime, *, is_kept: bool) -> None:
     """Add a range to the kept ones, or subtract it. Waits for schedulers that are recording moves."""
     take_advisory_lock(connection, f"tiering.kept.{dataset}")

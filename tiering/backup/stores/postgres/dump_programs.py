@@ -76,6 +76,22 @@ def open_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: Dump
         raise family("dump", snapshot.info.dbname, _summarize(code, messages), hint)
 
 
+def dump_definitions(tools: PgTools, url: SecretStr, tables: Sequence[str], *, has_owners: bool) -> str:
+    """Return the SQL that creates some quoted tables without rows, and sets their sequences. It needs no psql."""
+    options = ["--encoding=UTF8", "--no-publications"]
+    if not has_owners:
+        options.append("--no-owner")
+    for table in tables:
+        options += [f"--table={table}", f"--exclude-table-data={table}"]
+    login, environment = _login_options(url, "tiering repair")
+    with _start([tools.program("pg_dump"), *options, *login], environment) as pg_dump:
+        script = pg_dump.stdout.read().decode()
+        code, messages = pg_dump.finish()
+    if code:
+        raise errors.StoreUnavailable("dump", tables[0], _summarize(code, messages), "Remove the cause that it names.")
+    return re.sub(r"(?m)^(\\(un)?restrict \w+|SET (transaction|lock)_timeout = 0;)$", "", script)
+
+
 @dataclass(frozen=True)
 class DumpArchive:
     """An archive of pg_dump. Each use reads it from its start, and only as far as it needs."""

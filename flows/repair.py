@@ -1,0 +1,56 @@
+"""The flow that gets rows back from a backup, after an approval."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from prefect import flow
+from pydantic import AwareDatetime
+
+import tasks.drill
+import tasks.repair
+from flows.drill import APPROVAL_SECONDS, cancel_unapproved
+from flows.runs import conclude_run, failed, inherits_parameters, name_run_as, owner
+from tasks.outcomes import result_of
+from tasks.stages import after_stages, resource_scope
+from tiering.model.repair import RepairRequest
+from tiering.model.results import FlowResult
+from tiering.model.text import plural
+
+
+@inherits_parameters
+@flow(name="repair", flow_run_name=name_run_as("repair {table}"))
+def repair(
+    table: str = "",
+    to: AwareDatetime | None = None,
+    where: str = "",
+    replace: bool = False,
+    columns: list[str] | None = None,
+    into: str = "",
+    collection: bool = False,
+    reason: str = "",
+) -> FlowResult | None:
+    """Get rows back after a mistaken DELETE, UPDATE or DROP. The run shows the differences and pauses for approval.
+
+    Args:
+        table: a dataset, or any table of the hot database as `schema.table`.
+        to: a time just before the mistake, with time zone.
+        where: which rows, by their values at that time: SQL as after WHERE, or a MongoDB filter. Default: all.
+        replace: also give changed rows their earlier values. Default: only insert the missing rows.
+        columns: compare and replace only these columns or top-level fields.
+        into: copy the missing and changed rows to this new table or collection instead.
+        collection: `table` names a MongoDB collection.
+        reason: for the audit trail, where it stays; do not name a person.
+    """
+    if not table or to is None:
+        return failed(None, "set `table`, and `to` to a time before the mistake")
+    request = RepairRequest(table, to, where, replace, tuple(columns or ()), into, collection, reason)
+    with resource_scope():
+        compared = tasks.repair.compare_rows(request, return_state=True)
+        if not (approved_by := tasks.drill.request_approval(result_of(compared), APPROVAL_SECONDS)):
+            return cast(None, cancel_unapproved())
+        actor = f"{owner()}, approved by {approved_by}"
+        report = result_of(tasks.repair.put_rows_back(actor, wait_for=after_stages(compared), return_state=True))
+    tasks.repair.show_repair(report)
+    summary = f"{plural(report.written_count, 'row')} written; approved by {approved_by}"
+    return conclude_run(FlowResult(summary, report.written_count, report.problems))

@@ -1,0 +1,92 @@
+"""The command `repair`, which gets rows back from a backup."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
+from datetime import UTC, datetime
+from typing import Annotated
+
+import typer
+
+from tiering.cli import output
+from tiering.cli.common import Json, actor, is_interactive, parse_time_option
+from tiering.context import open_current_stores
+from tiering.model.repair import ExampleRow, RepairReport, RepairRequest, RowState
+
+
+def repair(
+    table: Annotated[str, typer.Argument(help="A dataset, or any table of the hot database as schema.table.")],
+    to: Annotated[str, typer.Option("--to", metavar="<time>", help="A time just before the mistake, with its zone.")],
+    where: Annotated[
+        str | None,
+        typer.Option("--where", metavar="<condition>", help="Which rows, as they were: SQL, or a MongoDB filter."),
+    ] = None,
+    replaces: Annotated[bool, typer.Option("--replace", help="Also give changed rows their earlier values.")] = False,
+    columns: Annotated[
+        list[str] | None,
+        typer.Option("--column", metavar="<name>", help="Compare and replace only this column or field; repeatable."),
+    ] = None,
+    into: Annotated[
+        str, typer.Option("--into", metavar="<name>", help="Copy the differing rows to this new table instead.")
+    ] = "",
+    is_collection: Annotated[bool, typer.Option("--collection", help="The name is a MongoDB collection.")] = False,
+    reason: Annotated[
+        str, typer.Option("--reason", help="For the audit trail, where it stays; do not name a person.")
+    ] = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the differences.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask. Required without a terminal.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Get rows back after a mistaken DELETE, UPDATE or DROP.
+
+    Restores a temporary side copy, shows how its rows differ from today's in all tiers, and asks before it inserts the
+    missing ones, with the rows that refer to them. Later writes stay, and erased or expired rows do not return. Exits
+    with 1 if rows were refused. After a crash, run the command again. See docs/guides/repair.md.
+
+    Examples:
+        tiering repair orders --to 2026-11-22T09:41Z --where "shop_id = 7"
+        tiering repair orders --to 2026-11-22T09:41Z --replace --column total
+    """
+    from tiering.repair.api import open_repair
+
+    at = parse_time_option(to, "--to")
+    if where is not None and not where.strip():
+        raise typer.BadParameter("the condition is empty; leave it out to select every row", param_hint="--where")
+    if not (dry_run or yes or is_interactive()):
+        raise typer.BadParameter("there is no terminal to ask on; add --dry-run or --yes")
+    request = RepairRequest(table, at, where or "", replaces, tuple(columns or ()), into, is_collection, reason)
+    output.note("Restoring a side copy. This takes about as long as a test restore.")
+    with open_current_stores() as stores, open_repair(stores, request, datetime.now(UTC)) as opened:
+        if dry_run:
+            _show_report(opened.report(), opened.read_examples(), as_json, is_plan=True)
+            return
+        if not yes:
+            with redirect_stdout(sys.stderr):  # stdout is for the result
+                _show_report(opened.report(), opened.read_examples(), False, is_plan=True)
+            output.note("Go ahead? [y/N]")
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                output.exit_on_problems(["Cancelled; nothing was changed."])
+        report = opened.apply(datetime.now(UTC), actor())
+    _show_report(report, (), as_json, is_plan=False)
+    output.exit_on_problems([f"{name}: {problem}" for name, problem in report.problems.items()])
+
+
+def _show_report(report: RepairReport, examples: Sequence[ExampleRow], as_json: bool, *, is_plan: bool) -> None:
+    states = [state for state in RowState if not is_plan or state not in (RowState.WRITTEN, RowState.OVERTAKEN)]
+    rows = []
+    for table in report.tables:
+        counts = [table.counts[state] for state in states]
+        rows.append([table.table, *counts, ", ".join(table.changed_columns)])
+    tables = [output.Table(report.proposal if is_plan else "repaired", ["table", *states, "changes in"], rows)]
+    if examples:
+        cells = [(row.key, _format_values(row.earlier), _format_values(row.today) or "missing") for row in examples]
+        tables.append(output.Table("the first differences", ["key", "then", "today"], cells))
+    document = {"dry_run": is_plan, "restored_at": report.restored_at, "tables": report.tables}
+    output.emit({**document, "warnings": report.warnings, "examples": examples}, as_json, *tables)
+    output.notes(report.warnings)
+
+
+def _format_values(values: Mapping[str, str | None]) -> str:
+    return ", ".join(f"{name}={'NULL' if text is None else text}" for name, text in values.items())

@@ -1,0 +1,156 @@
+"""Compare a side copy with production, and put back the chosen rows. The command and the flow both use `Repair`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from tiering import errors
+from tiering.lifecycle import block_erasures, invalidate_cache
+from tiering.lifecycle.compliance import read_registry
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.integrity import require_reconciled
+from tiering.model import Dataset, Form
+from tiering.model.backup import StoreName
+from tiering.model.repair import ExampleRow, RepairReport, RepairRequest
+from tiering.model.text import TimeStyle, format_time
+from tiering.repair.comparison import Comparison
+from tiering.repair.documents import DocumentComparison, list_stores_to_restore
+from tiering.repair.side_copy import open_side_copy
+from tiering.repair.tables import TableComparison, check_table_request
+from tiering.repair.units import release_untiered_units, untier_blocking_units
+from tiering.stores.ledger.audit import list_actions_since
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """A finished comparison, whose side copy is still running."""
+
+    _comparison: Comparison
+
+    def report(self) -> RepairReport:
+        """Describe the differences, and what has been written."""
+        comparison = self._comparison
+        request = comparison.request
+        action = "Insert the missing rows"
+        phrase = ""
+        if request.into:
+            action = f"Copy the missing and changed rows to {request.into}"
+        elif request.replaces:
+            action = f"Insert the missing rows, and replace the changed ones of {request.name}"
+            phrase = f"overwrite rows with {format_time(comparison.restored_at, TimeStyle.SECOND)}"
+        return RepairReport(comparison.restored_at, action, phrase, comparison.summarize(), tuple(comparison.warnings))
+
+    def read_examples(self) -> list[ExampleRow]:
+        """Return a few differing rows. They may be personal data, so they must not be logged."""
+        return self._comparison.read_examples()
+
+    def apply(self, now: datetime, actor: str) -> RepairReport:
+        """Write the pending rows, except those that were written, erased or expired since the comparison.
+
+        A row that production refuses is in the result's `problems`, and the others are written.
+
+        Raises:
+            LeaseHeld, HeldError: another repair or an erasure is running, or an erasure is unfinished.
+            NotReconciled, NotOwner: a store was restored, or the database is a copy.
+        """
+        comparison = self._comparison
+        stores = comparison.stores
+        with ExitStack() as held:
+            held.enter_context(stores.warm.lock_operation("repair", "rows", "Wait until it has finished."))
+            if personal := next((dataset for dataset in comparison.datasets if dataset.subject), None):
+                held.enter_context(block_erasures(stores, personal))
+            require_reconciled(stores, "repair")
+            # An approval can take hours. The registry is read under the lock, so no erasure falls in between.
+            comparison.exclude(read_registry(stores).find)
+            comparison.recheck_moved()
+            self._audit("repair", actor)  # before the first write, so that a killed repair has a record too
+            if comparison.request.into:
+                comparison.write_copy()
+            else:
+                held.callback(invalidate_cache, stores)
+                self._write_back(now, actor)
+            return self._audit("repair-done", actor)
+
+    def _write_back(self, now: datetime, actor: str) -> None:
+        comparison = self._comparison
+        stores = comparison.stores
+        root_names = {dataset.root.name for dataset in comparison.datasets if dataset.is_tiered}
+        # The hot tier comes first: an untier applies ON DELETE to the rows whose referenced row is still missing.
+        comparison.write_back()
+        for root in stores.policies.datasets:
+            if root.name in root_names:
+                if self.report().pending_count and untier_blocking_units(comparison, root, now, actor):
+                    comparison.write_back()
+                release_untiered_units(stores, root, actor)
+
+    def _audit(self, action: str, actor: str) -> RepairReport:
+        """Record the counts. The condition is left out, because it may name a person."""
+        request = self._comparison.request
+        report = self.report()
+        counts = {table.table: table.counts for table in report.tables}
+        details = {"to": report.restored_at, "action": report.action, "rows": counts, "reason": request.reason}
+        with self._comparison.stores.warm.transaction("repair", request.name) as connection:
+            append_audit(connection, actor, action, request.name, None, details)
+        return report
+
+
+@contextmanager
+def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterator[Repair]:
+    """Restore a side copy and compare it with production, which is only read. The copy is removed on exit.
+
+    Raises:
+        BadArgument: the request is invalid, or names nothing that existed at its time.
+        NotFound: no backup reaches that time.
+        SchemaMismatch: a table has no key, or columns to which its earlier rows do not fit.
+    """
+    request = _resolve_request(stores, request)
+    require_reconciled(stores, "repair")
+    comparison_class: type[Comparison]
+    if request.is_collection:
+        comparison_class = DocumentComparison
+        store_names = list_stores_to_restore(stores, request)
+    else:
+        check_table_request(stores, request)
+        comparison_class = TableComparison
+        store_names = [StoreName.POSTGRESQL]
+    with open_side_copy(stores, store_names, request.to) as (side, restored_at):
+        comparison = comparison_class(stores, side, request, store_names, restored_at, now)
+        if restored_at < request.to:
+            moment = format_time(restored_at, TimeStyle.SECOND)
+            comparison.warnings.append(f"The backups have no PITR: the rows are those of {moment}.")
+        comparison.compare()
+        comparison.exclude(read_registry(stores).find)
+        for dataset in comparison.datasets:
+            require_definition(stores, dataset)
+            comparison.warnings += _describe_later_commands(stores, dataset, restored_at)
+        yield Repair(comparison)
+
+
+def _resolve_request(stores: Stores, request: RepairRequest) -> RepairRequest:
+    """Validate a request, and replace the name of a dataset by that of its table or collection."""
+    if not request.name.strip():
+        raise errors.BadArgument("repair", "rows", "no table is named", "Name a dataset, a table or a collection.")
+    if request.into and request.replaces:
+        raise errors.BadArgument("repair", request.name, "a copy replaces no rows", "Choose `into` or `replace`.")
+    request = replace(request, to=request.to.astimezone(UTC))
+    dataset = stores.policies.dataset(request.name)
+    if dataset is None or request.is_collection:
+        return request
+    if dataset.form is Form.FILES:
+        raise errors.BadArgument("repair", dataset.name, "it is a dataset of files", "Use the bucket's versions.")
+    if dataset.form is Form.DOCUMENTS:
+        return replace(request, name=dataset.hot_collection, is_collection=True)
+    return replace(request, name=dataset.hot_table)
+
+
+def _describe_later_commands(stores: Stores, dataset: Dataset, since: datetime) -> Iterator[str]:
+    actions = list_actions_since(stores.warm, dataset.name, since)
+    if "delete" in actions:
+        yield f"`tiering delete` or a tenant's retention has removed rows of {dataset.name}. Selected ones return too."
+    if "convert" in actions:
+        yield f"`tiering convert` has changed {dataset.name} since. Rows return with their values from before that."

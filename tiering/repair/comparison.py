@@ -1,0 +1,72 @@
+"""What a repair does differently for tables and for collections."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from tiering.model import Dataset, Unit
+from tiering.model.backup import StoreName
+from tiering.model.repair import ExampleRow, RepairRequest, TableDifference
+from tiering.stores.opening import Stores
+
+UNFINISHED_PREFIX = "tiering_repair_"
+"""A new table or collection has this before its name until it is complete."""
+NOT_HOT = "the row to replace has moved, or was deleted after the comparison"
+
+
+@dataclass
+class Comparison(ABC):
+    """The selected rows of a side copy, each with its `RowState`.
+
+    Attributes:
+        stores: production.
+        side: the restored servers, with production's lake.
+    """
+
+    stores: Stores
+    side: Stores
+    request: RepairRequest
+    restored_stores: Sequence[StoreName]
+    restored_at: datetime
+    now: datetime
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    @abstractmethod
+    def datasets(self) -> list[Dataset]:
+        """The datasets among the compared tables."""
+
+    @abstractmethod
+    def compare(self) -> None:
+        """Select the rows, and look each of them up in production, which is only read."""
+
+    @abstractmethod
+    def recheck_moved(self) -> None:
+        """Give up the missing rows that were written again since `compare`, and have left the hot tier already."""
+
+    @abstractmethod
+    def exclude(self, is_erased: Callable[[str], object]) -> None:
+        """Give up the rows of erased people, and those that have expired."""
+
+    @abstractmethod
+    def summarize(self) -> list[TableDifference]:
+        """Count the rows by their state."""
+
+    @abstractmethod
+    def read_examples(self) -> list[ExampleRow]:
+        """Return a few differing rows of the named table."""
+
+    @abstractmethod
+    def write_back(self) -> None:
+        """Create what was dropped, and write the pending rows that the hot tier accepts. Can be repeated."""
+
+    @abstractmethod
+    def find_blocking_units(self, dataset: Dataset, units: Sequence[Unit]) -> list[Unit]:
+        """Return those of a dataset's tiered units that have a row to replace, or the parent of a pending row."""
+
+    @abstractmethod
+    def write_copy(self) -> None:
+        """Write the pending rows to the new table or collection."""

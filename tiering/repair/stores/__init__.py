@@ -1,0 +1,1 @@
+"""The statements of a repair, on the side copy and on production."""

@@ -1,0 +1,175 @@
+"""A collection's differing documents, in a work collection of the side copy, and their writes to production."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from typing import Any
+
+import bson
+from bson import json_util
+from bson.errors import BSONError
+from pymongo import ReplaceOne
+
+from tiering import errors
+from tiering.model.repair import RowState
+from tiering.stores.bson.batches import RawBatch, document_keys, documents_by_key
+from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.remove import Replacement, binary_collation, same_document_filter
+
+BATCH_DOCUMENTS = 1000
+BATCH_BYTES = 4 << 20
+_ENTRIES = "tiering_repair"
+
+
+@dataclass(slots=True)
+class DocumentEntry:
+    """The state of a selected document.
+
+    Attributes:
+        key: its `_id`, as `document_keys` returns it.
+        at: its time; the start of its unit, if it was found in one.
+        today_digest: the hash of the compared fields of today's version.
+        today: the beginning of today's text of the first fields that differ.
+    """
+
+    key: bytes
+    at: datetime | None
+    state: str = RowState.MISSING
+    today_digest: bytes = b""
+    today: Sequence[tuple[str, str | None]] = ()
+    refusal: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class DocumentSelection:
+    """The entries of the documents that a repair covers."""
+
+    side: MongoDatabase
+
+    def save(self, entries: Collection[DocumentEntry]) -> None:
+        """Add or update entries."""
+        if writes := [ReplaceOne({"_id": entry.key}, _encode_entry(entry), upsert=True) for entry in entries]:
+            with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
+                collection.bulk_write(writes, ordered=False)
+
+    def read(self, states: Collection[RowState], count: int = BATCH_DOCUMENTS) -> Iterator[dict[bytes, DocumentEntry]]:
+        """Yield the entries in some states by their keys, `count` at a time."""
+        last_key = b""
+        while entries := self._find({"_id": {"$gt": last_key}, "state": {"$in": list(states)}}, count):
+            yield entries
+            last_key = next(reversed(entries))
+
+    def find_missing(self, keys: Sequence[bytes]) -> dict[bytes, DocumentEntry]:
+        """Return the entries with these keys that count as missing."""
+        return self._find({"_id": {"$in": keys}, "state": RowState.MISSING}, len(keys))
+
+    def _find(self, query: Mapping[str, Any], count: int) -> dict[bytes, DocumentEntry]:
+        with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
+            return {
+                row["key"]: _decode_entry(row) for row in collection.find(query, {"_id": 0}).sort("_id").limit(count)
+            }
+
+    def count_by(self, name: str) -> dict[str, int]:
+        """Count the entries by their `state` or their `refusal`."""
+        return self._count([{"$match": {name: {"$ne": ""}}}, {"$sortByCount": f"${name}"}])
+
+    def count_changed_fields(self) -> dict[str, int]:
+        """Count the changed documents by each field that differs."""
+        by_name = {"$sortByCount": {"$first": "$today"}}
+        return self._count([{"$match": {"state": RowState.CHANGED}}, {"$unwind": "$today"}, by_name])
+
+    def _count(self, pipeline: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+        with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
+            return {row["_id"]: row["count"] for row in collection.aggregate([*pipeline, {"$limit": 50}])}
+
+
+def _encode_entry(entry: DocumentEntry) -> dict[str, Any]:
+    return asdict(entry) | {"at": entry.at and entry.at.isoformat()}  # a BSON date has only milliseconds
+
+
+def _decode_entry(row: dict[str, Any]) -> DocumentEntry:
+    row["at"] = row["at"] and datetime.fromisoformat(row["at"])
+    return DocumentEntry(**row)
+
+
+def parse_filter(text: str) -> dict[str, Any]:
+    """Parse a filter in Extended JSON. Raises BadArgument."""
+    hint = """Write a MongoDB filter, such as '{"status": "open"}'."""
+    try:
+        query = json_util.loads(text or "{}")
+    except (ValueError, TypeError, ArithmeticError, BSONError) as exc:
+        raise errors.BadArgument("read", "the condition", "it is not Extended JSON", hint) from exc
+    if not isinstance(query, dict):
+        raise errors.BadArgument("read", "the condition", "it is not a document", hint)
+    return query
+
+
+def allow_any_document(side: MongoDatabase, collection: str) -> None:
+    """Let a collection of the side copy take its moved documents, whose unique values may have been used again."""
+    side.guard = None  # it would refuse a copy of the database
+    with side.open_collection(collection, "prepare", None) as handle:
+        handle.drop_indexes()
+
+
+def read_values(side: MongoDatabase, collection: str, keys: Sequence[bytes], path: str) -> Iterator[tuple[bytes, Any]]:
+    """Yield each document's key with each of its values at a path, which may lead through arrays."""
+    for batch in side.find_batches(collection, keys, [path]):
+        for key, document in documents_by_key(batch).items():
+            for value in _walk_path(bson.decode(document, side.database.codec_options), path.split(".")):
+                yield key, value
+
+
+def _walk_path(value: Any, names: Sequence[str]) -> Iterator[Any]:
+    if isinstance(value, list):
+        for item in value:
+            yield from _walk_path(item, names)
+    elif not names:
+        yield value
+    elif isinstance(value, dict) and names[0] in value:
+        yield from _walk_path(value[names[0]], names[1:])
+
+
+def create_collection(
+    hot: MongoDatabase, collection: str, options: Mapping[str, Any], indexes: Sequence[Mapping[str, Any]]
+) -> None:
+    """Create an empty collection, in place of the one that a killed repair has left."""
+    hot.drop(collection)
+    with map_errors("create", collection):
+        hot.database.command({"create": collection, **options})
+        for index in indexes:
+            if index["name"] != "_id_" and not index.get("clustered"):
+                # An index that is listed without a collation would otherwise get the collection's.
+                hot.database.command(
+                    "createIndexes", collection, indexes=[{"collation": {"locale": "simple"}, **index}]
+                )
+
+
+def insert_documents(hot: MongoDatabase, collection: str, batch: RawBatch) -> dict[bytes, str]:
+    """Insert the documents whose `_id` does not exist, and return the cause for each one that is refused."""
+    refusals: dict[bytes, str] = {}
+    for part in batch.parts(BATCH_DOCUMENTS, BATCH_BYTES):  # each is one unordered insert, which tries every document
+        try:
+            hot.insert_missing(collection, part)
+        except errors.PermanentError as exc:
+            if not is_refusal(exc):
+                raise
+            keys = document_keys(part)
+            refusals |= dict.fromkeys(set(keys) - hot.find_keys(collection, keys), exc.cause)
+    return refusals
+
+
+def replace_document(hot: MongoDatabase, collection: str, key: bytes, today: bytes, document: bytes) -> bool:
+    """Replace a document if it still equals `today`, and return whether it did."""
+    write: ReplaceOne[Any] = ReplaceOne(
+        same_document_filter(key, today), Replacement(document), collation=binary_collation(key)
+    )
+    with map_errors("repair", collection):  # unlike those of `replace_one`, a bulk's errors are mapped without values
+        return bool(hot.writable_collection(collection).bulk_write([write]).matched_count)
+
+
+def is_refusal(error: errors.PermanentError) -> bool:
+    """Return whether a write has failed for its document's sake, as by a unique index or a validator."""
+    return type(error) in (errors.AlreadyExists, errors.PermanentError)

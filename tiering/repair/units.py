@@ -1,0 +1,104 @@
+"""Choose the warm and cold units that a repair reads, and untier those that it has to write to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import datetime
+
+from tiering import errors
+from tiering.context import select_families
+from tiering.lifecycle import list_kept_ranges, list_tiered_units, resume_tiering, untier_dataset
+from tiering.lifecycle.compliance import read_erased_objects
+from tiering.lifecycle.lake import require_all_readable
+from tiering.lifecycle.planning import survey_dataset
+from tiering.model import Dataset, Tier, Unit
+from tiering.policy.spans import overlaps_any
+from tiering.repair.comparison import Comparison
+from tiering.stores.ledger.kept_ranges import list_ranges_kept_by
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+
+_ACTOR_PREFIX = "repair by "
+"""Marks a repair's untiers in the audit trail, so that the next repair can end those of a killed one."""
+
+
+def list_stored_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
+    """List a dataset's warm and cold units."""
+    records = stores.ledger.units(dataset.name, fingerprints=False)
+    return [record for record in records if record.tier is not Tier.EXPIRED]
+
+
+def list_expired_units(stores: Stores, dataset: Dataset) -> list[Unit]:
+    """List the expired units of a dataset's family."""
+    records = stores.ledger.units(dataset.root.name, fingerprints=False)
+    return [record.unit for record in records if record.tier is Tier.EXPIRED]
+
+
+def list_changed_units(records: Sequence[UnitRecord], others: Sequence[UnitRecord]) -> list[UnitRecord]:
+    """Return the records whose copy is not among `others`. A lake file stays the same in another storage class."""
+    versions = {(other.unit, other.sha256 or other.changed_at) for other in others}
+    return [record for record in records if (record.unit, record.sha256 or record.changed_at) not in versions]
+
+
+def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[[UnitRecord], None]) -> None:
+    """Call `load` with each of the side copy's units whose rows may differ today, newest first."""
+    stores = comparison.stores
+    begins = _find_touched_begins(comparison, dataset)
+    records = [record for record in list_stored_units(comparison.side, dataset) if record.unit.begin in begins]
+    successors = read_erased_objects(stores) if records and dataset.subject else {}
+    for record in reversed(records):
+        successor = successors.get(stores.key(record.location)) if record.tier is Tier.COLD else None
+        try:
+            if successor:  # an erasure has replaced the file, by one with the other people's rows
+                load(replace(record, location=stores.location(successor), sha256="", size_bytes=0))
+            elif successor is None:
+                require_all_readable(stores, [record], comparison.now)
+                load(record)
+        except errors.NotFound as exc:
+            comparison.warnings.append(f"The earlier rows of {record.unit.name} are not compared: {exc.cause}.")
+
+
+def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[datetime]:
+    """Find the units that have late rows or another copy now. Children are selected by their parents, so all count."""
+    stores = comparison.stores
+    begins: set[datetime] = set()
+    for member in select_families(stores.policies, [dataset.name]):
+        # Late rows first: a merge in between then shows as another copy.
+        residences, _ = survey_dataset(stores, member, is_routine=True)
+        begins.update(residence.unit.begin for residence in residences if residence.late_count or residence.move_state)
+        changed = list_changed_units(list_stored_units(comparison.side, member), list_stored_units(stores, member))
+        begins.update(record.unit.begin for record in changed)
+    return begins - {unit.begin for unit in list_expired_units(stores, dataset)}
+
+
+def untier_blocking_units(comparison: Comparison, root: Dataset, now: datetime, actor: str) -> bool:
+    """Bring back the units of a family that pending rows need in the hot tier. Return whether there were any."""
+    stores = comparison.stores
+    units = [entry.unit for entry in list_tiered_units(stores, root)]
+    blocking_units: dict[datetime, Unit] = {}
+    for member in root.family:
+        blocking_units |= {unit.begin: unit for unit in comparison.find_blocking_units(member, units)}
+    held_begins = {hold.begin for hold in stores.ledger.holds(root.name)}
+    kept_ranges = list_kept_ranges(stores, root)
+    own_ranges = _list_own_ranges(stores, root)
+    for unit in blocking_units.values():
+        if held_begins & {None, unit.begin}:
+            comparison.warnings.append(f"{unit.name} is under a legal hold, so its rows stay as they are.")
+            continue
+        # A range that the owner keeps hot must stay so after the repair.
+        is_owners = overlaps_any(unit.begin, unit.end, kept_ranges) and (unit.begin, unit.end) not in own_ranges
+        entries = untier_dataset(stores, root, unit.begin, unit.end, now, actor if is_owners else _ACTOR_PREFIX + actor)
+        comparison.warnings += [f"{entry.unit.name}: {entry.problem}" for entry in entries if entry.problem]
+    return bool(blocking_units)
+
+
+def release_untiered_units(stores: Stores, root: Dataset, actor: str) -> None:
+    """Let the policy move the units again that this repair, or a killed one, has untiered."""
+    for begin, end in _list_own_ranges(stores, root):
+        resume_tiering(stores, root, begin, end, _ACTOR_PREFIX + actor)
+
+
+def _list_own_ranges(stores: Stores, root: Dataset) -> list[tuple[datetime, datetime]]:
+    with stores.warm.transaction("list kept ranges of", root.name, read_only=True) as connection:
+        return list_ranges_kept_by(connection, root.name, _ACTOR_PREFIX)
