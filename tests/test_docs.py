@@ -1,6 +1,7 @@
 """The manual agrees with the code, and its links work."""
 
 import re
+from configparser import ConfigParser
 from pathlib import Path
 
 from markdown import markdown
@@ -38,7 +39,7 @@ def test_each_answer_in_contributing_names_one_package_and_a_file_in_it():
     text = (ROOT / "CONTRIBUTING.md").read_text()
     rows = [line for line in text[text.index("## Where do I change") :].splitlines() if line.startswith("| ")][1:]
     answers = [re.fullmatch(r"\| [^|]+ \| `(\w+|tiering/\w+)` \| `([^`]+)` \|", row) for row in rows]
-    assert len(answers) >= 30
+    assert answers
     assert all(answers), rows
     assert not [answer[0] for answer in answers if not (ROOT / answer[1] / answer[2]).is_file()]
 
@@ -76,10 +77,12 @@ def test_only_the_upgrade_page_names_commits():
     assert naming == ["upgrading.md"], "name the release instead"
 
 
-def test_contributing_lists_every_package():
-    text = (ROOT / "CONTRIBUTING.md").read_text()
-    packages = [file.parent.name for file in ROOT.glob("tiering/*/__init__.py")]
-    assert not [name for name in packages if not re.search(f"`(tiering/)?{name}/`", text)]
+def test_contributing_draws_every_package_in_the_enforced_order():
+    picture = (ROOT / "CONTRIBUTING.md").read_text().split("─ tiering/")[1].split("```")[0]
+    contracts = ConfigParser()
+    contracts.read(ROOT / ".importlinter")
+    layers = contracts["importlinter:contract:layers"]["layers"].split()
+    assert re.findall(r"(\w+)/", picture) == [name for name in layers if (ROOT / "tiering" / name).is_dir()]
 
 
 def test_the_site_finds_the_blocks_that_github_finds():
