@@ -54,7 +54,8 @@ def test_every_export_is_used_or_public():
 
     exported = {".".join([*folder.relative_to(ROOT).parts, name]) for folder, name in list_exports()}
     assert "tiering.embedded.Stack" in exported
-    assert not exported - used, "Remove them from __init__.pyi."
+    unused = sorted(exported - used)
+    assert not unused, f"Remove these from __init__.pyi: {unused}"
 
 
 @pytest.mark.slow

@@ -94,7 +94,7 @@ EXCEPTIONS = {
     (
         "destroys",
         "tiering/tradingagents/adoption/rederive.py",
-        "rederive",
+        "rederive_rows",
     ): "calls deletion, which keeps rows in the trash",
     (
         "destroys",

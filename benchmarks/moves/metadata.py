@@ -10,7 +10,7 @@ from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, flat
 from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
 from tiering.kernels import warm_up
-from tiering.lifecycle import checkpoints
+from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
 from tiering.model import Receipt, Span, Transition, Unit
 from tiering.policy.spans import add_span, unit_bounds
 
@@ -34,7 +34,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     minutes = ground.size(1, min(144, max(1, ground.rows // SMALL_SHARE // bars.SYMBOLS)))
     sizes = f"{minutes * bars.SYMBOLS:,} and {10 * minutes * bars.SYMBOLS:,} rows"
     warm_up()
-    checkpoints.ensure_gx_imported()
+    ensure_gx_imported()
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
         ground.say(f"{UNITS} units each of {sizes}")

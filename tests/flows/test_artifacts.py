@@ -24,7 +24,7 @@ from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.text.outputs import drill_report
 from tiering.backup.api import LogGap
 from tiering.cli.commands import run as run_command
-from tiering.lifecycle.checkpoints import CheckpointReport, RuleFailure
+from tiering.lifecycle.checkpoints.report import CheckpointReport, RuleFailure
 from tiering.lifecycle.lake.deep_archive import RestoreChange
 from tiering.model import Transition
 from tiering.model.backup import StoreName

@@ -19,7 +19,7 @@ from tests.history.world import make_cheap
 from tests.support.children import share_no_lock_with_forks
 from tests.support.servers.prefect_server import OnDemandPrefectServer
 from tiering.embedded import Stack
-from tiering.lifecycle import checkpoints
+from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
 
 
 def say(line):
@@ -29,7 +29,7 @@ def say(line):
 @contextmanager
 def shared_stack():
     share_no_lock_with_forks()
-    checkpoints.ensure_gx_imported()  # once, instead of in every fork
+    ensure_gx_imported()  # once, instead of in every fork
     with (
         tempfile.TemporaryDirectory(prefix="tiering-history-") as directory,
         Stack(Path(directory), {"postgres", "mongo", "s3"}) as stack,

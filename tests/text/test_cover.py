@@ -34,7 +34,6 @@ EXCUSED = {
             "deployments/runtime/engine.py": ("warn_slow_start_once",),
             "deployments/pool.py": ("",),
             "deployments/runtime/restart.py": ("log_to_stderr",),
-            "tasks/backup.py": ("check_monitor_liveness",),
             "tiering/tradingagents/seed/api.py": ("_load_unit",),
         },
         "typed, for this system's own readers": {
@@ -81,7 +80,8 @@ def test_every_output_is_tried_with_difficult_text() -> None:
     tried = {place for source in tests for place in covered(source)}
     untried = sorted(found - tried - EXCUSED.keys())
     assert not untried, "send tests.support.difficult.TEXTS through each, in a test that says @covers(place)"
-    assert not EXCUSED.keys() - found, "these put nothing out any more"
+    outdated = sorted(EXCUSED.keys() - found)
+    assert not outdated, f"these put nothing out any more: {outdated}"
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 from .data_docs import render_expectations as render_expectations
 from .data_docs import render_overview as render_overview
 from .data_docs import render_results as render_results
-from .gx import ensure_gx_imported as ensure_gx_imported
 from .in_arrow import unexpected_rows as unexpected_rows
 from .in_arrow import union_masks as union_masks
 from .in_sql import run_checkpoint as run_checkpoint
@@ -9,6 +8,5 @@ from .plan import CompiledCheck as CompiledCheck
 from .plan import compile_expectation as compile_expectation
 from .report import CheckpointFailed as CheckpointFailed
 from .report import CheckpointReport as CheckpointReport
-from .report import RuleFailure as RuleFailure
 from .trial import find_table_problems as find_table_problems
 from .trial import lint_suites as lint_suites
