@@ -155,6 +155,31 @@ def test_ulids_that_do_not_sort_are_refused(fresh_settings, tmp_path, pg_type, c
     assert shop.sql("SELECT to_regclass('hot.orders_sealed')") == [(None,)]
 
 
+@reuse_stores()
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("time_format", "hashed_key"), [("uuid7", "md5(n::text)::uuid"), ("ulid", "n % 8 || upper(left(md5(n::text), 25))")]
+)
+def test_hashes_that_look_dated_pause_the_table_until_acknowledged(fresh_settings, tmp_path, time_format, hashed_key):
+    shop = create_orders(fresh_settings, tmp_path, time_format)
+    shop.add_key("orders", "tenant_retention: {column: buyer, keep: {buyer-number-2: 1y}}")
+    shop.ok("install")
+    shop.own(f"INSERT INTO orders SELECT {hashed_key} FROM generate_series(1, 500) n")
+    for transition in ("hot-to-warm", "expire"):
+        result = shop.tiering("run", transition, "--at", NOW, "--yes")
+        assert shop.count("orders") == 513
+        assert "random_keys" in result.out + result.err
+    shop.add_key("orders", "acknowledge: [random_keys]")
+    shop.move("orders", "hot-to-warm")
+    assert shop.count("orders WHERE n IS NOT NULL") == 7
+
+
+@pytest.mark.slow
+def test_a_key_of_another_type_is_refused_for_its_type(fresh_settings, tmp_path):
+    shop = create_orders(fresh_settings, tmp_path, "uuid7", "text")
+    assert "needs uuid" in shop.tiering("install").err
+
+
 @pytest.mark.slow
 def test_a_survey_skips_random_keys_through_the_index(fresh_settings, tmp_path):
     shop = create_orders(fresh_settings, tmp_path, "uuid7")

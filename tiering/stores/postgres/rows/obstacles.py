@@ -12,12 +12,14 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.rows.links import drop_constraints_hint, list_links
+from tiering.stores.postgres.rows.random_keys import find_random_key_obstacles
 
 
 def find_key_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
     """Yield the obstacles of one table. The foreign keys to its children are those of the topmost table."""
     if not dataset.parent:
         yield from _reference_obstacles(connection, dataset)
+        yield from find_random_key_obstacles(connection, dataset)
     yield from _index_obstacles(connection, dataset)
 
 
