@@ -2,16 +2,38 @@
 
 import pytest
 
-from tests.deletion.stopped_moves import stop_before_commit
+from tests.deletion.stopped_moves import stop_before_commit, stores_of
 from tests.support.setups.few_datasets import without_mongo
 from tests.twin.tenants import LOOKUP, POLICY, YOUNG_DAY, KeylessChild, TenantTable, time_of
 from tiering.context import reuse_stores
+from tiering.deletion import api as deletion
+from tiering.deletion.condition import build_condition
 from tiering.deletion.tenants.plan import DueUnit
 from tiering.errors import PolicyError
 from tiering.model import Transition, Unit
 from tiering.policy.parser import parse_policies
 
 KEPT_UNITS = "SELECT count(DISTINCT begin_at) FROM tiering.trash WHERE keep_until IS NOT NULL"
+
+
+class UuidFamily(TenantTable):
+    """Each order has a namesake whose key sorts beside it, but is a UUIDv4."""
+
+    tables = {
+        "orders": "(id int, tenant int, at timestamptz, uid uuid PRIMARY KEY)",
+        "items": "(id int PRIMARY KEY, order_uid uuid REFERENCES orders ON DELETE RESTRICT)",
+    }
+    entry = {"table": "public.orders", "key": ["uid"], "time_column": "uid", "time_format": "uuid7"}
+    children = {"items": {"parent": "orders", "table": "public.items", "key": ["id"]}}
+
+    def insert(self, rows):
+        orders = []
+        for number, tenant, at, _ in rows:
+            millis = int(at.timestamp() * 1000)
+            orders.append((number, tenant, at, f"{millis:012x}70008{number:015x}"))
+            orders.append((-number, tenant, None, f"{millis:012x}40008{number:015x}"))
+        super().insert(orders)
+        self.both("INSERT INTO items SELECT id, uid FROM orders ON CONFLICT DO NOTHING")
 
 
 @pytest.fixture
@@ -150,6 +172,98 @@ def test_no_undo_returns_to_a_copy_that_would_double_rows_without_a_key(site):
     site.expire(13, is_undone=True)
     assert site.tiering("undo", "items/2024-01-01").code == 1
     site.compare()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [UuidFamily])
+def test_only_keys_with_a_time_expire(site):
+    for day in range(3):
+        site.write(day, [1, 4])
+    site.move_until(1, "hot-to-warm")
+    site.move_until(0, "warm-to-cold")
+    assert list(site.expire(13, is_undone=True)["rows"].values()) == [1, 1, 1]
+    site.expire(13)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [KeylessChild])
+def test_a_parent_that_is_corrected_and_moves_during_a_delete_keeps_its_children(site):
+    site.write(0, [1, 1])
+    site.write(1, [1])
+
+    def correct_older_unit(finished_unit):
+        if finished_unit == "orders/2024-01-02":
+            site.both("UPDATE orders SET tenant = 4 WHERE id = 2")
+            site.move_until(0, "hot-to-warm")
+
+    with stores_of(site, "orders") as (stores, orders):
+        condition = build_condition(stores, orders, "tenant = 1", time_of(2))
+        selection = deletion.select_rows(stores, orders, condition.find_keys)
+        deletion.delete(stores, selection, time_of(2), "test", progress=correct_older_unit)
+    site.twin("DELETE FROM orders WHERE tenant = 1")
+    site.compare()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [KeylessChild])
+def test_children_do_not_return_if_their_parents_cannot(site):
+    site.write(0, [1, 4])
+    site.both("DELETE FROM items WHERE id = 3")  # so the children have no unit left that could expire
+    site.move_until(0, "hot-to-warm")
+    number = site.expire(13)["number"]
+    site.set_policy(("10y", "30d"))
+    site.run_expiry(100)
+    assert "has expired since" in site.tiering("undo", "--delete", number).err
+    assert (site.count("orders"), site.count("items")) == (1, 2)
+
+    site.set_policy()
+    site.ok("undo", "orders", "--expired")
+    # As after a sweep that was killed between the tables.
+    site.sql("UPDATE tiering.trash SET reclaimed_at = now() WHERE dataset = 'orders'")
+    assert "the sweep has destroyed" in site.tiering("undo", "--delete", number).err
+    site.compare()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", [KeylessChild])
+def test_an_undo_names_the_interrupted_delete_that_has_the_children(site):
+    site.write(0)
+    site.move_until(0, "hot-to-warm")
+    assert site.interrupt_expiry(13, 3).code == 1
+    [(first_number,)] = site.sql("SELECT details->'delete' FROM tiering.move WHERE transition = 'delete'")
+    (expiry,) = site.run_expiry(13).json["tenant_expiries"]
+    assert f"undo --delete {first_number}" in site.tiering("undo", "--delete", expiry["number"]).err
+    assert "was interrupted" in site.ok("undo", "--delete", first_number).err
+    site.ok("undo", "--delete", expiry["number"])
+    site.compare()
+    site.ok("untier", "orders")
+    site.compare_hot()
+
+
+@pytest.mark.slow
+def test_a_change_of_plans_is_sudden_after_runs_that_searched_nothing(site):
+    site.write(0, [4])
+    site.move_until(0, "hot-to-warm")
+    site.write(50, [3])
+    site.expire(11)
+    site.set_plans(1)
+    site.set_plans(2)
+    assert site.expire(99)["searched_units"] == 0
+    site.set_plans(3, "free")
+    assert "is unusual" in str(site.expire(100)["warnings"])
+
+
+@pytest.mark.slow
+def test_nothing_expires_from_a_replaced_table_until_its_owner_answers(site):
+    site.write(0)
+    site.move_until(0, "hot-to-warm")
+    site.sql(f"DROP TABLE orders CASCADE; CREATE TABLE orders {site.tables['orders']}")
+    site.write(YOUNG_DAY, [1])
+    assert "--keep-rows" in site.run_expiry(13).err
+    assert site.count("orders", "tenant = 1") == 2
+    site.ok("convert", "orders", "--keep-rows")
+    assert site.run_expiry(13).code == 0
+    assert site.count("orders", "tenant = 1") == 1
 
 
 def test_a_large_unit_is_deleted_in_ranges_that_cover_it():

@@ -245,8 +245,7 @@ def _snapshot_targets(
     }
     if changed_units:
         matching_keys = plan.group_by_unit(dataset, selection.known, selection.find(plan.span_of(changed_units)))
-        targets = [
-            replace(t, keys=t.keys & matching_keys.get(t.unit, set())) if t.unit in changed_units else t
-            for t in targets
-        ]
+        for position, target in enumerate(targets):
+            if target.unit in changed_units:
+                targets[position] = replace(target, keys=target.keys & matching_keys.get(target.unit, set()))
     return [target for target in targets if target.keys]

@@ -14,7 +14,7 @@ from dataclasses import replace
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.condition import encode_keys, key_expressions, number_duplicates, span_condition
-from tiering.deletion.request import DeleteRequest, DeleteSelection
+from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.lifecycle.schema import find_dropped_relative
 from tiering.model import Dataset, Unit
@@ -45,7 +45,7 @@ def require_whole_family(stores: Stores, root: Dataset, units: Collection[Unit])
 
 
 def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan.Span) -> bool:
-    """Delete the descendants of a unit's selected rows, which are in `span`. Return False if some have just moved."""
+    """Delete the descendants of a unit's selected rows, which are in `span`. False if any have moved or changed."""
     span = max(span[0], parents.unit.begin), min(span[1], parents.unit.end)
     for child in reversed(request.dataset.family[1:]):
         child_request = replace(request, dataset=child)
@@ -53,10 +53,19 @@ def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan
         keys = _find_child_keys(request, child, parents.keys, span)
         record = request.stores.ledger.unit(child.name, unit.begin)
         versions = deletion_effects_of(child).hash_row_versions(child_request, unit, keys)
+        # The parents may have been selected hours ago. One that was corrected since stays, and so must its children.
+        if (record or versions) and not _are_unchanged(request, parents):
+            return False
         _, is_complete = delete_from_unit(child_request, DeleteSelection(unit, keys, record, versions))
         if not is_complete:
             return False
     return True
+
+
+def _are_unchanged(request: DeleteRequest, parents: DeleteSelection) -> bool:
+    versions = deletion_effects_of(request.dataset).hash_row_versions(request, parents.unit, parents.keys)
+    record = request.stores.ledger.unit(request.dataset.name, parents.unit.begin)
+    return versions == parents.versions and is_same_copy(record, parents.home)
 
 
 def _find_child_keys(request: DeleteRequest, child: Dataset, root_keys: Set[bytes], span: plan.Span) -> set[bytes]:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import Any
 
 import pyarrow as pa
 from typing_extensions import override
@@ -99,7 +100,7 @@ class TableCondition(DeleteCondition):
         names = [column.name for column in read_layout(self.stores, self.dataset).live]
         texts = [f"left({quote_identifier(name)}::text, {SAMPLE_CHARACTERS_MAX})" for name in names]
         chunks = self._query(texts, span, f"ORDER BY 1 LIMIT {count:d}")
-        rows = [row for chunk in chunks for row in zip(*(column.to_pylist() for column in chunk.columns), strict=True)]
+        rows = [row for chunk in chunks for row in _list_rows(chunk.columns)]
         rows.sort(key=lambda row: _time_of_micros(row[0]) or LATEST)
         return [dict(zip(names, row[1:], strict=True)) for row in rows[:count]]
 
@@ -132,8 +133,12 @@ def key_expressions(stores: Stores, dataset: Dataset) -> list[str]:
 
 def encode_keys(columns: Sequence[pa.Array]) -> list[bytes]:
     """Turn the results of `key_expressions` into one line for each row."""
-    rows = list(zip(*(column.to_pylist() for column in columns), strict=True))
+    rows = _list_rows(columns)
     return encode_rows(rows, ["text"] * len(columns)).split(b"\n")[: len(rows)]
+
+
+def _list_rows(columns: Sequence[pa.Array | pa.ChunkedArray]) -> list[tuple[Any, ...]]:
+    return list(zip(*(column.to_pylist() for column in columns), strict=True))
 
 
 def number_duplicates(keys: Iterable[bytes]) -> Iterator[bytes]:

@@ -120,10 +120,10 @@ class DocumentDeletion(DeletionEffects):
         cold = [record for record in records if record.tier is Tier.COLD and not is_deep_archived(record)]
         for unit, file_ids in find_in_files(stores, cold, begin_by_id).items():
             other_ids = [key for key in file_ids if begin_by_id[key] != unit.begin]
-            sides = (hot_collection(stores, dataset), warm_collection(stores, dataset))
-            newer_ids = [
-                key for place in sides for batch in _find_by_ids(place, other_ids) for key in document_keys(batch)
-            ]
+            newer_ids: list[bytes] = []
+            for place in (hot_collection(stores, dataset), warm_collection(stores, dataset)):
+                for batch in _find_by_ids(place, other_ids):
+                    newer_ids += document_keys(batch)
             with stores.warm.transaction("supersede", unit.name) as connection:
                 put_superseded(connection, unit, newer_ids)
 

@@ -31,10 +31,11 @@ from tiering.lifecycle.lake import require_readable
 from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.planning import require_dataset
 from tiering.lifecycle.schema import read_change_state, record_layout, require_not_replaced
-from tiering.model import Dataset, Tier, Transition
+from tiering.model import Dataset, State, Tier, Transition
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.expiries import last_discard_move_id
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -43,41 +44,88 @@ _EXPIRES_AGAIN = (
     "the next expiry deletes these rows again, unless their tenants' retention is longer or they have a hold"
 )
 
+DeleteMoves = dict[tuple[datetime, int], MoveRecord]
+"""The last move of each delete in each unit, by the unit's start and the delete's number."""
+
 
 def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
     """List the deletes that can be undone, one entry per unit, or those of the unit at `begin`. Read-only."""
-    trash = stores.ledger.trash(dataset.name)
-    items = [item for item in trash if item.move_id and has_deleted_rows(item.location) and begin in (None, item.begin)]
-    if not items:
+    trashed_deletes = _read_trashed_deletes(stores, dataset, begin)
+    if not trashed_deletes:
         return []
-    tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
+    family = require_dataset(stores, dataset.root.name).family
+    tiers = _read_tiers(stores, dataset)
+    # A family returns at once, so what forbids the undo in one table forbids it in all.
+    root_tiers = _read_tiers(stores, dataset.root) if dataset.parent else tiers
+    root_moves = _read_delete_moves(stores, dataset.root, begin)
+    interrupted_numbers = _find_interrupted_deletes(stores, family[1:], root_moves, begin)
     held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
-    discard_number = read_change_state(stores, dataset).discard_number
+    discard_number = max(read_change_state(stores, member).discard_number for member in family)
     with stores.warm.transaction("list deletes of", dataset.name, read_only=True) as connection:
-        discard_move_id = last_discard_move_id(connection, dataset.name)
+        discard_move_id = max(last_discard_move_id(connection, member.name) for member in family)
     entries = []
-    for item, move in zip(items, stores.ledger.read_moves([item.move_id for item in items]), strict=True):
-        if move.details.is_given_back:
-            continue
+    for item, move in trashed_deletes:
         tier = tiers.get(item.begin, Tier.HOT)
         name = plan.unit_name(move.unit)
+        root_move = root_moves.get((item.begin, move.details.delete_number), move)
+        interrupted_number = interrupted_numbers.get(item.begin)
         refusal = ""
         if move.move_id < discard_number:
             refusal = "its rows are from before `tiering convert --discard-rows`, which has no undo"
         elif move.move_id < discard_move_id:
             refusal = "its rows are from before `tiering discard`, and return only if that is undone"
-        elif tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
+        elif root_tiers.get(item.begin) is Tier.EXPIRED and root_move.details.tier != Tier.EXPIRED:
             refusal = "it has expired since; undo the expiry first"
+        elif interrupted_number and interrupted_number < move.details.delete_number:
+            # Children reach the owner's table only together with their parents, so they must be back first.
+            refusal = f"an interrupted delete has its children; first run `tiering undo --delete {interrupted_number}`"
+        warnings = [_EXPIRES_AGAIN] if move.details.expired_at else []
+        if interrupted_number == move.details.delete_number:
+            warnings.append("this delete was interrupted, so also undo any later one that took the parents")
         until = None if held_begins & {None, item.begin} else add_span(item.trashed_at, stores.policies.undo_window)
         if until and item.keep_until:
             until = max(until, item.keep_until)
         entry = UndoableMove(
             name, item.begin, move.move_id, Transition.DELETE, item.trashed_at, tier, tier, move.details.selected_count,
-            until, refusal=refusal, delete=move.details.delete_number,
-            warning=_EXPIRES_AGAIN if move.details.expired_at else "",
+            until, refusal=refusal, delete=move.details.delete_number, warning="; ".join(warnings),
         )  # fmt: skip
         entries.append(entry)
     return sorted(entries, key=lambda entry: (entry.begin, entry.move_id))
+
+
+def _read_trashed_deletes(
+    stores: Stores, dataset: Dataset, begin: datetime | None
+) -> list[tuple[TrashRecord, MoveRecord]]:
+    """List the trash of the deletes that were not undone, each with its move."""
+    trash = stores.ledger.trash(dataset.name)
+    items = [item for item in trash if item.move_id and has_deleted_rows(item.location) and begin in (None, item.begin)]
+    moves = stores.ledger.read_moves([item.move_id for item in items]) if items else []
+    return [(item, move) for item, move in zip(items, moves, strict=True) if not move.details.is_given_back]
+
+
+def _read_tiers(stores: Stores, dataset: Dataset) -> dict[datetime, Tier]:
+    return {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
+
+
+def _read_delete_moves(stores: Stores, dataset: Dataset, begin: datetime | None) -> DeleteMoves:
+    moves = stores.ledger.moves(dataset.name, list(State), begin)
+    return {(move.unit.begin, move.details.delete_number): move for move in moves if move.details.delete_number}
+
+
+def _find_interrupted_deletes(
+    stores: Stores, children: Sequence[Dataset], root_moves: DeleteMoves, begin: datetime | None
+) -> dict[datetime, int]:
+    """Return, by the unit's start, the number of the first delete that has taken children but not their parents."""
+    numbers: dict[datetime, int] = {}
+    for child in children:
+        for item, move in _read_trashed_deletes(stores, child, begin):
+            if move.details.undone_generation:  # cancelled before it took any, or the whole unit has been untiered
+                continue
+            number = move.details.delete_number
+            root_move = root_moves.get((item.begin, number))
+            if root_move is None or root_move.state in OPEN_STATES or root_move.details.undone_generation:
+                numbers[item.begin] = min(number, numbers.get(item.begin, number))
+    return numbers
 
 
 def undo_deletes(
@@ -142,15 +190,17 @@ def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
 def _lock_family_trash(context: MoveContext, connection: Connection) -> dict[str, TrashedRows]:
     """Lock what a delete took from a unit in each table, children first. One that was killed lacks the parents."""
     family: dict[str, TrashedRows] = {}
+    begin = context.unit.begin
     for member in reversed(require_dataset(context.stores, context.dataset.root.name).family):
         trashed = _lock_trash(context, connection, member)
         if trashed is None:
+            # The sweep takes one table at a time, and children must not return without their parents.
+            if (begin, context.record.details.delete_number) in _read_delete_moves(context.stores, member, begin):
+                raise errors.NotFound("undo", context.unit.name, "the sweep has destroyed its deleted rows")
             continue
         if any(child.name not in family for child in member.children):
             raise errors.NotFound("undo", context.unit.name, f"the trash lacks the children of {member.name}")
         family[member.name] = trashed
-    if context.dataset.name not in family:
-        raise errors.NotFound("undo", context.unit.name, "the sweep has destroyed its deleted rows")
     return family
 
 

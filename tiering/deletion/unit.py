@@ -46,7 +46,7 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[i
     started_delete: tuple[MoveContext, UnitRecord | None] | None = retry_patiently(_begin_delete, request, target)
     if started_delete is None:
         return 0, False
-    (context, unit_record) = started_delete
+    context, unit_record = started_delete
     count = 0
     if unit_record and context.record.state is State.SEALED:
         try:
@@ -55,6 +55,8 @@ def delete_from_unit(request: DeleteRequest, target: DeleteSelection) -> tuple[i
                     return 0, False
                 count, unit_record = _rewrite_unit(context.with_record(record), target, unit_record)
         except errors.LeaseHeld:
+            if request.dataset.append_only:  # another round would trash the rows again, and an undo double them
+                raise
             return 0, False
         finally:
             cancel_if_abandoned(context)

@@ -191,10 +191,12 @@ class UnitRows:
         hot = self.hot_table
         has_table = hot != partitions.sealed_parent(self.dataset.name)
         if sealed := self.sealed_table():
-            is_hidden = self._key_in_condition(hot) if has_table and not self.dataset.append_only else sql.SQL("false")
+            seen_condition: sql.Composable = sql.SQL("true")
+            if has_table and not self.dataset.append_only:
+                seen_condition = sql.SQL("NOT {}").format(self._key_in_condition(hot))
             partitions.block_writes(self.connection, sealed)  # an interrupted seal by rows has not done so yet
             execute_format(self.connection, "ALTER TABLE {} DISABLE TRIGGER sealed_rows", sealed)
-            self._run(statement, table=sealed, chosen=sealed_condition, is_seen=sql.SQL("NOT ") + is_hidden)
+            self._run(statement, table=sealed, chosen=sealed_condition, is_seen=seen_condition)
             execute_format(self.connection, "ALTER TABLE {} ENABLE TRIGGER sealed_rows", sealed)
         if children or (has_table and self.dataset.table and links.list_links(self.connection, self.dataset)):
             self._take_with_children(hot_condition, children)

@@ -20,7 +20,8 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import pacer_of
 from tiering.lifecycle.lake import is_deep_archived, require_all_readable
 from tiering.lifecycle.plan import has_deleted_rows
-from tiering.model import Dataset, Residence, TenantRetention, Tier, Unit
+from tiering.lifecycle.schema import require_converted
+from tiering.model import Dataset, Form, Residence, TenantRetention, Tier, Unit
 from tiering.model.table_time import on_clock
 from tiering.model.tenants import TenantExpiry, TenantIndex
 from tiering.model.text import plural
@@ -102,7 +103,7 @@ class _ExpiryRun:
         plans = search.read_plans(self.stores, self.dataset, self.rule)
         cutoffs = plan.find_cutoffs(self.dataset, plans, self.reference)
         self._report_lookup(cutoffs, is_empty=not plans)
-        # What today's retentions would already have taken at the last search has come due suddenly.
+        # What today's retentions would already have taken at the last run has come due suddenly.
         last_cutoffs = plan.find_cutoffs(self.dataset, plans, self.index.reference or self.reference)
         due_units = self._search_units(residences, cutoffs, last_cutoffs)
         reason = ""
@@ -113,8 +114,8 @@ class _ExpiryRun:
             if reason:
                 self.result.warnings.append(f"The expiry of {self.dataset.name} would be unusual: {reason}.")
             return
-        if self.result.searched_units:
-            self._save_index(reason)
+        # Also without a search: measured from an old reference, a change of plans would not look sudden.
+        self._save_index(reason)
         if due_units:
             self._delete_units(due_units, reason)
         if self.result.rows:
@@ -182,6 +183,9 @@ class _ExpiryRun:
 
     def _delete_units(self, due_units: list[plan.DueUnit], unusual_reason: str) -> None:
         name = self.dataset.name
+        if self.dataset.form is Form.TABLE:
+            # After a table was replaced or truncated, the lookup may have other tenants under the moved rows' values.
+            require_converted(self.stores, self.dataset, operation=search.OPERATION)
         details = MoveDetails(delete_number=deletion.draw_delete_number(self.stores), expired_at=self.now)
         if unusual_reason:
             with self.stores.warm.transaction("review the expiry of", name) as connection:
