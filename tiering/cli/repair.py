@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import signal
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -58,7 +59,11 @@ def repair(
         raise typer.BadParameter("there is no terminal to ask on; add --dry-run or --yes")
     request = RepairRequest(table, at, where or "", replaces, tuple(columns or ()), into, is_collection, reason)
     output.note("Restoring a side copy. This takes about as long as a test restore.")
-    with open_current_stores() as stores, open_repair(stores, request, datetime.now(UTC)) as opened:
+    with (
+        _interrupt_on_signals(),
+        open_current_stores() as stores,
+        open_repair(stores, request, datetime.now(UTC)) as opened,
+    ):
         if dry_run:
             _show_report(opened.report(), opened.read_examples(), as_json, is_plan=True)
             return
@@ -71,6 +76,19 @@ def repair(
         report = opened.apply(datetime.now(UTC), actor())
     _show_report(report, (), as_json, is_plan=False)
     output.exit_on_problems([f"{name}: {problem}" for name, problem in report.problems.items()])
+
+
+@contextmanager
+def _interrupt_on_signals() -> Iterator[None]:
+    """Treat SIGTERM and a closed terminal like Ctrl-C, or the side copy would keep running. `nohup` still works."""
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
+    for number in numbers:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def _show_report(report: RepairReport, examples: Sequence[ExampleRow], as_json: bool, *, is_plan: bool) -> None:
