@@ -1,5 +1,11 @@
 """Repairs of tables from logical backups. tests/twin/test_repair.py has PITR, drawn histories and collections."""
 
+import signal
+import subprocess
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
 import pytest
 
 from tests.support.difficult import TEXTS
@@ -8,9 +14,15 @@ from tests.support.setups.application import POLICY as ONE_TABLE
 from tests.support.setups.installation import NOW
 from tests.support.setups.mistakes import BACKUPS, BackedUpShop, delete_orders
 from tests.support.setups.shop import FAMILY
+from tests.support.time_keys import make_key, make_undated_keys
+from tests.support.wait import wait_until
+from tiering import errors
 from tiering.context import open_current_stores
+from tiering.embedded.processes import find_descendants, is_running
 from tiering.lifecycle.untier.api import untier_dataset
-from tiering.repair.stores.selection import BATCH_BYTES, BATCH_ROWS
+from tiering.model.repair import RowState
+from tiering.repair.plan import TableShape
+from tiering.repair.stores.selection import BATCH_BYTES, BATCH_ROWS, RowSelection
 
 
 @pytest.fixture
@@ -153,14 +165,111 @@ def test_what_cannot_return_in_place_is_refused_and_can_be_copied(shop):
     for words, cause in (
         (["Shop.log"], "no key"),
         (["notes"], "renamed"),
-        (["events", "--where", "true); SELECT (1"], "multi-query"),
         (["events", "--into", "Shop.log"], "exists"),
     ):
         assert cause in shop.tiering("repair", *words, "--to", before, "--yes").err
     shop.repair("Shop.log", before, "--into", "Shop.copied")
     assert shop.own("TABLE copied ORDER BY id") == shop.twin("TABLE log ORDER BY id")
     shown = shop.ok("repair", "events", "--to", before, "--where", "events.id < 9", "--replace", "--dry-run").out
-    print(shown)
     assert "n=5" in shown
     assert "n=-1" in shown
     assert shop.count("events WHERE n = -1") == 1
+
+
+@pytest.mark.slow
+def test_a_condition_is_one_expression_that_only_reads(shop):
+    assert shop.sql("SHOW is_superuser") == [("on",)]
+    with shop.entered(), open_current_stores() as stores:
+        selection = RowSelection(stores.hot, 0, TableShape("Shop.customers", (), ["id"], ()), None, ())
+        selection.create()
+        for condition, cause in (
+            ("true); SELECT (1", "syntax error"),
+            ("true] IS NULL; SELECT ARRAY[1", "multi-query"),
+            ("false) UNION SELECT (77", "syntax error"),
+            ("pg_read_file('PG_VERSION') > ''", "permission denied"),
+            ("EXISTS (TABLE pg_authid)", "permission denied"),
+            ("set_config('role', session_user, true) > ''", "security-definer"),
+            ("query_to_xml('SELECT lo_create(0)', true, true, '') IS NULL", "read-only"),
+        ):
+            with pytest.raises(errors.BadArgument, match=cause):
+                selection.select_where(condition)
+        selection.select_where("customers.id IN (SELECT id FROM twin.items WHERE sku LIKE '%u3') -- {a} $$")
+        assert selection.summarize().counts[RowState.MISSING] == 1
+
+
+@pytest.mark.slow
+def test_an_erased_person_does_not_return_to_the_table_that_a_subject_refers_to(shop):
+    shop.both(
+        """CREATE TABLE users (id varchar(20) PRIMARY KEY); INSERT INTO users SELECT DISTINCT buyer FROM orders;
+           ALTER TABLE orders ADD FOREIGN KEY (buyer) REFERENCES users"""
+    )
+    before = shop.back_up()
+    shop.own(f"{delete_orders('true')}; DELETE FROM users")
+    shop.erase("buyer-number-3")
+    shop.twin("DELETE FROM users WHERE id = 'buyer-number-3'")
+    result = shop.repair("Shop.users", before, "--where", "id LIKE 'buyer%'")
+    shop.assert_all_in_place("users", *FAMILY)
+    assert sum("erase --verify" in warning for warning in result["warnings"]) == 1
+
+
+@pytest.mark.slow
+def test_rows_past_their_tenants_retention_stay_away_unless_they_are_held(shop):
+    shop.add_key("orders", 'tenant_retention: {column: customer, keep: {"1": 30d, "2": 485d}}')  # until mid-February
+    before = shop.back_up()
+    shop.own(delete_orders("id <= 602"))
+    shop.ok("hold", "place", "orders", "--reason", "a lawsuit")
+    with shop.compare("orders", before) as repair:
+        assert repair.report().tables[0].pending_count == 602
+        shop.ok("hold", "lift", "orders", "--reason", "settled")
+        assert not repair.apply(NOW, "test").problems
+    shop.twin(delete_orders("customer = 1 AND id <= 600 OR customer = 2 AND created_at < '2025-02-01'"))
+    shop.assert_all_in_place(*FAMILY)
+
+
+@pytest.mark.slow
+def test_rows_whose_age_is_in_their_key_return_once(fresh_settings, tmp_path):
+    shop = BackedUpShop.configured(fresh_settings, tmp_path)
+    old = datetime(2025, 1, 9, tzinfo=UTC)
+    keys = [make_key("uuid7", old, noise) for noise in range(4)] + make_undated_keys("uuid7", old)
+    rows = ", ".join(f"('{key}', {n})" for n, key in enumerate([*keys, make_key("uuid7", NOW)]))
+    shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
+    shop.both(
+        f"""CREATE TABLE t (id uuid PRIMARY KEY, n int); INSERT INTO t VALUES {rows};
+        CREATE TABLE parts (id int PRIMARY KEY, t_id uuid REFERENCES t ON DELETE CASCADE);
+        CREATE INDEX ON parts (t_id); INSERT INTO parts SELECT n, id FROM t"""
+    )
+    shop.policy = f"""shop: {{warm_to_cold: 6mo, retention: 10y}}
+datasets:
+  t: {{class: shop, table: Shop.t, time_column: id, time_format: uuid7, key: [id], unit: 1mo,
+      tenant_retention: {{column: n, keep: {{"0": 30d, "6": 30d}}}}}}
+  parts: {{parent: t, table: Shop.parts, key: [id]}}
+{BACKUPS}"""
+    shop.set_policy()
+    shop.ok("install")
+    before = shop.back_up()
+    shop.own("DELETE FROM t WHERE n IN (0, 1, 5, 6); UPDATE t SET n = -1 WHERE n = 2; DELETE FROM parts WHERE id = 3")
+    shop.move("t", "warm-to-cold")
+    assert shop.count("t") == 3
+    with shop.compare("t", before, replaces=True) as repair:
+        assert not repair.apply(NOW, "test").problems
+    shop.twin("DELETE FROM t WHERE n = 0")  # the other tenant's key has no time
+    shop.assert_same_answer("t", "parts")
+
+
+@pytest.mark.slow
+def test_a_terminated_command_stops_its_side_copy(shop):
+    command = [
+        Path(sys.executable).with_name("tiering"),
+        "repair",
+        "events",
+        "--to",
+        shop.back_up().isoformat(),
+        "--yes",
+    ]
+    shop.own("DELETE FROM events WHERE id = 1")
+    with shop.uncommitted("LOCK events IN SHARE MODE"), shop.entered(), subprocess.Popen(command) as process:
+        wait_until(lambda: shop.sql("SELECT FROM tiering.audit WHERE action = 'repair'"), "the repair writes")
+        servers = find_descendants(process.pid)
+        process.send_signal(signal.SIGTERM)
+    assert servers
+    assert not any(map(is_running, servers))

@@ -21,6 +21,7 @@ from tiering.model.backup import StoreName
 
 pytestmark = pytest.mark.slow
 
+WITH_PITR = (("method: logical, ", ""), ("retention: 7d", "log: continuous, retention: 7d"))
 MOVES = ("hot-to-warm", "compress", "warm-to-cold")
 ONLY_JANUARY = datetime(2025, 5, 15, tzinfo=UTC)
 """A time at which February is not due yet."""
@@ -30,7 +31,7 @@ ONLY_JANUARY = datetime(2025, 5, 15, tzinfo=UTC)
 def shop():
     with archived("mongo") as site:
         shop = BackedUpShop(site.directory)
-        shop.set_policy(("method: logical, ", ""), ("retention: 7d", "log: continuous, retention: 7d"))
+        shop.set_policy(*WITH_PITR)
         shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
         shop.both(TABLES)
         shop.add_clicks()
@@ -174,3 +175,17 @@ def test_a_dropped_collection_returns_with_its_indexes_and_a_reused_value_stays(
             assert "1 row refused: a unique index" in repair.apply(NOW, "test").problems["users"]
         shop.repair("users", before, "--collection", "--into", "copied")
         assert list(database.copied.find().sort("_id")) == documents[:2]
+
+
+def test_documents_past_their_tenants_retention_stay_away(shop):
+    rule = "tenant_retention: {column: buyer, keep: {clicker-1: 30d}}"
+    shop.set_policy(*WITH_PITR, ("clicks: {", f"clicks: {{{rule}, "))
+    with streaming(shop, "mongodb"), shop.mongo() as database:
+        wait_for_archive(shop, StoreName.MONGODB, shop.back_up("mongodb"))
+        before = shop.clock()
+        database.userClicks.delete_many({"_id": {"$lt": 249}})
+        wait_for_archive(shop, StoreName.MONGODB, before)
+        with shop.compare("clicks", before) as repair:
+            repair.apply(NOW, "test")
+        database.twin.delete_many({"buyer": "clicker-1", "at": {"$lt": NOW}})
+        assert list(database.userClicks.find().sort("_id")) == list(database.twin.find().sort("_id"))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tiering import errors
+from tiering.deletion import read_tenant_due_test
 from tiering.lifecycle import block_erasures, invalidate_cache
 from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.definitions import require_definition
@@ -43,7 +44,8 @@ class Repair:
         elif request.replaces:
             action = f"Insert the missing rows, and replace the changed ones of {request.name}"
             phrase = f"overwrite rows with {format_time(comparison.restored_at, TimeStyle.SECOND)}"
-        return RepairReport(comparison.restored_at, action, phrase, comparison.summarize(), tuple(comparison.warnings))
+        warnings = tuple(dict.fromkeys(comparison.warnings))  # some steps run twice
+        return RepairReport(comparison.restored_at, action, phrase, comparison.summarize(), warnings)
 
     def read_examples(self) -> list[ExampleRow]:
         """Return a few differing rows. They may be personal data, so they must not be logged."""
@@ -66,7 +68,7 @@ class Repair:
                 held.enter_context(block_erasures(stores, personal))
             require_reconciled(stores, "repair")
             # An approval can take hours. The registry is read under the lock, so no erasure falls in between.
-            comparison.exclude(read_registry(stores).find)
+            _exclude_rows(comparison, now)
             comparison.recheck_moved()
             self._audit("repair", actor)  # before the first write, so that a killed repair has a record too
             if comparison.request.into:
@@ -124,11 +126,31 @@ def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterat
             moment = format_time(restored_at, TimeStyle.SECOND)
             comparison.warnings.append(f"The backups have no PITR: the rows are those of {moment}.")
         comparison.compare()
-        comparison.exclude(read_registry(stores).find)
+        _exclude_rows(comparison, now)
         for dataset in comparison.datasets:
             require_definition(stores, dataset)
             comparison.warnings += _describe_later_commands(stores, dataset, restored_at)
         yield Repair(comparison)
+
+
+def _exclude_rows(comparison: Comparison, now: datetime) -> None:
+    """Give up the rows that must not return: those of erased people, and those that are past a retention."""
+    registry = read_registry(comparison.stores)
+    comparison.exclude(registry.find)
+    if any(erasure.opened_at >= comparison.restored_at for erasure in registry.requests):
+        comparison.warnings.append(
+            "Somebody was erased since. Their rows stay away only if a `subject` named them at that time, "
+            "so check with `tiering erase --verify` afterwards."
+        )
+    for dataset in comparison.datasets:
+        if dataset.tenant_retention is None:
+            continue
+        try:
+            is_due = read_tenant_due_test(comparison.stores, dataset, now)
+        except errors.PermanentError as exc:  # the mistake may have dropped the lookup
+            comparison.warnings.append(f"The next expiry has to apply the retentions of {dataset.name}: {exc.cause}.")
+        else:
+            comparison.exclude_due_tenants(dataset, dataset.tenant_retention.column, is_due)
 
 
 def _resolve_request(stores: Stores, request: RepairRequest) -> RepairRequest:
@@ -151,6 +173,6 @@ def _resolve_request(stores: Stores, request: RepairRequest) -> RepairRequest:
 def _describe_later_commands(stores: Stores, dataset: Dataset, since: datetime) -> Iterator[str]:
     actions = list_actions_since(stores.warm, dataset.name, since)
     if "delete" in actions:
-        yield f"`tiering delete` or a tenant's retention has removed rows of {dataset.name}. Selected ones return too."
+        yield f"Tiering has deleted rows of {dataset.name} since. Selected ones return too, unless they have expired."
     if "convert" in actions:
         yield f"`tiering convert` has changed {dataset.name} since. Rows return with their values from before that."

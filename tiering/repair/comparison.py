@@ -52,6 +52,10 @@ class Comparison(ABC):
         """Give up the rows of erased people, and those that have expired."""
 
     @abstractmethod
+    def exclude_due_tenants(self, dataset: Dataset, column: str, is_due: Callable[[str, datetime], bool]) -> None:
+        """Give up a dataset's missing rows that are past the retention of the tenant in a column."""
+
+    @abstractmethod
     def summarize(self) -> list[TableDifference]:
         """Count the rows by their state."""
 

@@ -6,6 +6,7 @@ import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import cached_property, partial
 from typing import Any
 
@@ -30,6 +31,7 @@ from tiering.settings import load_settings
 from tiering.stores.bson.batches import RawBatch, document_keys, documents_by_key
 from tiering.stores.bson.edit import join_fields, split_fields
 from tiering.stores.bson.text import format_id
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.audit import list_actions_since
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
@@ -208,6 +210,15 @@ class DocumentComparison(Comparison):
                         entries[key].state = RowState.ERASED
                 self._selection.save([entry for entry in entries.values() if entry.state not in DIFFERING])
 
+    @override
+    def exclude_due_tenants(self, dataset: Dataset, column: str, is_due: Callable[[str, datetime], bool]) -> None:
+        for entries, batch in self._read_pending([RowState.MISSING]):
+            fields, _ = to_lake_batch(batch, dataset)
+            tenants = fields.column(column).cast("string").to_pylist()
+            for entry, tenant in zip(entries.values(), tenants, strict=True):
+                if entry.at and tenant is not None and is_due(tenant, entry.at):
+                    entry.state = RowState.EXPIRED
+
     def _read_texts(self, keys: Collection[bytes], path: str) -> Iterator[tuple[bytes, str]]:
         """Yield the earlier values of a field as text, in which a whole number has no fraction."""
         if path:
@@ -301,9 +312,11 @@ class DocumentComparison(Comparison):
         """Return those of the ordered units in whose range a document with this state and refusal lies."""
         found_units = set()
         for entries in self._selection.read([state]):
-            for at in (entry.at for entry in entries.values() if entry.at and entry.refusal == refusal):
-                place = bisect_right(units, at, key=lambda unit: unit.begin)
-                if place and at < units[place - 1].end:
+            for entry in entries.values():
+                if entry.at is None or entry.refusal != refusal:
+                    continue
+                place = bisect_right(units, entry.at, key=lambda unit: unit.begin)
+                if place and entry.at < units[place - 1].end:
                     found_units.add(units[place - 1])
         return found_units
 

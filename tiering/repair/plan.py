@@ -47,8 +47,10 @@ def plan_shape(
     if unknown := [name for name in only if name not in compared]:
         cause = f"the column {unknown[0]} cannot be compared"
         raise errors.BadArgument("repair", table, cause, f"Choose among: {', '.join(compared)}.")
+    if only:
+        compared = [name for name in compared if name in only]
     has_key = {column.name for column in columns}.issuperset(key)
-    return TableShape(table, columns, key if has_key else (), [name for name in compared if name in (only or compared)])
+    return TableShape(table, columns, key if has_key else (), compared)
 
 
 def check_columns(table: str, earlier: Sequence[TableColumn], today: Sequence[TableColumn]) -> list[str]:

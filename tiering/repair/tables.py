@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from functools import partial
 from itertools import product
 
@@ -74,7 +75,7 @@ class TableComparison(Comparison):
             self._follow_references(RowSelection.select_children)
         else:  # a DROP or a TRUNCATE CASCADE also takes the child rows whose reference is NULL
             for selection in self._selections.values():
-                selection.select_where("true")
+                selection.select_where("")
         for table, selection in self._selections.items():
             if selection.shape.key and table not in self._dropped_tables:
                 self._find_hot_rows(selection)
@@ -196,11 +197,31 @@ class TableComparison(Comparison):
     @override
     def exclude(self, is_erased: Callable[[str], object]) -> None:
         for selection in self._selections.values():
-            if selection.dataset and selection.dataset.subject:
-                selection.exclude_erased(selection.dataset.subject, is_erased)
+            for column in self._find_subject_columns(selection):
+                selection.exclude_erased(column, is_erased)
             if dataset := selection.tiered_dataset:
                 selection.exclude_expired(list_expired_units(self.stores, dataset))
         self._follow_references(RowSelection.exclude_children)
+
+    def _find_subject_columns(self, selection: RowSelection) -> set[str]:
+        """Name a table's `subject`, and its columns that a subject refers to, such as the key of a table of users."""
+        columns = set()
+        if selection.dataset and selection.dataset.subject:
+            columns.add(selection.dataset.subject)
+        with self.side.hot.transaction("describe", selection.shape.name) as connection:
+            keys = referencing_keys(connection, selection.shape.name)
+        for key in keys:
+            dataset = self._find_dataset(key.table)
+            if dataset and dataset.subject in key.columns:
+                columns.add(key.referenced[key.columns.index(dataset.subject)])
+        return columns
+
+    @override
+    def exclude_due_tenants(self, dataset: Dataset, column: str, is_due: Callable[[str, datetime], bool]) -> None:
+        selection = self._selections[dataset.hot_table]
+        if any(shared.name == column for shared in selection.shape.columns):
+            selection.exclude_due_tenants(column, is_due)
+            self._follow_references(RowSelection.exclude_children)
 
     def _list_parents_first(self) -> list[RowSelection]:
         parents: dict[str, list[str]] = {table: [] for table in self._selections}
@@ -223,8 +244,10 @@ class TableComparison(Comparison):
             retry_while_moving(catalog.create_tables, self.stores.hot, self._named.shape.name, self._create_script)
             self._create_script = ""
         # A refused row may wait for a later one, which it refers to or which gives up a unique value.
-        while sum(self._write_table(selection) for selection in self._list_parents_first()):
-            pass
+        has_progress = True
+        while has_progress:
+            counts = [self._write_table(selection) for selection in self._list_parents_first()]
+            has_progress = any(counts)
         for table in self._selections:
             self.warnings += catalog.validate_foreign_keys(self.stores.hot, table)
 

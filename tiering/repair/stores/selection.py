@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 import psycopg2
@@ -14,7 +15,9 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, ExampleRow, RowState, TableDifference
+from tiering.policy.spans import EARLIEST, LATEST
 from tiering.repair.plan import TableShape
+from tiering.repair.stores.condition import filter_relation
 from tiering.repair.stores.rows import NO_TIME, FoundRow, SelectedRow, digest_array, json_literal
 from tiering.stores.postgres.connection import Postgres, column_list, execute, fetch, identifier, owner_settings
 from tiering.stores.postgres.rows.catalog import ForeignKey
@@ -115,20 +118,24 @@ class RowSelection:
         )
 
     def select_where(self, condition: str) -> None:
-        """Select the earlier rows that satisfy a user's condition. Raises BadArgument."""
-        alias = sql.Identifier(self.shape.name.partition(".")[2])
-        template = "SELECT *, octet_length(ROW({alias}.*)::text) FROM {earlier} {alias} WHERE (\n{condition}\n)"
-        select = self._compose(template, alias=alias, condition=sql.SQL(condition))
+        """Select the earlier rows that satisfy a user's condition, or all if it is empty. Raises BadArgument."""
+        earlier = self.work_table("earlier")
+        insert = "INSERT INTO {selected} SELECT *, octet_length(ROW(e.*)::text) FROM {rows} e; ANALYZE {selected}"
         try:
             with self.side.transaction("select from", self.shape.name) as connection, owner_settings(connection):
-                # This opens a cursor, which refuses a text with several statements.
-                execute(connection, "SELECT query_to_xmlschema(%s, true, true, '')", (select.as_string(connection),))
-                execute(connection, self._compose("INSERT INTO {selected} {select}; ANALYZE {selected}", select=select))
-        except errors.StoreFull:
-            raise
-        except errors.PermanentError as exc:
+                rows: sql.Composable = identifier(earlier)
+                if condition:
+                    rows = filter_relation(connection, earlier, self.shape.name.partition(".")[2], condition)
+                execute(connection, self._compose(insert, rows=rows))
+        except errors.TieringError as exc:
+            # Elsewhere, a refused write means a failover, and is transient.
+            is_write = isinstance(exc.__cause__, psycopg2.errors.ReadOnlySqlTransaction)
+            if isinstance(exc, errors.StoreFull) or not (is_write or isinstance(exc, errors.PermanentError)):
+                raise
             cause = exc.__cause__.diag.message_primary if isinstance(exc.__cause__, psycopg2.Error) else exc.cause
-            hint = "Write the condition as after WHERE in SQL. The selected rows need distinct keys without NULL."
+            hint = "Write the condition as after WHERE in SQL. It can only read tables."
+            if isinstance(exc.__cause__, psycopg2.IntegrityError):
+                hint = "Select only rows that have distinct keys without NULL."
             raise errors.BadArgument("select from", self.shape.name, str(cause), hint) from None
 
     def select_children(self, parent: RowSelection, key: ForeignKey) -> int:
@@ -197,6 +204,18 @@ class RowSelection:
             begins=[unit.begin for unit in units],
             ends=[unit.end for unit in units],
         )
+
+    def exclude_due_tenants(self, column: str, is_due: Callable[[str, datetime], bool]) -> None:
+        """Give up the missing rows that are past the retention of the tenant in a column."""
+        template = """SELECT tiering_number, {tenant}::text, {time} FROM {selected} s
+                      WHERE tiering_number = ANY({numbers}) AND {tenant} IS NOT NULL
+                        AND {time} BETWEEN {earliest} AND {latest}"""
+        for rows in self.read_batches([RowState.MISSING], [column]):
+            numbers = [row.number for row in rows]
+            dated = self._fetch(
+                template, tenant=sql.Identifier(column), numbers=numbers, earliest=EARLIEST, latest=LATEST
+            )
+            self.set_states({number: RowState.EXPIRED for number, tenant, at in dated if is_due(tenant, at)})
 
     def exclude_children(self, parent: RowSelection, key: ForeignKey) -> int:
         """Give up the missing rows that refer to an erased or expired row, and count them."""
