@@ -47,4 +47,6 @@ class ErasureEffects(Protocol):
 
 def effects_of(dataset: Dataset) -> ErasureEffects:
     """Choose the effects for a dataset that has a data subject."""
-    return select_by_kind(dataset, table=TableErasure(), documents=DocumentErasure(), files=None)
+    table: ErasureEffects = TableErasure()
+    documents: ErasureEffects = DocumentErasure()
+    return select_by_kind(dataset, table=table, documents=documents, files=None)

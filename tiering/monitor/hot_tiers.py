@@ -102,10 +102,12 @@ class _HotFileTier(HotTier):
 
 def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
     """Return the hot tier of a dataset."""
-    tier_class: type[HotTier] = select_by_kind(
-        dataset, table=_HotTableTier, documents=_HotDocumentTier, files=_HotFileTier
+    return select_by_kind(
+        dataset,
+        table=_HotTableTier(stores, dataset),
+        documents=_HotDocumentTier(stores, dataset),
+        files=_HotFileTier(stores, dataset),
     )
-    return tier_class(stores, dataset)
 
 
 def measure_child_table(stores: Stores, child: Dataset) -> UnitTotal:

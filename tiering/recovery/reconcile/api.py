@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Protocol
+from typing import Protocol, cast
 
 from tiering import errors
 from tiering.hooks.registry import reconcile_platform
@@ -175,8 +175,13 @@ def _repair_datasets(
     return repairs, losses
 
 
-def _run_class_of(dataset: Dataset) -> type[TableReconcileRun | DocumentReconcileRun]:
-    return select_by_kind(dataset, table=TableReconcileRun, documents=DocumentReconcileRun, files=None)
+_RunClass = type[TableReconcileRun | DocumentReconcileRun]
+
+
+def _run_class_of(dataset: Dataset) -> _RunClass:
+    run_class = select_by_kind(dataset, table=TableReconcileRun, documents=DocumentReconcileRun, files=None)
+    # mypy infers the base class, which cannot declare `repair` without an import cycle with lake.py.
+    return cast(_RunClass, run_class)
 
 
 def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
