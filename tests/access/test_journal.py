@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tiering import errors
+from tiering.access.stores.journal import rejected
 from tiering.access.stores.journal.appending import WriteJournal, open_journals
 from tiering.access.stores.journal.segments import FORMAT, HEAD_BYTES, read_segment
 
@@ -202,3 +203,10 @@ def test_closed_journal_rejects_appends(tmp_path: Path) -> None:
             await append(journal, b"late")
 
     asyncio.run(work())
+
+
+def test_a_rewrite_of_rejected_rows_drops_a_torn_line_that_may_name_a_person(tmp_path):
+    path = tmp_path / rejected.FILE_NAME
+    path.write_text('{"user": "kept"}\n{"user": "erased", "no')
+    rejected.rewrite_entries(path, lambda entry: entry)
+    assert path.read_text() == '{"user": "kept"}\n'

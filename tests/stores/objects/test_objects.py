@@ -387,3 +387,19 @@ def test_many_keys_of_a_folder_are_deleted_after_one_listing(settings: Settings)
     assert calls(lambda: objects.delete(keys), "_make_api_call") == 3, "versioning, listing, deletion"
     assert [version.key for version in objects.versions(folder)] == [neighbour]
     objects.delete([neighbour])
+
+
+def test_a_resumed_fetch_does_not_join_two_versions(bucket, proxy, shaky):
+    """Another program's object has no recorded hash that would reveal it."""
+    address = {"Bucket": bucket.bucket, "Key": f"{uuid.uuid4().hex}/x"}
+    bucket._client.put_object(**address, Body=b"a" * 3_000_000)
+
+    class OverwritingFile(io.BytesIO):
+        def write(self, chunk):
+            if not self.tell():
+                bucket._client.put_object(**address, Body=b"b" * 3_000_000)
+            return super().write(chunk)
+
+    cut = Fault("down", after_bytes=2_000_000, times=1)
+    with proxy.fault(cut), pytest.raises(errors.StoreUnavailable, match="was replaced"):
+        shaky.fetch(address["Key"], OverwritingFile())

@@ -294,7 +294,11 @@ class WriteBehind:
         # Keep the records that were still unflushed when this one was accepted. A replay needs them to distinguish the
         # journal's own writes from later changes.
         if source.journal.is_long:
-            await asyncio.to_thread(source.journal.release, records[-1].origins[0].flushed)
+            try:
+                await asyncio.to_thread(source.journal.release, records[-1].origins[0].flushed)
+            except OSError as exc:
+                # The flush must go on, and the next batch tries again.
+                log.warning("flushed segments of the journal cannot be deleted: %s", exc)
 
     def _update_metrics(self) -> None:
         self._metrics.journal_rows.set(self._waiting_rows)

@@ -262,11 +262,13 @@ class S3Objects(ClassedBucket):
         """Download an object to `file`; return the server's response and the hash of the bytes read."""
         digest = hashlib.sha256()
         bytes_read = 0
+        etags: set[str] = set()
         for attempt in itertools.count(1):
             # botocore retries a request, but not a body that breaks off while it is being read.
             try:
                 with self._map_read_errors("fetch", key):
                     response = self._get_range(key, bytes_read, version_id=version_id)
+                    etags.add(response.get("ETag", ""))
                     for chunk in response["Body"].iter_chunks(_READ_AHEAD_BYTES):
                         file.write(chunk)
                         digest.update(chunk)
@@ -278,6 +280,9 @@ class S3Objects(ClassedBucket):
                 time.sleep(0.1 * attempt)
         # Objects that other programs wrote have no recorded hash.
         expected = response["Metadata"].get("sha256", "")
+        # A response that broke off in its headers has no ETag, and no body either.
+        if len(etags - {""}) > 1 and digest.hexdigest() != expected:
+            raise StoreUnavailable("fetch", self.location(key), "it was replaced during the download", "Try again.")
         if must_match and expected and digest.hexdigest() != expected:
             raise CorruptCopy("fetch", self.location(key), f"sha256 is {digest.hexdigest()}, not {expected}")
         return response, digest.hexdigest()

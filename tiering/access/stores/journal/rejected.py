@@ -48,12 +48,24 @@ def read_entries(path: Path) -> Iterator[Entry]:
 def rewrite_entries(path: Path, change: Callable[[Entry], Entry]) -> None:
     """Replace each entry, atomically. Raises StoreUnavailable."""
     with _lock_directory(path.parent):
-        if all(change(entry) == entry for entry in read_entries(path)):
+        if not _needs_rewrite(path, change):
             return
         old_file = path.stat()
         with replace_file(path, path.with_suffix(".new")) as file:
             os.fchown(file.fileno(), old_file.st_uid, -1)  # `tiering erase` may run as root
             file.writelines(_encode_entry(change(entry)) for entry in read_entries(path))
+
+
+def _needs_rewrite(path: Path, change: Callable[[Entry], Entry]) -> bool:
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        for line in file:
+            try:
+                entry = json.loads(line)
+            except ValueError:
+                return True  # a torn line may contain an erased person's data, and the rewrite drops it
+            if change(entry) != entry:
+                return True
+    return False
 
 
 def _encode_entry(entry: Entry) -> bytes:
