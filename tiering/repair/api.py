@@ -65,7 +65,7 @@ class Repair:
         with ExitStack() as held:
             held.enter_context(stores.warm.lock_operation("repair", "rows", "Wait until it has finished."))
             if personal := next((dataset for dataset in comparison.datasets if dataset.subject), None):
-                held.enter_context(block_erasures(stores, personal))
+                held.enter_context(block_erasures(stores, personal, "repair"))
             require_reconciled(stores, "repair")
             # An approval can take hours. The registry is read under the lock, so no erasure falls in between.
             _exclude_rows(comparison, now)

@@ -200,17 +200,17 @@ def _undo_move(
 
 
 @contextmanager
-def block_erasures(stores: Stores, dataset: Dataset) -> Iterator[None]:
-    """Block erasures during an undo. An unfinished erasure may have cleared a unit, but not yet its trash."""
+def block_erasures(stores: Stores, dataset: Dataset, operation: str = "undo") -> Iterator[None]:
+    """Block erasures while rows return. An unfinished erasure may have cleared a unit, but not yet its trash."""
     if not dataset.subject:
         yield
         return
-    with stores.warm.lock_operation("erase", "a person", "Undo when the erasure has finished."):
+    with stores.warm.lock_operation("erase", "a person", f"{operation.capitalize()} when the erasure has finished."):
         with stores.warm.transaction("list", "erasures", read_only=True) as connection:
             is_unfinished = trash.has_open_erasure(connection)
         if is_unfinished:
-            hint = "Run `tiering erase` for that person again, so that the undo cannot bring their rows back."
-            raise errors.HeldError("undo", dataset.name, "an erasure is unfinished", hint)
+            hint = f"Run `tiering erase` for that person again, so that the {operation} cannot bring their rows back."
+            raise errors.HeldError(operation, dataset.name, "an erasure is unfinished", hint)
         yield
 
 
