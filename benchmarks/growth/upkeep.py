@@ -54,7 +54,7 @@ def measure_sweep(ground: BenchmarkContext, count: int) -> float:
     return seconds
 
 
-def measure_compaction(ground: BenchmarkContext) -> Iterator[Row]:
+def run_compact_group(ground: BenchmarkContext) -> Iterator[Row]:
     """Compact the same months in a short lake and in a long one."""
     seconds = {days: measure_compact(ground, days) for days in unit_counts(ground)}
     yield level("growth.compact_cpu_s", seconds, "units in the lake")
@@ -77,4 +77,4 @@ def measure_compact(ground: BenchmarkContext, days: int) -> float:
 
 SWEEP = ("growth.sweep_cpu_s",)
 COMPACT = ("growth.compact_cpu_s",)
-GROUPS = (Group(SWEEP, run_sweep_group, full_only=SWEEP), Group(COMPACT, measure_compaction, full_only=COMPACT))
+GROUPS = (Group(SWEEP, run_sweep_group, full_only=SWEEP), Group(COMPACT, run_compact_group, full_only=COMPACT))

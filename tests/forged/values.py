@@ -248,7 +248,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
     def habits(data: bytes) -> object:
         try:
             return ReadHabits.from_arrays(unpack_arrays(data, "habits"))
-        except (ValueError, KeyError) as exc:  # as `predict` does
+        except (ValueError, KeyError) as exc:  # as `predict_reads` does
             raise CorruptCopy("load", "habits", str(exc)) from exc
 
     return {

@@ -46,7 +46,7 @@ _WITHOUT_SAMPLES = {
 
 @dataclass(frozen=True, slots=True)
 class DataDocs:
-    """The pages below `results.PATH`. Suites are read from their files at each request."""
+    """The pages below `DATA_DOCS_PATH`. Suites are read from their files at each request."""
 
     ledger: Postgres
     policy_file: Path

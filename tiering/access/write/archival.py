@@ -49,7 +49,7 @@ class ArchivalWriter:
 
         Raises:
             TimedOut: not done within `seconds`. The write continues, and repeating the call reports its outcome.
-            PermanentError, InDeepArchive, VerificationError: as for `backfill`.
+            PermanentError, InDeepArchive, VerificationError: as for `backfill_rows`.
         """
         extras.LIFECYCLE.require("write", dataset.name)
         shape = await self._directory.shape(dataset, seconds)

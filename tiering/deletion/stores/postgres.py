@@ -211,10 +211,10 @@ class UnitRows:
         """
         connection = self.connection
         root, *members = transfer.read_members(connection, self.dataset, ROWS)
-        taken_members = [replace(member, ours=f"pg_temp.deleted_{member.dataset.name}") for member in members]
+        taken_members = [replace(member, holding_table=f"pg_temp.deleted_{member.dataset.name}") for member in members]
         for member, taken in zip(members, taken_members, strict=True):
             statement = "CREATE TEMP TABLE {taken} (LIKE {late} INCLUDING INDEXES) ON COMMIT DROP"
-            self._run(statement, taken=taken.ours, late=member.ours)
+            self._run(statement, taken=taken.holding_table, late=member.holding_table)
         locked = fetch(connection, self._format("SELECT ctid FROM {hot} r WHERE {chosen} FOR UPDATE", chosen=condition))
         locked_rows = transfer.ctid_condition([ctid for (ctid,) in locked])
         free_rows = transfer.lock_free_rows(connection, [root, *members], locked_rows)
@@ -224,7 +224,7 @@ class UnitRows:
             raise errors.SchemaMismatch("delete from", self.unit.name, cause, hint)
         transfer.move_rows_out(connection, [root, *taken_members], free_rows, replaces=False)
         for (trash, child), taken in zip(children.items(), taken_members, strict=True):
-            child._copy_to_trash(trash, taken.ours)
+            child._copy_to_trash(trash, taken.holding_table)
 
     def sealed_table(self) -> str | None:
         """Return the name of the unit's sealed partition, if it has one."""

@@ -134,7 +134,7 @@ def describe_open_changes(stores: Stores, dataset: Dataset) -> str:
 def preview_conversion(
     stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime
 ) -> tuple[list[UnitRecord], list[ConvertedValue]]:
-    """Return the units that `convert` would rebuild, and some values of the newest one. Raises as `convert`.
+    """Return the units that `convert_dataset` would rebuild, and some values of the newest one. Raises as it does.
 
     Like any run, it follows the table's columns. It records no answer.
     """

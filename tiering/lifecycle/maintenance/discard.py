@@ -32,7 +32,7 @@ from tiering.stores.postgres.rows import sealed
 
 
 def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Residence]:
-    """List the units of a dataset and of its children that `discard` would take. Read-only.
+    """List the units of a dataset and of its children that `discard_dataset` would take. Read-only.
 
     Raises:
         BadArgument: the dataset's table was not dropped.

@@ -123,7 +123,7 @@ def _return_pieces(
     batches: BatchConnection, split: SplitRelation, skips_existing: bool, tally: _ReturnTally
 ) -> list[str]:
     """Try each row once, except those that are certain to be refused. Return why those are refused."""
-    table = batches.members[0].ours
+    table = batches.members[0].holding_table
     causes: list[str] = []
     for piece in split.pieces:
         is_violation: sql.Composable = sql.SQL("false")
@@ -139,12 +139,12 @@ def _return_pieces(
 
 def _return_linked_rows(batches: BatchConnection, skips_existing: bool, tally: _ReturnTally) -> None:
     """Return each group of rows that refer to each other in one statement. A refused group is left to the caller."""
-    tables = {member.dataset.name: member.ours for member in batches.members}
+    tables = {member.dataset.name: member.holding_table for member in batches.members}
     with batches.transaction() as connection:
         linked_rows = links.find_linked_rows(connection, batches.dataset, sql.SQL("true"), tables=tables)
 
     def return_groups(groups: list[list[str]]) -> None:
-        rows = transfer.delete_returning(batches.members[0].ours, list(chain.from_iterable(groups)))
+        rows = transfer.delete_returning(batches.members[0].holding_table, list(chain.from_iterable(groups)))
         move = partial(transfer.move_rows_back, members=batches.members, rows=rows, yields=skips_existing)
         try:
             tally.row_count += retry_briefly(batches.run, move)
@@ -159,7 +159,7 @@ def _return_linked_rows(batches: BatchConnection, skips_existing: bool, tally: _
 
 def _return_batch(batches: BatchConnection, positions: list[str], skips_existing: bool, tally: _ReturnTally) -> None:
     """Return some rows. If one is refused, bisect them, so that the others return."""
-    rows = transfer.delete_returning(batches.members[0].ours, positions)
+    rows = transfer.delete_returning(batches.members[0].holding_table, positions)
     try:
         tally.row_count += retry_briefly(
             batches.run, partial(transfer.move_rows_back, members=batches.members, rows=rows, yields=skips_existing)

@@ -117,7 +117,7 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[
     """Move the unit's rows. Return whether all movable rows have left, and the rows that links connect."""
     dataset = context.dataset
     root = batches.members[0]
-    sealed_table = root.ours
+    sealed_table = root.holding_table
     movable_rows = movable_rows_condition(context.dataset, context.unit)
     with batches.transaction() as connection:
         is_heap = catalog.is_heap(connection, root.table)

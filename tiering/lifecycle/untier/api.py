@@ -90,7 +90,7 @@ class TieredUnit:
 def list_tiered_units(
     stores: Stores, dataset: Dataset, begin: datetime | None = None, end: datetime | None = None
 ) -> list[TieredUnit]:
-    """List what `untier` would bring back, oldest first, and children before their parent. Read-only."""
+    """List what `untier_dataset` would bring back, oldest first, and children before their parent. Read-only."""
     _validate_request(dataset, begin, end)
     require_no_drop(stores, dataset, "untier")
     for member in dataset.family:

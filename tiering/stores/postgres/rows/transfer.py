@@ -30,16 +30,16 @@ class TransferTable:
 
     Attributes:
         table: the owner's table or, in a child's own move, its late table.
-        ours: the sealed or late table that has the rows once they have left `table`.
+        holding_table: the sealed, late or temporary table that has the rows once they have left `table`.
         written: those of its `columns` that an INSERT sets.
         defaults: column → SQL for the rows that left before it was added with a volatile default.
         reference: its foreign key to the member above; None for the first.
-        casts: column → the type that it has in `table`, but not yet in `ours`.
+        casts: column → the type that it has in `table`, but not yet in `holding_table`.
     """
 
     dataset: Dataset
     table: str
-    ours: str
+    holding_table: str
     columns: tuple[str, ...]
     written: tuple[str, ...]
     defaults: Mapping[str, str]
@@ -53,7 +53,7 @@ def datasets_in_batch(dataset: Dataset) -> tuple[Dataset, ...]:
 
 
 def read_members(
-    connection: Connection, dataset: Dataset, own_table: str, unknown: Collection[tuple[str, str]] = ()
+    connection: Connection, dataset: Dataset, root_holding_table: str, unknown: Collection[tuple[str, str]] = ()
 ) -> Iterator[TransferTable]:
     """Describe the tables of a dataset's batches. `unknown` has the dataset and name of the columns for `defaults`."""
     for member in datasets_in_batch(dataset):
@@ -66,9 +66,9 @@ def read_members(
         all_defaults = partitions.column_defaults(connection, table)
         defaults = {name: text for name, text in all_defaults.items() if (member.name, name) in unknown}
         reference = None if is_first else foreign_key(connection, member)
-        ours = own_table if is_first else late_table
-        casts = _find_casts(connection, ours, table) if ours else {}
-        yield TransferTable(member, table, ours, columns, written, defaults, reference, casts)
+        holding_table = root_holding_table if is_first else late_table
+        casts = _find_casts(connection, holding_table, table) if holding_table else {}
+        yield TransferTable(member, table, holding_table, columns, written, defaults, reference, casts)
 
 
 def _find_casts(connection: Connection, source: str, target: str) -> dict[str, str]:
@@ -180,7 +180,7 @@ def _store_rows_statement(member: TransferTable, columns: Sequence[str], *, repl
     taken_cte = _cte_name("taken", member.dataset)
     key = column_list(member.dataset.key)
     return sql.SQL(insert).format(
-        identifier(member.ours), column_list(columns), taken_cte, key, column_list(columns, "excluded")
+        identifier(member.holding_table), column_list(columns), taken_cte, key, column_list(columns, "excluded")
     )
 
 
@@ -223,7 +223,7 @@ def move_rows_back(
     first = members[0]
     steps = [sql.SQL("{} AS ({})").format(_cte_name("taken", first.dataset), rows), _insert_ctes(first, yields)]
     for member in members[1:]:
-        steps.append(_delete_children_cte(member, member.ours, sql.SQL("c.*"), [member.dataset.time_column]))
+        steps.append(_delete_children_cte(member, member.holding_table, sql.SQL("c.*"), [member.dataset.time_column]))
         steps.append(_insert_ctes(member, True))
 
     # A BEFORE INSERT trigger can change or skip a row without an error, so the stored rows are compared with the
