@@ -6,9 +6,9 @@ repos:
         name: ruff check
         entry: .venv/bin/ruff check --fix --force-exclude
         language: system
-        types: [python]
+        types_or: [python, pyi]
       - id: ruff-format
         name: ruff format
         entry: .venv/bin/ruff format --force-exclude
         language: system
-        types: [python]
+        types_or: [python, pyi]

@@ -84,7 +84,7 @@ def read_source_times() -> dict[str, int]:
     for package, root in PLACES.items():
         for folder, _, names in os.walk(os.path.join(root, package)):
             for name in names:
-                if name.endswith(".py"):
+                if name.endswith((".py", ".pyi")):  # a package reads its exports from its stub
                     path = os.path.join(folder, name)
                     with contextlib.suppress(FileNotFoundError):
                         mtimes[path] = os.stat(path).st_mtime_ns

@@ -27,7 +27,7 @@ from tiering.embedded.progress import WaitProgress
 
 PROJECT = Path(__file__).parents[2]
 CODE = ("tiering", "tasks", "flows", "deployments", "tests", "benchmarks", "prefect.yaml", "constraints.txt")
-SUFFIXES = (".py", ".sql", ".yaml", ".json", ".txt")
+SUFFIXES = (".py", ".pyi", ".sql", ".yaml", ".json", ".txt")
 SMALL = "small"
 FULL = "full"
 CPU_SECONDS_MAX = 3600.0

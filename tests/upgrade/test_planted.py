@@ -65,7 +65,7 @@ def problems(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
             shutil.copytree(source, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy(source, copy / name)
-    files = [path for path in copy.rglob("*") if path.suffix in (".py", ".yaml") or path.name == "Makefile"]
+    files = [path for path in copy.rglob("*") if path.suffix in (".py", ".pyi", ".yaml") or path.name == "Makefile"]
     for path in files:
         before = after = path.read_text(encoding="utf-8")
         for word, other, _ in RENAMED.values():
