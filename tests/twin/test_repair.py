@@ -41,6 +41,21 @@ def shop():
             yield shop
 
 
+@contextmanager
+def archived_database(shop):
+    """Yield MongoDB's database once its oplog is being archived: an earlier backup could end before the archive."""
+    with shop.entered():
+        _, catalogue = open_configured_catalogue()
+    with streaming(shop, "mongodb") as is_running, shop.mongo() as database:
+
+        def has_begun():
+            database.entries.insert_one({})
+            return is_running(None) and catalogue.logs(StoreName.MONGODB, "main")
+
+        wait_until(has_begun, "the first range of the oplog is archived")
+        yield database
+
+
 def wait_for_archive(shop, store, at):
     def is_archived():
         shop.sql("INSERT INTO entries SELECT count(*) FROM entries")
@@ -116,7 +131,7 @@ def test_a_family_equals_its_twin_after_each_repair(shop):
 
 def test_a_collection_equals_its_twin_after_each_repair(shop):
     dice = random.Random(choose_seed())
-    with streaming(shop, "mongodb"), shop.mongo() as database:
+    with archived_database(shop) as database:
         shop.back_up("mongodb")
         clicks = database.userClicks
         for number, kind in enumerate(dice.sample(["delete", "update", "all tiers"], 3)):
@@ -156,7 +171,7 @@ def test_a_collection_equals_its_twin_after_each_repair(shop):
 
 
 def test_a_dropped_collection_returns_with_its_indexes_and_a_reused_value_stays(shop):
-    with streaming(shop, "mongodb"), shop.mongo() as database:
+    with archived_database(shop) as database:
         users = database.create_collection("users", collation={"locale": "en", "strength": 2})
         users.create_index("name", unique=True)
         users.insert_many(documents := [{"_id": n, "name": f"user {n}"} for n in range(1200)])
@@ -180,7 +195,7 @@ def test_a_dropped_collection_returns_with_its_indexes_and_a_reused_value_stays(
 def test_documents_past_their_tenants_retention_stay_away(shop):
     rule = "tenant_retention: {column: buyer, keep: {clicker-1: 30d}}"
     shop.set_policy(*WITH_PITR, ("clicks: {", f"clicks: {{{rule}, "))
-    with streaming(shop, "mongodb"), shop.mongo() as database:
+    with archived_database(shop) as database:
         wait_for_archive(shop, StoreName.MONGODB, shop.back_up("mongodb"))
         before = shop.clock()
         database.userClicks.delete_many({"_id": {"$lt": 249}})

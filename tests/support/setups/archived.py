@@ -116,6 +116,9 @@ def streaming(site, store="postgresql"):
             yield has
             [(flushed,)] = site.sql("SELECT pg_current_wal_flush_lsn()")
             wait_until(lambda: has(flushed), "the WAL is archived")
+        except AssertionError as failure:
+            failure.add_note(f"the archiver of {store}: {stream}, {messages}")
+            raise
         finally:
             stop.set()
     stream.result()
