@@ -1,7 +1,7 @@
 """Name the datasets that `tiering init` drafts: `orders` for `public.orders`, and `acme_orders` for `acme.orders`.
 
 The ledger and the lake know rows by their dataset's name, so one table's name must not pass to another in a later
-draft. Names therefore depend on neither the order nor the size of tables, and are told apart by a hash, not a counter.
+draft. Names therefore depend on neither the order nor the size of tables, and get a hash suffix, not a counter.
 """
 
 from __future__ import annotations
