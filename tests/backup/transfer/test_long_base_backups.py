@@ -173,16 +173,20 @@ def small_disk(world, size_bytes):
 
 
 def test_incremental_restore_that_does_not_fit_is_refused_or_uses_the_full_backup(world):
-    with small_disk(world, 400 << 20) as disk:
-        # One row in each page: a file of 200 MB, from little WAL.
+    # Combining needs over 560 MiB, and the full backup with its WAL about 450. The server's background activity
+    # can begin further WAL segments, each of which adds up to 48 MiB.
+    with small_disk(world, 550 << 20) as disk:
+        # One row in each page: a file of 240 MB, from little WAL.
         world.execute("CREATE TABLE pages (id int, filler char(800) DEFAULT '') WITH (fillfactor = 10)")
-        world.execute("INSERT INTO pages SELECT generate_series(1, 25000)")
+        world.execute("INSERT INTO pages SELECT generate_series(1, 30000)")
         world.execute("CHECKPOINT")
-        with world.streaming():
+        with world.streaming() as receiver:
             full = world.backup()
             world.execute("UPDATE pages SET id = 0 WHERE ctid = '(0,1)'")
             world.insert(0, 2)
             incremental = world.backup(BackupKind.INCREMENTAL)
+            world.insert(2, 1)
+            world.await_stored(receiver)
         world.execute("DROP TABLE pages")
         assert incremental.size_bytes < full.size_bytes / 10
         with pytest.raises(errors.StoreFull, match="Nothing was written"):
@@ -190,7 +194,7 @@ def test_incremental_restore_that_does_not_fit_is_refused_or_uses_the_full_backu
         assert world.catalogue.entry(incremental.backup_id).state is BackupState.UPLOADED
         restored = world.restore(LATEST, disk / "data")
         assert restored.moment.links == (full,)
-        assert world.rows_in(restored) == {0, 1}
+        assert world.rows_in(restored) == {0, 1, 2}
 
 
 @pytest.mark.slow
