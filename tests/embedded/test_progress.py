@@ -136,7 +136,7 @@ def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_cpu_limit_of_a_replay_applies_to_each_wal_segment() -> None:
     """The `restore_command` stands for the work of a replay: it spins for one CPU second per segment, or forever."""
-    scratch = LocalScratchPostgres(segment_cpu_seconds_max=3)
+    scratch = LocalScratchPostgres(segment_cpu_seconds_max=4)  # the last segment is requested repeatedly
     with scratch.directory() as copies:
         with scratch.start_empty(str(scratch.bin / "initdb")) as server, closing(Postgres(server.url(), "old")) as old:
             backup = old.connect()
@@ -159,7 +159,7 @@ def test_the_cpu_limit_of_a_replay_applies_to_each_wal_segment() -> None:
         ):
             assert fetch_value(connection, "SELECT count(*) FROM t4") == 0
         with (
-            pytest.raises(NoProgress, match="after 3 CPU seconds"),
+            pytest.raises(NoProgress, match="after 4 CPU seconds"),
             scratch.start(copies / "stuck", server.user),
         ):
             pass

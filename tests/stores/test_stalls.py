@@ -156,6 +156,13 @@ def mongo(tmp_path_factory):
         yield root.client, url, SecretStr(url.get_secret_value().replace("admin:", "plain:"))
 
 
+@pytest.fixture
+def proxied_root(mongo):
+    """The root's URL at another address: a command that survives `killOp` costs us every socket to its address."""
+    with proxied(mongo[1]) as (_, url, _):
+        yield url
+
+
 @contextmanager
 def held_index_builds(client):
     """Yield the function that lets them continue."""
@@ -180,22 +187,24 @@ def test_an_index_build_outlasts_the_limit_and_the_urls_socket_timeout(mongo, sh
     assert "slow" in client.shop.items.index_information()
 
 
-def test_a_restores_index_build_is_limited_by_its_progress_and_not_by_a_socket_timeout(mongo, tmp_path, monkeypatch):
+def test_a_restores_index_build_is_limited_by_its_progress_and_not_by_a_socket_timeout(
+    mongo, proxied_root, tmp_path, monkeypatch
+):
     client, url, _ = mongo
     client.shop.items.create_index("restored")
     catalogue = Catalogue(Vault(DirectoryObjects(tmp_path), Keyring(KEY)))
     take_mongo_backup(catalogue, url, "main", datetime.now(UTC))
-    url = SecretStr(f"{url.get_secret_value()}&socketTimeoutMS=1000")
+    url = SecretStr(f"{proxied_root.get_secret_value()}&socketTimeoutMS=1000")
     monkeypatch.setenv("TIERING_NO_PROGRESS_SECONDS", "1")
     with held_index_builds(client), pytest.raises(StoreUnavailable, match="`createIndexes` shows no activity"):
         restore_server(catalogue, "latest", url, now=datetime.now(UTC), is_approved=True)
 
 
 @pytest.mark.slow
-def test_an_index_build_whose_counters_stand_still_fails(mongo, short_limit):
-    client, url, _ = mongo
+def test_an_index_build_whose_counters_stand_still_fails(mongo, proxied_root, short_limit):
+    client, _, _ = mongo
     cause = r"no progress for [1-3]?\d s.*`createIndexes` shows no activity"  # not the 48 s of one without counters
-    with held_index_builds(client), MongoServer(url) as server, pytest.raises(StoreUnavailable, match=cause):
+    with held_index_builds(client), MongoServer(proxied_root) as server, pytest.raises(StoreUnavailable, match=cause):
         create_indexes(server, "shop.items", [{"key": {"m": 1}, "name": "stuck"}], {})
     wait_until(lambda: not client.shop.command("collStats", "items")["indexBuilds"])
 
