@@ -54,7 +54,7 @@ datasets:
     def assert_client_reads(self):
         with self.entered(), access.open_sync_access() as client:
             for begin, count in ((NOW, 10), (datetime(2026, 1, 1, tzinfo=UTC), 20)):
-                assert len(client.read("orders", begin, NOW + timedelta(days=1))) == count
+                assert len(client.read("orders", begin, NOW + timedelta(days=1), budget=120)) == count
 
 
 @pytest.fixture(scope="module")
