@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from typing import Any
 
@@ -11,17 +12,19 @@ import pytest
 
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import run_fsck
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.schema import columns
-from tiering.model import State, Transition
+from tiering.model import LakeColumn, State, Transition
 from tiering.query.api import query
 from tiering.query.stores import duck
 from tiering.settings import Settings
-from tiering.stores.postgres.connection import execute, fetch, fetch_one
+from tiering.stores.ledger.columns import known_columns, put_columns
+from tiering.stores.postgres.connection import execute, fetch, fetch_one, take_advisory_lock
 
 OLD = 800
 MIDDLE = 780
@@ -307,3 +310,18 @@ def recreate(swapped: bool) -> list[str]:
             low numeric(18, 8), volume bigint, trades integer, fee numeric(18, 2), {late},
             PRIMARY KEY (symbol, market, timeframe, ts, source)) PARTITION BY RANGE (ts)""",
     ]
+
+
+@pytest.mark.slow
+def test_a_column_that_another_process_has_just_recorded_is_not_retired(world: InstalledTable) -> None:
+    waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+    alter(world, "ALTER TABLE hot.market_bars RENAME fee TO cost")
+    with ThreadPoolExecutor(1) as pool, world.stores.warm.transaction("record", "by hand") as other:
+        take_advisory_lock(other, "tiering.columns.market_bars")
+        recording = pool.submit(columns.record_layout, world.stores, world.dataset)
+        wait_until(lambda: fetch(other, waiting), "the wait for the lock")
+        alter(world, "ALTER TABLE hot.market_bars ADD COLUMN venue text")
+        source, (*_, last) = known_columns(other, "market_bars")
+        put_columns(other, "market_bars", source, [LakeColumn(last.field_id + 1, "venue", "text", last.attnum + 1)])
+    assert recording.result().retired == ()
+    assert [column.name for column in recording.result().live[-3:]] == ["cost", "trades", "venue"]

@@ -116,6 +116,13 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
 
 def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> ColumnLayout:
     """Read a dataset's columns and record changes. New columns get their field ids here. Raises as `read_layout`."""
+    while True:
+        if layout := _try_record_layout(stores, dataset, actor):
+            return layout
+
+
+def _try_record_layout(stores: Stores, dataset: Dataset, actor: str) -> ColumnLayout | None:
+    """Return None, and record nothing, if the table's or the ledger's columns have changed meanwhile."""
     table_columns, source = _describe_hot_table(stores, dataset)
     if not table_columns:
         return _read_dropped_layout(stores, dataset)
@@ -125,10 +132,14 @@ def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> C
     if ledger_entry[0] == source and _has_same_columns(lineage, ledger_entry[1]):
         return _build_layout(dataset, table_columns, lineage)
 
+    # The description must be newer than the ledger's entry, or it would retire a column that was just recorded.
+    if _describe_hot_table(stores, dataset) != (table_columns, source):
+        return None
     with stores.warm.transaction("record columns of", dataset.name) as connection:
         take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
-        # Another process may have assigned field ids since the read above, so the ledger is read again under the lock.
-        ledger_entry = known_columns(connection, dataset.name)
+        if known_columns(connection, dataset.name) != ledger_entry:
+            return None
+        # Units may have moved during the wait for the lock, and a new column is unknown in those too.
         lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
         if any(column.field_id > COLUMNS_MAX for column in lineage.columns):
             cause = f"it has had more than {COLUMNS_MAX} columns, including dropped ones"
