@@ -403,3 +403,27 @@ def test_deleting_an_expired_object_keeps_its_overwrite(server: S3Objects) -> No
     store.delete_expired("over", etag, later)
     assert [v.version_id for v in store.versions("over")] == [kept]
     store.delete_expired("none", "", later)
+
+
+@pytest.mark.parametrize("operation", ["GetObjectAcl", "GetObjectRetention", "GetObjectLegalHold"])
+def test_server_error_stops_a_class_change_and_a_missing_feature_does_not(settings: Settings, operation: str) -> None:
+    store = made(on_seaweed(settings), lockable=True)
+    store._client.put_bucket_ownership_controls(
+        Bucket=store.bucket, OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]}
+    )
+    put(store, "chart", b"x")
+    answers = [(500, "InternalError"), (503, "SlowDown"), (501, "NotImplemented")]
+
+    def fail(http_response: Any, parsed: dict[str, object], **_: object) -> None:
+        http_response.status_code, code = answers.pop(0)
+        parsed["Error"] = {"Code": code}
+
+    store._client.meta.events.register(f"after-call.s3.{operation}", fail)
+    try:
+        for error in (errors.StoreUnavailable, errors.Throttled):
+            with pytest.raises(error):
+                store.change_class("chart", "GLACIER_IR", store.stat("chart").etag)
+        assert store.change_class("chart", "GLACIER_IR", store.stat("chart").etag).storage_class == "GLACIER_IR"
+        assert not answers
+    finally:
+        store._client.meta.events.unregister(f"after-call.s3.{operation}", fail)

@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from tiering.errors import AlreadyExists, CommitConflict, ObjectLocked
 from tiering.stores.objects.client import stat_from_head
-from tiering.stores.objects.errors import map_errors
+from tiering.stores.objects.errors import is_transient, map_errors
 from tiering.stores.objects.versions import VersionedBucket, lock_expiry
 from tiering.stores.ports import ObjectStat, RestoreState, RestoreStatus
 
@@ -204,21 +204,24 @@ class ClassedBucket(VersionedBucket):
         """Return the object's ACL as request parameters, since a copy drops it. Most buckets have no ACLs."""
         if not _has_grants(self):
             return {}
-        with suppress(ClientError):  # an ACL that cannot be read cannot be preserved
+        try:
             response = self._client.get_object_acl(Bucket=self.bucket, Key=key)
-            if "Owner" not in response or "Grants" not in response:  # truncated response
-                raise IncompleteReadError(actual_bytes=0, expected_bytes=1)
-            owner = response["Owner"].get("ID")
-            foreign_grants = [grant for grant in response["Grants"] if grant["Grantee"].get("ID") != owner]
-            if not foreign_grants:
-                return {}
-            grantees: dict[str, list[str]] = {}
-            for grant in response["Grants"]:
-                grantee = grant["Grantee"]
-                grantee_id = f'id="{grantee["ID"]}"' if "ID" in grantee else f'uri="{grantee.get("URI", "")}"'
-                grantees.setdefault(_GRANTS[grant["Permission"]], []).append(grantee_id)
-            return {name: ", ".join(ids) for name, ids in grantees.items()}
-        return {}
+        except ClientError as exc:
+            if is_transient(exc):
+                raise
+            return {}  # an ACL that cannot be read cannot be preserved
+        if "Owner" not in response or "Grants" not in response:  # truncated response
+            raise IncompleteReadError(actual_bytes=0, expected_bytes=1)
+        owner = response["Owner"].get("ID")
+        foreign_grants = [grant for grant in response["Grants"] if grant["Grantee"].get("ID") != owner]
+        if not foreign_grants:
+            return {}
+        grantees: dict[str, list[str]] = {}
+        for grant in response["Grants"]:
+            grantee = grant["Grantee"]
+            grantee_id = f'id="{grantee["ID"]}"' if "ID" in grantee else f'uri="{grantee.get("URI", "")}"'
+            grantees.setdefault(_GRANTS[grant["Permission"]], []).append(grantee_id)
+        return {name: ", ".join(ids) for name, ids in grantees.items()}
 
     def _copy_source(self, key: str, head: Any) -> dict[str, str]:
         version = head.get("VersionId", "")

@@ -124,6 +124,12 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
     return family(operation, subject, cause, hint)
 
 
+def is_transient(exc: exceptions.ClientError) -> bool:
+    """Return whether a request may succeed later, unlike one that the store denies or does not implement."""
+    family, _ = _classify_response(exc)
+    return issubclass(family, errors.TransientError)
+
+
 def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError], str]:
     response = exc.response.get("Error", {})
     code = str(response.get("Code", ""))

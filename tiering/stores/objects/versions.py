@@ -17,7 +17,7 @@ from tiering.errors import AccessDenied, NotFound, ObjectLocked, PermanentError,
 from tiering.model.buckets import IF_NONE_MATCH, REFERENCE
 from tiering.model.text import format_time
 from tiering.stores.objects.client import S3Bucket, is_listed, stat_from_head
-from tiering.stores.objects.errors import map_errors
+from tiering.stores.objects.errors import is_transient, map_errors
 from tiering.stores.ports import ObjectStore, ObjectVersion
 
 _DELETE_BATCH = 1000  # S3's limit
@@ -118,16 +118,24 @@ class VersionedBucket(S3Bucket, ObjectStore):
         """
         head = self._head(key, version_id)
         if self not in _lock_readers and self._may_have_locks():
-            address = {"Bucket": self.bucket, "Key": key} | ({"VersionId": version_id} if version_id else {})
-            for request in (self._client.get_object_retention, self._client.get_object_legal_hold):
-                try:
-                    request(**address)
-                except ClientError as exc:
-                    if exc.response["Error"].get("Code") in _DENIED:
-                        hint = "Grant s3:GetObjectRetention and s3:GetObjectLegalHold; otherwise a lock could be lost."
-                        raise AccessDenied("read the lock of", self.location(key), str(exc), hint) from exc
+            with map_errors("read the lock of", self.location(key)):
+                self._require_lock_permissions(key, version_id)
         _lock_readers.add(self)
         return head
+
+    def _require_lock_permissions(self, key: str, version_id: str) -> None:
+        address = {"Bucket": self.bucket, "Key": key} | ({"VersionId": version_id} if version_id else {})
+        for request in (self._client.get_object_retention, self._client.get_object_legal_hold):
+            try:
+                request(**address)
+            except ClientError as exc:
+                code = exc.response["Error"].get("Code")
+                if code in _DENIED:
+                    hint = "Grant s3:GetObjectRetention and s3:GetObjectLegalHold; otherwise a lock could be lost."
+                    raise AccessDenied("read the lock of", self.location(key), str(exc), hint) from exc
+                # A store that lacks the request, such as moto, can yield a 500 without an S3 error code every time.
+                if is_transient(exc) and code != "500":
+                    raise
 
     def _may_have_locks(self) -> bool:
         """Return whether the bucket uses Object Lock. A role that writes locked objects is allowed to query this."""
