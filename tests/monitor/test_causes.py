@@ -19,7 +19,7 @@ from tiering.embedded import Stack
 from tiering.launch import command_of
 from tiering.model.watched import Sample, Series
 from tiering.monitor.api import Monitor
-from tiering.monitor.plan.notices import format_notification
+from tiering.monitor.plan.notices import Notification, format_notification
 from tiering.monitor.plan.replicas import ReplicaTracker
 from tiering.monitor.polling import PolledStore, Poller
 from tiering.monitor.stores.collectors import collect_mongo, collect_postgres
@@ -188,3 +188,21 @@ def test_start_after_a_kill_is_notified_and_one_after_a_stop_is_not(fresh_settin
             process.send_signal(number)
             process.communicate()
         assert start_and_list_messages() == expected
+
+
+@pytest.mark.slow
+def test_a_delivery_that_raises_is_reported(fresh_settings, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, value in environment(fresh_settings).items():
+        monkeypatch.setenv(name, value)
+    messages = []
+    stop = threading.Event()
+
+    def fail(notification, states):
+        stop.set()
+        raise ValueError("a secret URL")
+
+    monitor = Monitor(messages.append, "127.0.0.1:0", also=fail)
+    monitor._events.append((Notification(()), {}))
+    monitor.run(stop)
+    assert "delivering a notification failed: ValueError" in messages

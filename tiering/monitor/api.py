@@ -21,6 +21,7 @@ from tiering.backup import open_catalogue, open_vault, sources_of
 from tiering.backup.api import backed_up_stores
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
+from tiering.errors import TieringError
 from tiering.hooks.registry import open_gateway_collector, trading_names
 from tiering.model.backup import StoreName
 from tiering.model.watched import Sample, Series
@@ -222,6 +223,7 @@ class Monitor(Service):
                     poller.poll()
                     if delivery is None or delivery.done():
                         delivery = sender.submit(self.deliver, time.time())
+                        delivery.add_done_callback(self._report_failure)
                     stop.wait(max(0.0, min(began_at + POLL_SECONDS, ends_at) - time.monotonic()))
                 server.shutdown()
 
@@ -251,6 +253,12 @@ class Monitor(Service):
         self._outbox.deliver(now)
         while self._events:
             self._also(*self._events.popleft())
+
+    def _report_failure(self, delivery: Future[None]) -> None:
+        if exc := delivery.exception():
+            # The message of a library's exception may contain a channel's URL, which is a secret.
+            problem = str(exc) if isinstance(exc, TieringError) else type(exc).__name__
+            self._report(f"delivering a notification failed: {problem}")
 
     def _notify(self, notification: notices.Notification, state: MonitorState) -> None:
         title, body = notices.format_notification(notification, state.alerts, state.details)
