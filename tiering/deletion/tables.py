@@ -242,6 +242,8 @@ def _rewrite_warm_unit(
     if not deleted_count:
         return None
     stage, row_count = stage_kept_rows(context, old_copy, partial(rows.without_keys_of, deleted_rows.table))
+    if row_count:  # rows that the old copy has lost stay in the count, so that `fsck` still finds the loss
+        row_count = max(row_count, old_copy.row_count - deleted_count)
     analyze_stage(stage)
     context = context.with_record(context.advance_and_commit(State.COPIED, target=stage.table, row_count=row_count))
     _verify_parts(
