@@ -327,3 +327,28 @@ def test_rows_deleted_before_a_discard_return_only_after_its_undo(site):
     site.ok("undo", "t", "--expired")
     site.ok("undo", "--delete", number)
     assert site.count("t") == 3
+
+
+@slow
+def test_the_undo_of_a_delete_warns_of_a_new_table_and_of_a_lost_column(fresh_settings, tmp_path, caplog):
+    table = f"CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD state state"
+    site = TwoTenants.configured(fresh_settings, tmp_path)
+    site.set_policy(("  other:", "#"))
+    site.own(f'CREATE SCHEMA "Shop"; {table}; {ROWS}')
+    site.ok("install")
+    number = site.ok("delete", "t", "--where", "id = 25", "--json").json["number"]
+    assert "inherits" not in site.ok("undo", "--delete", number, "--dry-run").err
+    site.sql('DROP SCHEMA "Shop" CASCADE')
+    site.create_again(table)
+    assert "inherits" in site.ok("undo", "--delete", number, "--dry-run").err
+    messages = site.ok("undo", "--delete", number).err + caplog.text
+    assert "inherits" in messages
+    assert "without their values of state," in messages
+
+
+@slow
+def test_the_undo_of_a_move_warns_of_a_lost_column(fresh_settings, tmp_path, caplog):
+    table = f"CREATE TYPE state AS ENUM ('new'); {TABLE}; ALTER TABLE t ADD state state"
+    site = TwoTenants.open(fresh_settings, tmp_path, table)
+    site.drop()
+    assert "without their values of state," in site.ok("undo", "t/2025-01-01").err + caplog.text

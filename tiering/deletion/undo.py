@@ -31,13 +31,15 @@ from tiering.lifecycle.lake import require_readable
 from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.planning import require_dataset
 from tiering.lifecycle.schema import read_change_state, record_layout, require_not_replaced
-from tiering.model import Dataset, State, Tier, Transition
+from tiering.model import Dataset, Form, State, Tier, Transition
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger.columns import table_identity, without_timeline
 from tiering.stores.ledger.expiries import last_discard_move_id
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 _EXPIRES_AGAIN = (
@@ -63,6 +65,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     discard_number = max(read_change_state(stores, member).discard_number for member in family)
     with stores.warm.transaction("list deletes of", dataset.name, read_only=True) as connection:
         discard_move_id = max(last_discard_move_id(connection, member.name) for member in family)
+    identity = _read_table_identity(stores, dataset)
     entries = []
     for item, move in trashed_deletes:
         tier = tiers.get(item.begin, Tier.HOT)
@@ -82,6 +85,9 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         warnings = [_EXPIRES_AGAIN] if move.details.expired_at else []
         if interrupted_number == move.details.delete_number:
             warnings.append("this delete was interrupted, so also undo any later one that took the parents")
+        if identity and not refusal and move.details.table_identity not in ("", identity):
+            # Not a refusal, because a table that was restored from a dump has a new identity too.
+            warnings.append(f"{dataset.hot_table} was created or restored after the delete, and inherits these rows")
         until = None if held_begins & {None, item.begin} else add_span(item.trashed_at, stores.policies.undo_window)
         if until and item.keep_until:
             until = max(until, item.keep_until)
@@ -101,6 +107,16 @@ def _read_trashed_deletes(
     items = [item for item in trash if item.move_id and has_deleted_rows(item.location) and begin in (None, item.begin)]
     moves = stores.ledger.read_moves([item.move_id for item in items]) if items else []
     return [(item, move) for item, move in zip(items, moves, strict=True) if not move.details.is_given_back]
+
+
+def _read_table_identity(stores: Stores, dataset: Dataset) -> str:
+    """Return the identity of a dataset's hot table; empty if there is none."""
+    if dataset.form is not Form.TABLE:
+        return ""
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        if not partitions.relation_exists(connection, dataset.hot_table):
+            return ""
+        return without_timeline(table_identity(connection, dataset.hot_table))
 
 
 def _read_tiers(stores: Stores, dataset: Dataset) -> dict[datetime, Tier]:

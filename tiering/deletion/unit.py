@@ -25,6 +25,7 @@ from tiering.lifecycle.plan import LAKE
 from tiering.model import Dataset, State, Tier, TimeFormat, Transition
 from tiering.model.kinds import select_by_kind
 from tiering.stores.ledger import takeover
+from tiering.stores.ledger.columns import known_columns, without_timeline
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, superseding_details
 from tiering.stores.ledger.units import append_audit, read_unit
@@ -106,7 +107,9 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
                 details |= MoveDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)
             state = State.SEALED if is_stored else State.COMMITTED
             source = f"hot.{dataset.name}"
-            record = takeover.insert_move(connection, unit, Transition.DELETE, state, source, details)
+            identity, _ = known_columns(connection, dataset.name)
+            move_details = details | MoveDetails(table_identity=without_timeline(identity))
+            record = takeover.insert_move(connection, unit, Transition.DELETE, state, source, move_details)
             context = request.move_context(record)
             require_no_hold(context, connection, "delete from")
             context.record_trash(connection, *effects.locate_trash(context))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 
 from psycopg2 import sql
@@ -13,14 +14,16 @@ from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wan
 from tiering.lifecycle.schema.dropped_tables import require_table_for_return
 from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm
-from tiering.model import Dataset, Tier, Unit
+from tiering.model import Column, Dataset, Tier, Unit
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.columns import sync_columns, tag_columns
+from tiering.stores.ledger.columns import has_dropped_column, sync_columns, tag_columns
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.late_rows import return_rows
+
+log = logging.getLogger(__name__)
 
 
 def _is_sealed(connection: Connection, table: str, dataset: str) -> bool:
@@ -43,10 +46,27 @@ def map_trashed_columns(
     context: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]
 ) -> dict[str, str]:
     """Map the hot table's columns to a trashed table's by field id, because they may have been renamed since."""
+    _warn_of_lost_columns(hot, context.unit, table, field_ids, context.columns())
     present_names = {name for name, _, _ in partitions.described_columns(hot, table)}
     old_names = {field_id: name for name, field_id in field_ids.items()}
     names = {c.name: old_names.get(c.field_id, "") if field_ids else c.name for c in context.columns()}
     return {new: old for new, old in names.items() if old in present_names}
+
+
+def _warn_of_lost_columns(
+    connection: Connection, unit: Unit, table: str, field_ids: Mapping[str, int], columns: Sequence[Column]
+) -> None:
+    """Warn if `DROP … CASCADE` has taken one of these columns from a trashed table, together with its type."""
+    if not has_dropped_column(connection, table):
+        return
+    present_names = {name for name, _, _ in partitions.described_columns(connection, table)}
+    lost_ids = {field_id for name, field_id in field_ids.items() if name not in present_names}
+    if names := [column.name for column in columns if column.field_id in lost_ids]:
+        log.warning(
+            "rows of %s return without their values of %s, which DROP … CASCADE has destroyed. Only a backup has them.",
+            unit.name,
+            ", ".join(names),
+        )
 
 
 def _count_rows(connection: Connection, aggregate: str, table: str) -> int:
@@ -128,6 +148,7 @@ class TableUndo:
 
         # The table has missed the migrations since it was trashed. Field ids identify the renamed columns.
         field_ids = trash.field_ids(connection, plan.copy)
+        _warn_of_lost_columns(connection, unit, table, field_ids, context.stored_columns())
         present_ids = {name: field_id for name, field_id in field_ids.items() if name in present_names}
         tag_columns(connection, table, present_ids)
         sync_columns(connection, table, columns)

@@ -150,6 +150,8 @@ class MoveDetails(BaseModel):
     time_format: TimeFormat = TimeFormat.DATE
     time_zone: str = ""
     """With `time_format`, how the deleted documents were dated. The policy may change before an undo."""
+    table_identity: str = ""
+    """That of the table whose rows were deleted. Empty for documents, and in releases up to 0.4.0."""
     is_given_back: bool = False
     """The delete has been undone."""
     restored_count: int = 0

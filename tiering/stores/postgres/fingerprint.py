@@ -12,7 +12,7 @@ Version 1 took 1 for 2**32, and often missed two prices multiplied by 10,000. Ve
 its sign, seeds a `bigint` with its high bits, hashes a timestamp's bytes, and keeps a `bpchar`'s trailing spaces.
 
 It costs the server 40% more. Both versions stay in the code, and each lake object also has a SHA-256. A domain over
-`bpchar` without a length still loses its trailing spaces in the lake.
+`bpchar` without a length is hashed without its trailing spaces, so round_trip.py refuses a value that has any.
 
 Rejected alternatives:
 
