@@ -10,6 +10,7 @@ from tiering.deletion import api as deletion
 from tiering.deletion.condition import build_condition
 from tiering.deletion.tenants.plan import DueUnit
 from tiering.errors import PolicyError
+from tiering.lifecycle.planning import survey_dataset
 from tiering.model import Transition, Unit
 from tiering.policy.parser import parse_policies
 
@@ -264,6 +265,32 @@ def test_nothing_expires_from_a_replaced_table_until_its_owner_answers(site):
     site.ok("convert", "orders", "--keep-rows")
     assert site.run_expiry(13).code == 0
     assert site.count("orders", "tenant = 1") == 1
+
+
+@pytest.mark.slow
+def test_units_are_read_again_when_another_column_takes_the_tenants_name(site):
+    site.both("ALTER TABLE orders ADD account int DEFAULT 1")
+    site.write(0, [4])
+    site.move_until(0, "hot-to-warm")
+    assert not site.expire(13)["rows"]
+    site.both("ALTER TABLE orders RENAME tenant TO old_tenant; ALTER TABLE orders RENAME account TO tenant")
+    assert site.expire(13)["rows"]
+
+
+@pytest.mark.slow
+def test_a_newest_row_that_only_the_statistics_have_makes_nothing_due(site):
+    site.sql("DROP INDEX orders_at_idx; CREATE INDEX ON orders USING brin (at)")
+    site.sql("ALTER TABLE orders SET (fillfactor = 10, autovacuum_enabled = off)")
+    site.write(0, [1, 2])
+    site.both("INSERT INTO orders SELECT n, 4, %s FROM generate_series(100, 25000) n", (time_of(15),))
+    site.write(YOUNG_DAY, [4])  # a second one makes its time a most common value
+    site.both("ANALYZE orders; DELETE FROM orders WHERE at > %s", (time_of(YOUNG_DAY),))
+    with stores_of(site, "orders") as (stores, orders):
+        _, estimated_newest = survey_dataset(stores, orders, is_routine=True)
+    assert estimated_newest > time_of(YOUNG_DAY)
+    assert site.run_expiry(100).code == 0
+    site.expire_twin(15)
+    site.compare()
 
 
 def test_a_large_unit_is_deleted_in_ranges_that_cover_it():

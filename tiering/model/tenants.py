@@ -13,6 +13,7 @@ class TenantIndex:
     """Which tenants may have rows in which units, so that a run reads no other unit. Losing it only costs a search.
 
     Attributes:
+        column: identifies the column or field that was searched.
         audit_id, reference: the end of the audit trail, and the dataset's clock, at the last run.
         versions: by their start, the state of the units in which a search found nothing due.
         ranges: by a tenant's hash, a time range that covers those of these units in which it has rows.

@@ -20,6 +20,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import pacer_of
 from tiering.lifecycle.lake import is_deep_archived, require_all_readable
 from tiering.lifecycle.plan import has_deleted_rows
+from tiering.lifecycle.planning import confirm_time_reached
 from tiering.lifecycle.schema import require_converted
 from tiering.model import Dataset, Form, Residence, TenantRetention, Tier, Unit
 from tiering.model.table_time import on_clock
@@ -50,7 +51,7 @@ def expire_tenants(
         residences, newest = lifecycle.survey_dataset(stores, dataset, is_routine=True)
         if newest is not None:
             reference = min(on_clock(dataset, now), newest)
-            index = _read_index(stores, name, dataset.tenant_retention.column)
+            index = _read_index(stores, name, search.identify_column(stores, dataset, dataset.tenant_retention.column))
             expiry = _ExpiryRun(
                 stores, dataset, dataset.tenant_retention, now, reference, moved_at, actor, index, result
             )
@@ -99,13 +100,20 @@ class _ExpiryRun:
     due_tenants: set[str] = field(default_factory=set)
 
     def run(self, residences: list[Residence]) -> None:
-        search.require_searchable(self.stores, self.dataset, self.rule.column)
+        search.require_searchable(self.stores, self.dataset)
         plans = search.read_plans(self.stores, self.dataset, self.rule)
         cutoffs = plan.find_cutoffs(self.dataset, plans, self.reference)
         self._report_lookup(cutoffs, is_empty=not plans)
         # What today's retentions would already have taken at the last run has come due suddenly.
         last_cutoffs = plan.find_cutoffs(self.dataset, plans, self.index.reference or self.reference)
         due_units = self._search_units(residences, cutoffs, last_cutoffs)
+        is_table = self.dataset.form is Form.TABLE
+        if due_units and is_table and not confirm_time_reached(self.stores, self.dataset, self.reference):
+            # The newest row was estimated from statistics, and has been deleted since.
+            residences, newest = lifecycle.survey_dataset(self.stores, self.dataset)
+            self.reference = min(self.reference, newest or EARLIEST)
+            cutoffs = plan.find_cutoffs(self.dataset, plans, self.reference)
+            due_units = self._search_units(residences, cutoffs, last_cutoffs)
         reason = ""
         if due_units:
             reason = plan.explain_unusual(due_units, residences) or self.index.unusual_reason

@@ -33,13 +33,21 @@ TENANTS_PER_QUERY = 100_000
 OPERATION = "expire tenants of"
 
 
-def require_searchable(stores: Stores, dataset: Dataset, column: str) -> None:
-    """Raise SchemaMismatch if a table lacks the column, or would be scanned whole for each of its units."""
+def identify_column(stores: Stores, dataset: Dataset, name: str) -> str:
+    """Return a text that changes when the name comes to stand for other values. SchemaMismatch if a table lacks it."""
+    if dataset.form is not Form.TABLE:
+        return next(f"{field.path} {field.kind}" for field in dataset.fields if field.name == name)
+    for column in read_layout(stores, dataset).live:
+        if column.name == name:
+            return f"{name} {column.field_id} {column.pg_type}"
+    cause = f"{dataset.hot_table} has no column {name}"
+    raise errors.SchemaMismatch(OPERATION, dataset.name, cause, "Correct `tenant_retention` in the policy file.")
+
+
+def require_searchable(stores: Stores, dataset: Dataset) -> None:
+    """Raise SchemaMismatch if a table would be scanned whole for each of its units."""
     if dataset.form is not Form.TABLE:
         return
-    if all(live.name != column for live in read_layout(stores, dataset).live):
-        cause = f"{dataset.hot_table} has no column {column}"
-        raise errors.SchemaMismatch(OPERATION, dataset.name, cause, "Correct `tenant_retention` in the policy file.")
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         estimate = read_estimate(stores, connection, dataset)
     if estimate and not estimate.table.has_brin:

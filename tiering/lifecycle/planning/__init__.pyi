@@ -6,4 +6,5 @@ from .survey import read_grid as read_grid
 from .survey import require_dataset as require_dataset
 from .survey import survey_dataset as survey_dataset
 from .survey import survey_hot_table as survey_hot_table
+from .table_search import confirm_time_reached as confirm_time_reached
 from .table_search import read_estimate as read_estimate
