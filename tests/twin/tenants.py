@@ -42,23 +42,29 @@ class TenantTable(Installation):
     @classmethod
     def create(cls, settings, directory):
         site = cls.configured(settings, directory)
-        site.ids = count(1)
-        site.held_days = set()
-        site.sql("CREATE SCHEMA twin; CREATE TABLE accounts (id int, plan text); CREATE INDEX ON accounts (id)")
-        for name, body in cls.tables.items():
-            site.sql(f"CREATE TABLE {name} {body}")
-            site.twin(f"CREATE TABLE {name} {body.replace('RESTRICT', 'CASCADE').partition('PARTITION')[0]}")
-        site.sql("CREATE INDEX ON orders (at)")
-        site.set_plans(1, "free")
-        site.set_plans(2, "pro")
-        site.ok("install")
-        site.write(YOUNG_DAY, [4])
+        site.install()
         return site
 
-    def set_policy(self, *replacements):
+    def install(self):
+        self.ids = count(1)
+        self.held_days = set()
+        self.sql("CREATE SCHEMA twin; CREATE TABLE accounts (id int, plan text); CREATE INDEX ON accounts (id)")
+        for name, body in self.tables.items():
+            self.sql(f"CREATE TABLE {name} {body}")
+            self.twin(f"CREATE TABLE {name} {body.replace('RESTRICT', 'CASCADE').partition('PARTITION')[0]}")
+        self.sql("CREATE INDEX ON orders (at)")
+        self.set_plans(1, "free")
+        self.set_plans(2, "pro")
+        self.ok("install")
+        self.write(YOUNG_DAY, [4])
+
+    def policy_text(self):
         entry = {"class": "saas", "time_column": "at", "unit": "1d", **self.entry}
         entry["tenant_retention"] = {"column": "tenant", **self.rule}
-        text = POLICY + json.dumps({"orders": entry, **self.children})
+        return POLICY + json.dumps({"orders": entry, **self.children})
+
+    def set_policy(self, *replacements):
+        text = self.policy_text()
         for old, new in replacements:
             text = text.replace(old, new)
         (self.directory / "deployments").mkdir(exist_ok=True)
