@@ -1,4 +1,4 @@
-"""`method: pgbackrest` on a real repository: backups, drills, PITR, isolation, gaps and refusals."""
+"""`method: pgbackrest` on a real repository: backups, drills, repairs, PITR, isolation, gaps and refusals."""
 
 import os
 import signal
@@ -70,8 +70,8 @@ def files_in(*directories):
     return {path: path.read_bytes() for directory in directories for path in directory.rglob("*") if path.is_file()}
 
 
-def test_the_flows_take_a_backup_and_pass_the_drill(prefect, server, shop):
-    shop.tier()
+def test_the_flows_take_a_backup_that_serves_a_drill_and_a_repair(prefect, server, shop):
+    orders = shop.tier()
     shop.ok("heartbeat", "--seconds", 1)
     shop.ok("backup", "lake", "--no-prove")
     with shop.entered():
@@ -85,6 +85,15 @@ def test_the_flows_take_a_backup_and_pass_the_drill(prefect, server, shop):
         assert not any(collect_overdue_backups(*api.open_configured_catalogue()).values.values())
     assert not archive_problems(shop)
     assert shop.backup_remarks()[0]["text"] == "pgBackRest's stanza shop in repo1 has 1 backup"
+
+    shop.sql("UPDATE orders SET amount = amount + 1")  # only the WAL has these values
+    before = server.time_after_backups()
+    shop.sql("DELETE FROM orders WHERE state = 'paid'")
+    server.archive()
+    repaired = shop.ok("repair", "orders", "--to", before, "--where", "state = 'paid'", "--yes", "--json").json
+    assert repaired["tables"][0]["counts"]["written"] == 5
+    shop.sql("UPDATE orders SET amount = amount - 1")
+    assert shop.orders() == orders
 
 
 def test_a_pitr_to_before_a_move_gives_the_rows_of_a_plain_table(server, shop):
