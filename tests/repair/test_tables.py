@@ -97,6 +97,39 @@ def test_refused_rows_follow_in_the_next_repair_which_also_ends_a_killed_ones_un
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("orders", [20, 200])
+def test_children_of_moved_parents_take_a_few_inserts_however_many_they_are(shop, orders):
+    before = shop.back_up()
+    items = f"items WHERE order_id <= {orders} OR order_id > 600 OR order_id IS NULL"
+    shop.own(f"DELETE FROM notes WHERE item_id IN (SELECT id FROM {items}); DELETE FROM {items}")
+    shop.move("orders", "hot-to-warm")
+    with shop.compare("items", before) as repair:
+        shop.own(  # a sequence also counts the statements that are rolled back
+            """CREATE SEQUENCE inserts;
+            CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS $$
+            BEGIN PERFORM nextval('"Shop".inserts') WHERE current_query() ~ 'tiering_number'; RETURN NULL; END $$;
+            CREATE TRIGGER tally BEFORE INSERT ON items EXECUTE FUNCTION tally()"""
+        )
+        assert not repair.apply(NOW, "test").problems
+    assert shop.own("SELECT last_value FROM inserts") == [(5,)]
+    shop.assert_same_answer(*FAMILY)
+
+
+@pytest.mark.slow
+def test_mistyped_names_are_reported_before_a_backup_is_needed(shop, caplog):
+    def repair(*words):
+        return shop.tiering("repair", *words, "--to", NOW, "--yes").err
+
+    assert "totl cannot be compared" in repair("orders", "--replace", "--column", "totl")
+    assert "schema does not exist" in repair("orders", "--into", "Shoop.copied")
+    assert "There is no" not in caplog.text
+    repair("Shop.odrers")
+    assert "There is no table Shop.odrers" in caplog.text
+    repair("clikcs", "--collection")
+    assert "There is no collection clikcs" in caplog.text
+
+
+@pytest.mark.slow
 def test_dropped_tables_return_with_their_definitions(shop):
     shop.move("orders", "hot-to-warm")
     before = shop.back_up()

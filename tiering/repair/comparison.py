@@ -15,6 +15,9 @@ from tiering.stores.opening import Stores
 UNFINISHED_PREFIX = "tiering_repair_"
 """A new table or collection has this before its name until it is complete."""
 NOT_HOT = "the row to replace has moved, or was deleted after the comparison"
+UNKNOWN_NAME = (
+    "There is no %s %s today. Unless it was dropped, stop this repair, and check its name and `--collection`."
+)
 
 
 @dataclass

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +24,7 @@ from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, ExampleRow, RepairRequ
 from tiering.model.text import TimeStyle, format_time
 from tiering.policy.spans import merge_ranges
 from tiering.query import retry_after_moves
-from tiering.repair.comparison import NOT_HOT, UNFINISHED_PREFIX, Comparison
+from tiering.repair.comparison import NOT_HOT, UNFINISHED_PREFIX, UNKNOWN_NAME, Comparison
 from tiering.repair.stores import mongo
 from tiering.repair.stores.mongo import DocumentEntry, DocumentSelection
 from tiering.repair.units import list_changed_units, list_expired_units, list_stored_units, load_earlier_units
@@ -40,6 +41,8 @@ from tiering.stores.mongo.indexes import MARKER_INDEX, is_own
 from tiering.stores.opening import Stores
 from tiering.stores.progress import Progress
 
+log = logging.getLogger(__name__)
+
 FIELDS_SHOWN_MAX = 20
 CHARACTERS_SHOWN_MAX = 100
 
@@ -52,6 +55,8 @@ def list_stores_to_restore(stores: Stores, request: RepairRequest) -> list[Store
         raise errors.BadArgument("repair", request.name, "only whole fields are compared", "Name a top-level field.")
     if request.into and stores.hot_documents.exists(request.into):
         raise errors.BadArgument("repair into", request.into, "that collection exists", "Name a new one.")
+    if not stores.hot_documents.exists(request.name):
+        log.warning(UNKNOWN_NAME, "collection", request.name)
     dataset = _find_dataset(stores, request.name)
     if dataset is None or not dataset.is_tiered:
         return [StoreName.MONGODB]

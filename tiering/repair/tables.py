@@ -6,6 +6,7 @@ inserted the parents would never bring their children back.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -22,10 +23,10 @@ from tiering.model.repair import DIFFERING, ExampleRow, RepairRequest, RowState,
 from tiering.model.text import TimeStyle, format_time
 from tiering.query import retry_after_moves
 from tiering.repair import plan
-from tiering.repair.comparison import NOT_HOT, UNFINISHED_PREFIX, Comparison
+from tiering.repair.comparison import NOT_HOT, UNFINISHED_PREFIX, UNKNOWN_NAME, Comparison
 from tiering.repair.moved_rows import find_moved_rows, load_earlier_rows
 from tiering.repair.stores import catalog
-from tiering.repair.stores.rows import SelectedRow, create_copy, fill_copy, find_rows, write_rows_back
+from tiering.repair.stores.rows import SelectedRow, create_copy, fill_copy, find_orphans, find_rows, write_rows_back
 from tiering.repair.stores.selection import RowSelection
 from tiering.repair.units import list_expired_units
 from tiering.stores.ledger.records import UnitRecord
@@ -35,15 +36,26 @@ from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
 from tiering.stores.postgres.rows.children import foreign_key
 from tiering.stores.progress import Progress
 
+log = logging.getLogger(__name__)
+
 OWN_SCHEMAS = ("warm", "tiering", "tiering_stage", "tier_trash")
 REPLICA_LAG_SECONDS = 10.0
 """For a table that is not a dataset."""
 
 
 def check_table_request(stores: Stores, request: RepairRequest) -> None:
-    """Raise BadArgument for what is known to be wrong before the restore."""
+    """Raise BadArgument for what is known to be wrong before the restore, and warn of what probably is."""
     if request.into and catalog.find_table(stores.hot, request.into):
         raise errors.BadArgument("repair into", request.into, "that table exists", "Name a new one.")
+    schema, dot, _ = request.into.partition(".")
+    if dot and not catalog.has_schema(stores.hot, schema):
+        raise errors.BadArgument("repair into", request.into, "that schema does not exist", "Name an existing one.")
+    table = catalog.find_table(stores.hot, request.name)
+    if table is None:
+        log.warning(UNKNOWN_NAME, "table", request.name)
+    else:  # a column that cannot be compared with itself cannot be with its earlier version either
+        columns = catalog.read_columns(stores.hot, table)
+        plan.plan_shape(table, columns, columns, catalog.read_unique_key(stores.hot, table), request.columns)
 
 
 @dataclass
@@ -264,7 +276,7 @@ class TableComparison(Comparison):
         return count
 
     def _write_batch(self, selection: RowSelection, rows: Sequence[SelectedRow]) -> int:
-        """Write rows in one transaction. If that is refused, halve them until the refused rows are alone."""
+        """Write rows in one transaction. Count those that are no longer pending."""
 
         def write() -> dict[int, RowState]:
             with self.stores.hot.transaction("repair", selection.shape.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
@@ -273,14 +285,25 @@ class TableComparison(Comparison):
         try:
             states = retry_while_moving(write)
         except errors.RowsRefused as exc:
-            if half := len(rows) // 2:
-                return self._write_batch(selection, rows[:half]) + self._write_batch(selection, rows[half:])
+            if len(rows) > 1:
+                return self._split_batch(selection, rows, exc.cause)
             selection.record_refusal([rows[0].number], exc.cause)
             return 0
         selection.set_states(states)
         if absent_numbers := [row.number for row in rows if row.number not in states]:
             selection.record_refusal(absent_numbers, NOT_HOT)
         return len(states)
+
+    def _split_batch(self, selection: RowSelection, rows: Sequence[SelectedRow], cause: str) -> int:
+        """Write a refused batch in halves, until the refused rows are alone."""
+        # All children of a moved unit are refused, and halving would take two transactions for each.
+        with self.stores.hot.transaction("repair", selection.shape.name, read_only=True) as connection:
+            orphan_numbers = find_orphans(connection, selection.shape, rows, cause)
+        if orphan_numbers:
+            selection.record_refusal(list(orphan_numbers), cause)
+        others = [row for row in rows if row.number not in orphan_numbers]
+        half = len(others) // 2
+        return sum(self._write_batch(selection, part) for part in (others[:half], others[half:]) if part)
 
     def _create_pacer(self, selection: RowSelection) -> WritePacer:
         stores = self.stores

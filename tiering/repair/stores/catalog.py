@@ -38,6 +38,12 @@ def find_table(database: Postgres, name: str) -> str | None:
     return table
 
 
+def has_schema(database: Postgres, schema: str) -> bool:
+    """Return whether a schema exists."""
+    with database.transaction("find", schema) as connection:
+        return bool(fetch(connection, "SELECT FROM pg_namespace WHERE nspname = %s", (schema,)))
+
+
 def read_columns(database: Postgres, table: str) -> list[TableColumn]:
     """Return a table's columns; none if it does not exist."""
     statement = """SELECT attname, format_type(atttypid, atttypmod), attgenerated <> '', attidentity = 'a'

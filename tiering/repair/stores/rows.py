@@ -21,6 +21,8 @@ from tiering.policy.inventory import SKIP_TRIGGER
 from tiering.repair.plan import TableColumn, TableShape
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.late_guard import bypass_guard
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.rows.catalog import COLUMN_NAMES
 from tiering.stores.postgres.rows.children import columns_equal
 from tiering.stores.postgres.sequences import advance_sequences
 
@@ -36,6 +38,15 @@ _REFUSALS = (
     psycopg2.errors.RaiseException,
     psycopg2.errors.ObjectNotInPrerequisiteState,
 )
+_VIOLATED_KEY = f"""
+    SELECT nspname || '.' || relname,
+           {COLUMN_NAMES.format("conkey", "conrelid")}, {COLUMN_NAMES.format("confkey", "confrelid")}
+    FROM pg_constraint JOIN pg_class c ON c.oid = confrelid JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE conrelid = to_regclass(%s) AND conparentid = 0 AND strpos(%s, conname) > 0
+      AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+      AND NOT row_security_active(c.oid)
+    ORDER BY length(conname) DESC LIMIT 1"""
+"""The foreign key that an error names, if our role can read all rows that it may refer to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +154,34 @@ def _update_rows(connection: Connection, shape: TableShape, rows: Sequence[Selec
         _batch_relation(shape.columns, rows, [*shape.key, *shape.compared]),
         columns_equal("t", shape.key, "b"),
     )
+
+
+def find_orphans(connection: Connection, shape: TableShape, rows: Sequence[SelectedRow], cause: str) -> set[int]:
+    """Return the numbers of the missing rows that violate the foreign key in a refusal's cause, if it names one."""
+    keys = fetch(connection, _VIOLATED_KEY, (regclass(shape.name), cause))
+    if not keys or rows[0].today is not None:
+        return set()
+    [(parent, columns, referenced)] = keys
+    names = [*shape.key, *columns]
+    if parent == shape.name:
+        names += referenced
+    if not {column.name for column in shape.columns}.issuperset(names):
+        return set()
+    template = """WITH batch AS (SELECT * FROM {batch})
+                  SELECT tiering_number FROM batch b WHERE num_nulls({columns}) = 0
+                     AND NOT EXISTS (SELECT FROM {table} t WHERE {same})
+                     AND NOT EXISTS (SELECT FROM {parent} p WHERE {refers})"""
+    if parent == shape.name:
+        template += " AND NOT EXISTS (SELECT FROM batch p WHERE {refers})"
+    statement = sql.SQL(template).format(
+        batch=_batch_relation(shape.columns, rows, names),
+        columns=column_list(columns),
+        table=identifier(shape.name),
+        same=columns_equal("t", shape.key, "b"),
+        parent=identifier(parent),
+        refers=columns_equal("b", columns, "p", referenced),
+    )
+    return {number for (number,) in fetch(connection, statement)}
 
 
 def create_copy(connection: Connection, table: str, columns: Sequence[TableColumn]) -> None:
