@@ -67,6 +67,13 @@ def wait_for_archive(shop, store, at):
     wait_until(is_archived, "the archive is past the mistake")
 
 
+def time_before_next_write(shop):
+    """Return a time that the oplog has passed. Its times are rounded down, so a prompt write could count as earlier."""
+    at = shop.clock()
+    wait_for_archive(shop, StoreName.MONGODB, at)
+    return at
+
+
 @contextmanager
 def running_writer(shop):
     stop = threading.Event()
@@ -142,8 +149,7 @@ def test_a_collection_equals_its_twin_after_each_repair(shop):
                 shop.move("clicks", "hot-to-warm", at=ONLY_JANUARY)
             print(kind, chosen)
             move_some(shop, dice, "clicks")
-            wait_for_archive(shop, StoreName.MONGODB, shop.clock())
-            before = shop.clock()
+            before = time_before_next_write(shop)
             options = []
             if kind == "delete":
                 clicks.delete_many(chosen)
@@ -176,10 +182,10 @@ def test_a_dropped_collection_returns_with_its_indexes_and_a_reused_value_stays(
         users.create_index("name", unique=True)
         users.insert_many(documents := [{"_id": n, "name": f"user {n}"} for n in range(1200)])
         definition = users.options(), users.index_information()
-        wait_for_archive(shop, StoreName.MONGODB, shop.back_up("mongodb"))
-        before = shop.clock()
+        shop.back_up("mongodb")
+        before = time_before_next_write(shop)
         users.drop()
-        wait_for_archive(shop, StoreName.MONGODB, before)
+        wait_for_archive(shop, StoreName.MONGODB, shop.clock())
         shop.repair("users", before, "--collection")
         assert (users.options(), users.index_information()) == definition
         assert list(users.find().sort("_id")) == documents
@@ -196,10 +202,10 @@ def test_documents_past_their_tenants_retention_stay_away(shop):
     rule = "tenant_retention: {column: buyer, keep: {clicker-1: 30d}}"
     shop.set_policy(*WITH_PITR, ("clicks: {", f"clicks: {{{rule}, "))
     with archived_database(shop) as database:
-        wait_for_archive(shop, StoreName.MONGODB, shop.back_up("mongodb"))
-        before = shop.clock()
+        shop.back_up("mongodb")
+        before = time_before_next_write(shop)
         database.userClicks.delete_many({"_id": {"$lt": 249}})
-        wait_for_archive(shop, StoreName.MONGODB, before)
+        wait_for_archive(shop, StoreName.MONGODB, shop.clock())
         with shop.compare("clicks", before) as repair:
             repair.apply(NOW, "test")
         database.twin.delete_many({"buyer": "clicker-1", "at": {"$lt": NOW}})
