@@ -122,7 +122,7 @@ def test_values_that_cannot_be_known_are_named_in_a_warning(site, caplog):
         assert [notice.split(" may be NULL")[0] for notice in run.notices] == ["WARNING:  column number of market_bars"]
     caplog.clear()
     with site.entered(), access.open_sync_access() as client:
-        assert len(client.read("market_bars", days_ago(50), NOW, columns=["token"])) == 4
+        assert len(client.read("market_bars", days_ago(50), NOW, columns=["token"], budget=120)) == 4
     assert "column token of market_bars may be NULL" in caplog.text
     assert "columns changed" not in caplog.text, "the client reads the view"
     assert "column spread of market_bars may be NULL" in remarks(site, "hot.market_bars")

@@ -91,7 +91,7 @@ def test_the_error_follows_the_ledger(fresh_settings, tmp_path):
         guard(site)
         assert answer(run, COUNT) == "refused"
         with site.entered(), access.open_sync_access() as client:
-            assert len(client.read("market_bars", days_ago(900), NOW + timedelta(days=1))) == 8
+            assert len(client.read("market_bars", days_ago(900), NOW + timedelta(days=1), budget=120)) == 8
         site.ok("rehydrate", "market_bars", *DAY, "--for", "1h", "--at", NOW)
         assert answer(run, COUNT) == 8
         site.ok("sweep", "--at", NOW + timedelta(hours=2))
@@ -134,7 +134,7 @@ def test_with_two_databases_neither_view_is_complete(fresh_two_database_settings
         with session(site, database=database) as run:
             assert answer(run, "SELECT 1 FROM live.market_bars LIMIT 1") == "refused"
     with site.entered(), access.open_sync_access() as client:
-        assert len(client.read("market_bars", days_ago(50), NOW + timedelta(days=1))) == 6
+        assert len(client.read("market_bars", days_ago(50), NOW + timedelta(days=1), budget=120)) == 6
 
 
 @pytest.mark.slow

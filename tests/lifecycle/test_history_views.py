@@ -100,7 +100,7 @@ def test_the_views_follow_the_ledger_the_columns_and_the_policy(site, service):
     service.close()
     assert "tiering lake serve" in remarks(site, "live.market_bars")
     with site.entered(), access.open_sync_access() as client:
-        assert len(client.read("market_bars", days_ago(900), NOW + timedelta(days=1))) == 8
+        assert len(client.read("market_bars", days_ago(900), NOW + timedelta(days=1), budget=120)) == 8
     site.ok("rehydrate", "market_bars", "--from", COLD, "--to", COLD + timedelta(hours=1))
     assert site.sql(COUNT) == [(8,)]
     site.sql("DROP VIEW report")

@@ -134,7 +134,7 @@ def test_every_role_sees_what_a_plain_table_shows(fresh_settings, tmp_path, role
     with site.entered(), access.open_sync_access() as client:
         for age in (50, 900):
             with pytest.raises(errors.AccessDenied, match="row-level security"):
-                client.read("market_bars", days_ago(age), NOW)
+                client.read("market_bars", days_ago(age), NOW, budget=120)
 
 
 @pytest.mark.slow
