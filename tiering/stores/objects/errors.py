@@ -126,6 +126,9 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
 
 def is_transient(exc: exceptions.ClientError) -> bool:
     """Return whether a request may succeed later, unlike one that the store denies or does not implement."""
+    # A store that lacks the request, such as moto, can answer 500 without an S3 error code every time.
+    if exc.response["Error"].get("Code") == "500":
+        return False
     family, _ = _classify_response(exc)
     return issubclass(family, errors.TransientError)
 

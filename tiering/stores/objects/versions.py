@@ -133,8 +133,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
                 if code in _DENIED:
                     hint = "Grant s3:GetObjectRetention and s3:GetObjectLegalHold; otherwise a lock could be lost."
                     raise AccessDenied("read the lock of", self.location(key), str(exc), hint) from exc
-                # A store that lacks the request, such as moto, can yield a 500 without an S3 error code every time.
-                if is_transient(exc) and code != "500":
+                if is_transient(exc):
                     raise
 
     def _may_have_locks(self) -> bool:
