@@ -26,6 +26,8 @@ from tiering.stores.postgres.connection import execute, fetch
 
 DAYS = 7
 SYMBOLS = 40
+HOT_KEYS = """SELECT indrelid::regclass::text, relname FROM pg_index JOIN pg_class ON oid = indexrelid
+    WHERE indisprimary AND indrelid IN (SELECT relid FROM pg_partition_tree('hot.market_bars') WHERE isleaf)"""
 
 
 @pytest.fixture
@@ -63,6 +65,10 @@ def test_symbol_read_uses_the_index_and_only_the_requested_days(place: tuple[Ins
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.COMPRESS)
     with world.stores.hot.transaction("analyze", "all") as connection:
+        # The plan depends on the rows' physical order, which differs if autovacuum ran before they left the default
+        # partition.
+        for table, index in fetch(connection, HOT_KEYS):
+            execute(connection, sql.SQL("CLUSTER {} USING {}").format(sql.SQL(table), sql.Identifier(index)))
         for (name,) in fetch(connection, "SELECT oid::regclass::text FROM pg_class WHERE relname ~ '^market_bars_2'"):
             execute(connection, sql.SQL("ANALYZE {}").format(sql.SQL(name)))
     week = days_ago(DAYS)
