@@ -10,7 +10,7 @@ import functools
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -113,13 +113,13 @@ class ArrowValidator:
             self._in_gx.add(rows)
         self._seconds += time.perf_counter() - started_at
 
-    def report(self, stage: str) -> CheckpointReport:
-        """Build the report, after the last batch."""
+    def report(self, stage: str, unreadable: Mapping[str, int] | None = None) -> CheckpointReport:
+        """Build the report, after the last batch. `unreadable` is as in `UnitMeasurements`."""
         started_at = time.perf_counter() - self._seconds
         for check, statistic in self._statistics.items():
             self._counts[check].observed = statistic.value()
         from_gx = self._in_gx.results() if self._in_gx else []
-        measurements = UnitMeasurements(self.row_count, self._counts, dict(self._violations), from_gx)
+        measurements = UnitMeasurements(self.row_count, self._counts, dict(self._violations), from_gx, unreadable or {})
         return build_report(self._checks, measurements, stage, started_at)
 
 

@@ -156,11 +156,6 @@ class UnitChecks:
     in_gx: tuple[Expectation, ...]
     missing: Mapping[Expectation, Sequence[str]]
 
-    @property
-    def rules_missing(self) -> set[str]:
-        """The rules that name a missing column."""
-        return {expectation.rule for expectation in self.missing}
-
     def joint_rules(self) -> dict[str, list[CompiledCheck]]:
         """Return the rules that consist of several conditions on each row. A row that breaks two is counted once."""
         checks = {check.expectation: check for check in self.compiled if check.is_per_row and check.mostly == 1}

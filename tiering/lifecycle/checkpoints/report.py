@@ -87,12 +87,14 @@ class UnitMeasurements:
         counts: of each compiled expectation.
         violations: for the rules that have several expectations, the rows that violate any of them.
         from_gx: the results of the expectations that were not compiled, in their order.
+        unreadable: the columns that have values, but none of the declared type, with the number of those values.
     """
 
     row_count: int = 0
     counts: dict[CompiledCheck, CheckCounts] = field(default_factory=dict)
     violations: dict[str, int] = field(default_factory=dict)
     from_gx: list[Json] = field(default_factory=list)
+    unreadable: Mapping[str, int] = field(default_factory=dict)
 
 
 def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str, started_at: float) -> CheckpointReport:
@@ -107,9 +109,12 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
             samples[check.expectation] = counts.samples
             result |= _sample_lists(check, counts.samples, checks)
         results[check.expectation] = _build_result(check.expectation, success, result)
+    unread_results = _fail_unread_expectations(results, measurements.unreadable)
+    results |= unread_results
     rules: dict[str, list[Expectation]] = {}
     for expectation in checks.expectations:
         rules.setdefault(expectation.rule, []).append(expectation)
+    unevaluated = {*checks.missing, *unread_results}
     failures = []
     warnings = _row_count_warnings(checks, measurements.row_count)
     metrics = {}
@@ -125,12 +130,11 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
                 for expectation in failed
                 for row in samples.get(expectation) or _sample_rows_of(results[expectation])
             ]
+            evaluated = [expectation for expectation in failed if expectation not in unevaluated]
             observed = _describe_observed(
-                [results[expectation] for expectation in failed], metrics[rule], rule in checks.rules_missing
+                [results[expectation] for expectation in failed], metrics[rule], lacks_columns=evaluated != failed
             )
-            if checks.dataset.subject and _may_quote_row_values(
-                [results[expectation] for expectation in failed if expectation not in checks.missing]
-            ):
+            if checks.dataset.subject and _may_quote_row_values([results[expectation] for expectation in evaluated]):
                 observed = "see its validation result"  # a message goes to the audit trail, which cannot be erased
             texts = tuple(dict.fromkeys(map(_row_text, rows)))[:SAMPLES_MAX]
             failure = RuleFailure(rule, observed, failed[0].description, texts)
@@ -147,6 +151,22 @@ def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str,
         warnings=tuple(warnings),
         validation=validation,
     )
+
+
+def _fail_unread_expectations(
+    results: Mapping[Expectation, Json], unreadable: Mapping[str, int]
+) -> dict[Expectation, Json]:
+    """Return a failure for each expectation that has passed only because it saw none of a column's values."""
+    failures = {}
+    for expectation, result in results.items():
+        names = [name for name in expectation.columns if name in unreadable]
+        if names and result["success"] and expectation.type != "expect_column_to_exist":
+            error = (
+                f"{names[0]} has {plural(unreadable[names[0]], 'value')}, but none of its declared type, so nothing "
+                "was validated. Correct the type in `fields`, or remove the expectation"
+            )
+            failures[expectation] = _build_result(expectation, False, {}, error)
+    return failures
 
 
 def _row_count_warnings(checks: UnitChecks, row_count: int) -> list[str]:

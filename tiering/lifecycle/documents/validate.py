@@ -2,7 +2,7 @@
 
 A unit is validated in the pass that copies it, so the validated documents are exactly the copied ones.
 A value that does not have its field's declared type is null in its column and counts as missing.
-Such type drift is reported as a warning.
+Such type drift is reported as a warning. If a field has only such values, the expectations on it fail.
 
 Documents cannot be sealed, so one could change between a separate checkpoint and the copy. Each batch therefore goes to
 both, and the copy of a unit that fails never becomes visible. Exports of tables save a read in the same way, if Arrow
@@ -58,6 +58,7 @@ class DocumentValidator:
         )
         self._rows = ArrowValidator(checks, guaranteed=[INSIDE_UNIT])  # only the unit's time range was queried
         self._untyped = Counter[str]()
+        self._typed_names = set[str]()
 
     def validate_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
         """Yield the batches unchanged and count their violations."""
@@ -69,6 +70,7 @@ class DocumentValidator:
         """Count the violations of documents that are already typed."""
         self._rows.add(rows)
         self._untyped.update(untyped_counts)
+        self._typed_names.update(name for name in rows.schema.names if rows.column(name).null_count < rows.num_rows)
 
     @cached_property
     def report(self) -> CheckpointReport:
@@ -79,7 +81,8 @@ class DocumentValidator:
             # Having no documents is valid for a merge that only drops superseded ones, and for a unit whose copies
             # have all been withdrawn.
             return CheckpointReport(str(context.unit), "sealed", 0, (), (("row_count", 0),), 0.0)
-        report = self._rows.report("sealed")
+        unreadable = {name: count for name, count in self._untyped.items() if name not in self._typed_names}
+        report = self._rows.report("sealed", unreadable)
         drift = (f"{n:,} values of {name} are not of its declared type" for name, n in self._untyped.items() if n)
         return replace(report, warnings=(*report.warnings, *drift))
 
