@@ -150,7 +150,10 @@ def test_the_saved_plan_applies_or_is_refused_with_a_reason(upgrade: Upgrade) ->
 def test_pending_moves_complete_and_holds_remain(upgrade: Upgrade) -> None:
     codes = {line: upgrade.look["codes"][line] for line in upgrade.look["codes"] if line.startswith(("run", "release"))}
     assert set(codes.values()) == {0}, codes
-    assert upgrade.look["answers"]["hold list"] == upgrade.live["answers"]["hold list"]
+    stored_holds = upgrade.live["answers"]["hold list"]["holds"]
+    for stored, listed in zip(stored_holds, upgrade.look["answers"]["hold list"]["holds"], strict=True):
+        assert {key: listed[key] for key in stored} == stored
+        assert listed["units"] == [listed["name"]]
 
 
 def test_feature_state_is_read_and_continued(upgrade: Upgrade) -> None:

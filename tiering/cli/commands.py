@@ -67,7 +67,7 @@ SECTIONS = {
         "compact": "lifecycle.lake:compact",
     },
     "Retain and delete data": {
-        "hold": "lifecycle.moves:hold_app",
+        "hold": "lifecycle.holds:hold_app",
         "delete": "deletion:delete",
         "discard": "deletion:discard",
         "erase": "erasure:erase",

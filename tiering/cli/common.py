@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import re
 import signal
 import sys
 import threading
@@ -15,7 +16,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.model import Unit
+from tiering.model import Dataset, Unit
+from tiering.model.table_time import on_clock
 from tiering.model.text import format_time, one_line
 from tiering.policy.instants import parse_instant
 from tiering.policy.spans import unit_bounds
@@ -88,6 +90,13 @@ def parse_time_option(text: str | None, option: str = "--at") -> datetime:
         return parse_instant(text)
     except errors.BadArgument as exc:
         raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint=option) from None
+
+
+def parse_bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:
+    """Read a time, or a date as it is in the names of units."""
+    if text is not None and re.fullmatch(r"\d{4}-\d\d-\d\d", text):
+        return parse_time_option(f"{text}T00:00Z", option)
+    return None if text is None else on_clock(dataset, parse_time_option(text, option))
 
 
 def is_option_given(context: typer.Context, name: str) -> bool:

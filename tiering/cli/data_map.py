@@ -56,7 +56,7 @@ def print_maps(maps: list[DatasetMap]) -> None:
             first = data_map.span[0].date()
             last = (data_map.span[1] - timedelta(seconds=1)).date()
             count = sum(total.rows for total in data_map.totals.values())
-            held = "all" if None in data_map.holds else ""
+            held = "all" if data_map.is_wholly_held else ""
             sizes = [_format_tier_size(data_map, tier) for tier in tiers]
             rows.append([data_map.dataset.name, first, data_map.text_strip(length), last, *sizes, count, held])
     headers = ["dataset", "from", "oldest to newest", "to", *tiers, "rows", "held"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,10 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import gateway, output
-from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.cli.common import At, Json, actor, parse_bound, parse_time_option
 from tiering.context import open_current_stores
-from tiering.model import Dataset
-from tiering.model.table_time import on_clock
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -62,7 +59,7 @@ def untier(
     now = parse_time_option(at)
     with open_current_stores() as stores:
         target = require_dataset(stores, dataset)
-        bounds = _parse_bound(target, begin, "--from"), _parse_bound(target, end, "--to")
+        bounds = parse_bound(target, begin, "--from"), parse_bound(target, end, "--to")
         if resume:
             ranges = resume_tiering(stores, target, *bounds, actor())
             kept = [(_finite_bound(first), _finite_bound(last)) for first, last in ranges]
@@ -168,13 +165,6 @@ def _describe_problems(units: list[TieredUnit]) -> list[str]:
         commands = ", ".join(f"`tiering withheld {name}`" for name in names)
         problems.append(f"HINT: List, export, correct or drop the withheld rows with {commands}.")
     return problems
-
-
-def _parse_bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:
-    """Read a time, or a date as it is in the names of units."""
-    if text is not None and re.fullmatch(r"\d{4}-\d\d-\d\d", text):
-        return parse_time_option(f"{text}T00:00Z", option)
-    return None if text is None else on_clock(dataset, parse_time_option(text, option))
 
 
 def _finite_bound(bound: datetime) -> datetime | None:

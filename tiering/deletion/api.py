@@ -21,9 +21,10 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_cop
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.hooks.registry import require_deletable_rows
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import invalidate_cache, kind_of
+from tiering.lifecycle import invalidate_cache, kind_of, read_holds
+from tiering.lifecycle.compliance import require_current_holds
 from tiering.lifecycle.definitions import require_definition
-from tiering.lifecycle.integrity import advance_marks, require_reconciled, stores_of
+from tiering.lifecycle.integrity import advance_marks, stores_of
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.plan import has_deleted_rows
 from tiering.lifecycle.schema import record_layout
@@ -113,9 +114,9 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
         ObjectLocked: a selected row's unit is under object lock.
     """
     name = selection.dataset.name
-    holds = {hold.begin: hold.reason for hold in stores.ledger.holds(name)}
-    if held_units := sorted(unit for unit in selection.keys if holds.keys() & {None, unit.begin}):
-        cause = f"{_describe_units(held_units)} under legal hold: {holds.get(held_units[0].begin) or holds[None]}"
+    holds = read_holds(stores, selection.dataset)
+    if held_units := sorted(unit for unit in selection.keys if holds.reason_for(unit)):
+        cause = f"{_describe_units(held_units)} under legal hold: {holds.reason_for(held_units[0])}"
         hint = "Nothing was deleted. Leave those rows out of the condition, or lift the hold: `tiering hold lift`."
         raise errors.HeldError("delete from", name, cause, hint)
     require_deletable_rows(stores, selection.dataset, selection.keys, now)
@@ -159,7 +160,7 @@ def delete(
     """
     dataset = selection.dataset
     needs = stores_of(stores, selection.dataset)
-    require_reconciled(stores, "delete", needs)
+    require_current_holds(stores, "delete", actor, needs)
     require_unprotected(stores, selection, now)
     require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
     for member in dataset.family:

@@ -23,6 +23,7 @@ from tiering.lifecycle import (
     block_erasures,
     invalidate_cache,
     prepare_units,
+    read_holds,
     retry_while_moving,
 )
 from tiering.lifecycle import api as lifecycle
@@ -61,7 +62,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     root_tiers = _read_tiers(stores, dataset.root) if dataset.parent else tiers
     root_moves = _read_delete_moves(stores, dataset.root, begin)
     interrupted_numbers = _find_interrupted_deletes(stores, family[1:], root_moves, begin)
-    held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
+    holds = read_holds(stores, dataset)
     discard_number = max(read_change_state(stores, member).discard_number for member in family)
     with stores.warm.transaction("list deletes of", dataset.name, read_only=True) as connection:
         discard_move_id = max(last_discard_move_id(connection, member.name) for member in family)
@@ -88,7 +89,7 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
         if identity and not refusal and move.details.table_identity not in ("", identity):
             # Not a refusal, because a table that was restored from a dump has a new identity too.
             warnings.append(f"{dataset.hot_table} was created or restored after the delete, and inherits these rows")
-        until = None if held_begins & {None, item.begin} else add_span(item.trashed_at, stores.policies.undo_window)
+        until = None if holds.reason_for(move.unit) else add_span(item.trashed_at, stores.policies.undo_window)
         if until and item.keep_until:
             until = max(until, item.keep_until)
         entry = UndoableMove(

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from tiering import errors
 from tiering.lifecycle.effects import TransitionEffects
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.moves import store_to_back_up
 from tiering.lifecycle.plan.storage_class import CLASS_RANKS, nearest_class, next_class, tier_of
 from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transition, Unit
@@ -59,7 +60,7 @@ def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], dat
     """
     objects = _list_objects_by_unit(stores, dataset)
     moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
-    holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
+    holds = read_holds(stores, dataset)
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
         known_records = {record.unit.begin: record for record in list_unit_records(connection, dataset.name)}
         leases = lease_owners(connection, dataset.name) if moves else {}
@@ -77,7 +78,7 @@ def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], dat
                 move_state=move.state if move else None,
                 move_transition=move.transition if move else None,
                 quarantine=move.problem if move and move.state is State.QUARANTINED else "",
-                hold=holds.get(begin) or holds.get(None) or "",
+                hold=holds.reason_for(residence.unit),
                 lease_owner=leases.get(move.move_id, "") if move else "",
                 written_at=max((record.created_at for record in objects.get(begin, [])), default=None),
                 backed_up_at=backed_up_at(dataset, residence.tier, backup_times),

@@ -16,6 +16,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.schema import columns
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, State, Tier, Transition, Unit
@@ -24,7 +25,6 @@ from tiering.stores.ledger import units
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
 from tiering.stores.ledger.survey import previous_unit_rows
-from tiering.stores.ledger.units import lock_hold_reason
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
@@ -42,7 +42,7 @@ def copy_step_details(state: State) -> MoveDetails:
 
 def require_no_hold(context: MoveContext, connection: Connection, operation: str = "expire") -> None:
     """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
-    reason = lock_hold_reason(connection, context.unit)
+    reason = lock_dataset_holds(context.stores, connection, context.dataset).reason_for(context.unit)
     if reason:
         raise errors.HeldError(
             operation, str(context.unit), f"under legal hold: {reason}", "Lift the hold first: `tiering hold lift`."

@@ -17,7 +17,9 @@ from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair, document_times
 from tiering.lifecycle.documents.locations import hot_collection
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.plan.marks import LAKE
 from tiering.model import Dataset, State
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.policy.spans import add_span
@@ -153,9 +155,9 @@ def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: dat
     (at,) = document_times(dataset, RawBatch.from_documents([pair.hot]))
     if at is None or not unit.begin <= at < unit.end:
         return False
-    if any(hold.begin in (None, unit.begin) for hold in stores.ledger.holds(dataset.name)):
+    if read_holds(stores, dataset).reason_for(unit):
         return False
-    marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset))
+    marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset) | {LAKE})
     newest_moved_at, _ = stores.ledger.unit_bounds(dataset.name)[-1]  # ages count from the newest document
     return expires_at <= max(newest_moved_at, hot.documents.newest_time(hot.collection, hot.time_field) or at)
 

@@ -22,6 +22,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_class_is_refused
 from tiering.lifecycle.checkpoints import CheckpointReport
+from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.effects import CheckedTransitionEffects, SinglePassTransitionEffects, TransitionEffects
 from tiering.lifecycle.integrity import marks, validation_results
@@ -133,6 +134,7 @@ def run_step(
     # Once per step is enough: a column added after this read has no values in any sealed unit.
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
     check_definition = functools.cache(lambda dataset: require_definition(stores, dataset))
+    check_holds = functools.cache(lambda: require_current_holds(stores, "expire", owner))
     results: dict[int, StepResult] = {}
     leased: dict[int, errors.LeaseHeld] = {}
     failed: dict[int, Exception] = {}
@@ -152,6 +154,8 @@ def run_step(
                 kind = kind_of(context.dataset)
                 guarded_stores = kind.changed_stores(context) if step in kind.guarded_steps else frozenset()
                 will_commit = step is MoveStep.COMMIT and context.record.state is State.VERIFIED
+                if will_commit and context.record.transition is Transition.EXPIRE:
+                    check_holds()
                 guard_before_effects.check_marks(guarded_stores, advances=will_commit and bool(guarded_stores))
                 results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
 

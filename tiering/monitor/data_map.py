@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tiering import errors
+from tiering.lifecycle import select_holds
 from tiering.model import State
 from tiering.monitor.hot_tiers import hot_tier_of, measure_child_table
 from tiering.monitor.plan.data_map import DatasetMap, add_child_rows, overlay_units, to_units
@@ -59,7 +60,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
                     dataset,
                     overlay_units(*moved, to_units(dataset, residences)),
                     newest,
-                    holds={hold.begin: hold.reason for hold in holds if hold.dataset == name},
+                    holds=select_holds(connection, stores.policies, dataset, holds).holds,
                     quarantined=tuple(move.unit.begin for move in quarantined if move.unit.dataset == name),
                     when_hot=size_when_hot(connection, name),
                     kept=kept_ranges(connection, name),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
@@ -146,9 +146,6 @@ def _find_dataset_stalls(
         return []
     residences, newest = survey_dataset(stores, dataset, is_routine=True)
     family = [member.name for member in stores.policies.datasets if member.root.name == dataset.root.name]
-    # A family expires as a whole, so the hold of one member keeps them all.
-    if holds := {hold.begin: hold.reason for hold in stores.ledger.holds() if hold.dataset in family}:
-        residences = [replace(home, hold=holds.get(home.unit.begin) or holds.get(None, "")) for home in residences]
     with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
         if newest is None or waits_for_budget(connection, family):  # a run fails if that lasts too long
             return []

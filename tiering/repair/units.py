@@ -8,7 +8,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.context import select_families
-from tiering.lifecycle import list_kept_ranges, list_tiered_units, resume_tiering, untier_dataset
+from tiering.lifecycle import list_kept_ranges, list_tiered_units, read_holds, resume_tiering, untier_dataset
 from tiering.lifecycle.compliance import read_erased_objects
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.planning import survey_dataset
@@ -79,11 +79,11 @@ def untier_blocking_units(comparison: Comparison, root: Dataset, now: datetime, 
     blocking_units: dict[datetime, Unit] = {}
     for member in root.family:
         blocking_units |= {unit.begin: unit for unit in comparison.find_blocking_units(member, units)}
-    held_begins = {hold.begin for hold in stores.ledger.holds(root.name)}
+    holds = read_holds(stores, root)
     kept_ranges = list_kept_ranges(stores, root)
     own_ranges = _list_own_ranges(stores, root)
     for unit in blocking_units.values():
-        if held_begins & {None, unit.begin}:
+        if holds.reason_for(unit):
             comparison.warnings.append(f"{unit.name} is under a legal hold, so its rows stay as they are.")
             continue
         # A range that the owner keeps hot must stay so after the repair.

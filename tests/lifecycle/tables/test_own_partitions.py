@@ -88,14 +88,12 @@ def test_reconcile_separates_what_an_earlier_release_let_overlap(site, has_moved
     assert "overlaps that of" in checked.out
     site.move("t_local", "hot-to-warm")
     site.ok("hold", "place", "t_local/2025-11-01", "--reason", "a lawsuit")
-    assert "because it is under legal hold" in site.ok("reconcile", "--json").out
-    assert "overlaps that of" in site.tiering("fsck", "--at", NOW, "--json").out
-    site.ok("hold", "place", "t_local", "--reason", "a lawsuit")
-    site.ok("hold", "lift", "t_local/2025-11-01", "--reason", "the dataset is held")
     site.ok("reconcile")
     site.move("t_local", "merge")
 
     assert counts(site) == [(1000, 1000, 2)] * 2
+    (hold,) = site.ok("hold", "list", "--json").json["holds"]
+    assert hold["units"] == ["t_local/2025-10-31T23", "t_local/2025-11-30T23"], "the units that took its rows"
     site.ok("fsck", "--at", NOW)
 
 

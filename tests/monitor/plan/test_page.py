@@ -18,6 +18,7 @@ from tiering.model.backup import (
     StoreName,
     StoreStrategy,
 )
+from tiering.model.holds import Hold
 from tiering.model.recovery import Objective, Probe, Window
 from tiering.model.watched import Series
 from tiering.monitor.plan.attention import CRITICAL, WARNING, AttentionItem, merge_issues, recovery_issues
@@ -41,13 +42,17 @@ def home(age, tier=None):
     return Residence(Unit("d", NOW - age * DAY, NOW - (age - 1) * DAY), tier, "", False, 1024, SIZES[tier])
 
 
+def hold_on(age):
+    return Hold("market_bars", NOW - age * DAY, "audit", "counsel", NOW - (age - 1) * DAY)
+
+
 def mapped(homes, dataset=DATASET, **more):
     return DatasetMap(dataset, to_units(dataset, sorted(homes, key=lambda one: one.unit)), **more)
 
 
 def test_strip_shows_a_short_tier_and_marks_in_their_places():
     homes = [home(age) for age in range(1, 3651) if not 1000 < age <= 1400]
-    one = mapped(homes, holds={NOW - 3300 * DAY: "audit"}, quarantined=(NOW - 2700 * DAY,))
+    one = mapped(homes, holds=[hold_on(3300)], quarantined=(NOW - 2700 * DAY,))
     assert one.text_strip(20) == "░░░H░Q░░░░░__░░░░░▒█"
 
 
@@ -70,9 +75,7 @@ def test_forecast_equals_running_the_planner_for_a_year(stalled_days):
     after = {Transition.HOT_TO_WARM: Tier.WARM, Transition.WARM_TO_COLD: Tier.COLD, Transition.EXPIRE: Tier.EXPIRED}
     homes = {age: home(age) for age in range(1 + stalled_days, 200)}
     homes |= {190: replace(home(190), hold="audit"), 50: replace(home(50), quarantine="bad")}
-    months = forecast_costs(
-        [mapped(homes.values(), holds={NOW - 190 * DAY: "a"}, quarantined=(NOW - 50 * DAY,))], PRICES, NOW
-    )
+    months = forecast_costs([mapped(homes.values(), holds=[hold_on(190)], quarantined=(NOW - 50 * DAY,))], PRICES, NOW)
     assert len(months) == 13
     for month in months:
         if not stalled_days:

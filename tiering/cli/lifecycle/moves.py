@@ -1,4 +1,4 @@
-"""Commands that move data or control moves: `run`, `release` and `hold`."""
+"""Commands that move data or control moves: `run` and `release`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
 from tiering.cli.lifecycle import tenants
@@ -26,11 +25,6 @@ if TYPE_CHECKING:
     from tiering.model.space import SpaceUsage
     from tiering.stores.opening import Stores
 
-hold_app = typer.Typer(
-    help="Place, lift and list legal holds.\n\nData under a hold does not expire.", no_args_is_help=True
-)
-Subject = Annotated[str, typer.Argument(help="A dataset (market_bars) or one unit (market_bars/2024-01-05).")]
-Reason = Annotated[str, typer.Option("--reason", help="The reason, recorded in the audit trail.")]
 
 if TYPE_CHECKING:
     Planned = Transition
@@ -152,65 +146,3 @@ def release(
         record = lifecycle.release_unit(stores, parse_unit(stores, unit), actor(), reason.strip())
     document = {"unit": str(record.unit), "transition": record.transition, "state": record.state, "forced": force}
     output.emit(document, as_json, output.record_table("released", document))
-
-
-@hold_app.command("place")
-def hold_place(subject: Subject, reason: Reason, as_json: Json = False) -> None:
-    """Place a legal hold on a dataset or a unit.
-
-    Examples:
-        tiering hold place market_bars/2014-01-06 --reason "case 12/2024"
-    """
-    from tiering.lifecycle.compliance import place_hold
-
-    if not reason.strip():
-        raise typer.BadParameter("a hold requires a reason", param_hint="--reason")
-    with open_current_stores() as stores:
-        problems = place_hold(stores, *_parse_subject(stores, subject), reason, actor())
-    _show_hold("held", subject, reason, problems, as_json)
-
-
-@hold_app.command("lift")
-def hold_lift(subject: Subject, reason: Reason, as_json: Json = False) -> None:
-    """Lift a legal hold.
-
-    Examples:
-        tiering hold lift market_bars/2014-01-06 --reason "case closed"
-    """
-    from tiering.lifecycle.compliance import lift_hold
-
-    with open_current_stores() as stores:
-        problems = lift_hold(stores, *_parse_subject(stores, subject), reason, actor())
-    _show_hold("lifted", subject, reason, problems, as_json)
-
-
-@hold_app.command("list")
-def hold_list(as_json: Json = False) -> None:
-    """List the active holds.
-
-    Examples:
-        tiering hold list
-    """
-    with open_current_stores() as stores:
-        holds = stores.ledger.holds()
-    rows = [(h.dataset, h.begin or "the whole dataset", h.reason, h.placed_by) for h in holds]
-    output.emit({"holds": holds}, as_json, output.Table("holds", ["dataset", "unit", "reason", "placed by"], rows))
-
-
-def _parse_subject(stores: Stores, subject: str) -> tuple[str, datetime | None]:
-    if "/" in subject:
-        unit = parse_unit(stores, subject)
-        return unit.dataset, unit.begin
-    if stores.policies.dataset(subject) is None:
-        names = ", ".join(d.name for d in stores.policies.datasets)
-        raise errors.BadArgument("find dataset", subject, "not in the policy file", f"Known datasets: {names}.")
-    return subject, None
-
-
-def _show_hold(state: str, subject: str, reason: str, problems: list[str], as_json: bool) -> None:
-    document = {state: subject, "reason": reason}
-    output.emit(document | {"warnings": problems}, as_json, output.record_table("", document))
-    if problems:
-        output.note(
-            f"The hold is {'in force' if state == 'held' else state}. The next sweep writes the missing records."
-        )

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import datetime
 
 from tiering.deletion.tenants import plan, search
-from tiering.lifecycle import list_kept_ranges
+from tiering.lifecycle import list_kept_ranges, read_holds
 from tiering.lifecycle.plan import UnitGrid
 from tiering.lifecycle.planning import survey_dataset
 from tiering.model import Dataset
@@ -25,7 +25,7 @@ def read_tenant_due_test(stores: Stores, dataset: Dataset, now: datetime) -> Cal
     cutoffs = plan.find_cutoffs(dataset, plans, min(on_clock(dataset, now), newest))
     grid = UnitGrid.of(dataset.unit, [(residence.unit.begin, residence.unit.end) for residence in residences])
     # Not from the residences: a unit that has lost all its rows has none.
-    held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
+    holds = read_holds(stores, dataset)
     kept_ranges = list_kept_ranges(stores, dataset)
 
     def is_due(tenant: str, at: datetime) -> bool:
@@ -33,6 +33,6 @@ def read_tenant_due_test(stores: Stores, dataset: Dataset, now: datetime) -> Cal
         if at >= cutoff:
             return False
         begin, end = grid.unit_at(at)
-        return end <= cutoff and held_begins.isdisjoint({None, begin}) and not overlaps_any(begin, end, kept_ranges)
+        return end <= cutoff and not holds.reason_between(begin, end) and not overlaps_any(begin, end, kept_ranges)
 
     return is_due

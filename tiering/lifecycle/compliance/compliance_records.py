@@ -109,15 +109,26 @@ def add_compliance_records(stores: Stores, records: Sequence[Record], *, require
     return _report_problems(locations, problems)
 
 
-def synchronize(stores: Stores, kind: str = "") -> list[str]:
-    """Copy every record, or those of one kind, to each location that lacks it. Return a sentence for each failure."""
+def synchronize(stores: Stores, kind: str = "", *, required_for: str = "") -> list[str]:
+    """Copy every record, or those of one kind, to each location that lacks it. Return a sentence for each failure.
+
+    Raises:
+        StoreUnavailable: `required_for` names an operation, and the lake bucket cannot be listed, or no location has a
+            readable copy of a record that the ledger lacks.
+    """
     locations, problems = _open_locations(stores)
     _run_on_locations(locations, lambda location: location.scan(kind))
 
     # The ledger first collects the union of all locations, and then serves as the source for those that lack a record.
     known_names = compliance.record_names(stores.warm, kind)
-    new_bodies = _fetch_own_records(stores, locations, known_names, problems)
+    unread_records: list[str] = []
+    new_bodies = _fetch_own_records(stores, locations, known_names, unread_records)
     compliance.put_records(stores.warm, new_bodies)
+    if required_for and (locations[0].problem or unread_records):
+        detail = locations[0].problem or unread_records[0].removesuffix(".")
+        hint = f"Nothing was deleted. Make {COMPLIANCE_PREFIX}{kind}/ readable; see docs/runbooks/legal-hold.md."
+        raise errors.StoreUnavailable(required_for, "refused", f"the {kind} cannot be read. {detail}", hint)
+    problems += unread_records
     missing_names = []
     for name in known_names | new_bodies.keys():
         if any(location.lacks_record(name) for location in locations):

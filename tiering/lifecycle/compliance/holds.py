@@ -6,25 +6,32 @@ expiry, the sweep and erasure check in their own transactions. Holds work while 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from tiering import errors
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.compliance import HoldChange, Subject, holds_in_force
+from tiering.lifecycle.plan.compliance import HoldChange, Subject, held_until, holds_in_force
+from tiering.lifecycle.planning.survey import read_grid
 from tiering.model import Unit
+from tiering.policy.spans import add_span
 from tiering.stores.ledger.compliance import HoldRow, hold_rows, server_time
+from tiering.stores.ledger.holds import set_hold_end
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE
 from tiering.stores.postgres.connection import take_advisory_lock
 
 
-def place_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
-    """Place a hold on one unit or, if `begin` is None, a dataset. Repeating it replaces the reason.
+def place_hold(
+    stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str, end: datetime | None = None
+) -> list[str]:
+    """Place a hold on `[begin, end)`; without `end`, on the unit that starts at `begin`; without both, on the dataset.
 
+    Another hold with the same start replaces the reason, and can only extend the range.
     It covers the dataset's parent and children too, because their rows are parts of the same records.
 
     Returns:
@@ -32,16 +39,23 @@ def place_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str
     """
     if not reason.strip():
         raise errors.BadArgument("hold", dataset, "the reason is empty", "Give the case or the order as the reason.")
+    if begin and end and end <= begin:
+        raise errors.BadArgument("hold", dataset, "the range is empty", "Its end is exclusive, so give a later one.")
     stores.ownership.require("place a hold", [LAKE])
+    if begin and not end:
+        end = _find_unit_end(stores, dataset, begin)
     with _lock_current_holds(stores, actor) as changes:
         placed_at = server_time(stores.warm)
-        ends = {name: _placement_times(changes, (name, begin)) for name in _family_names(stores, dataset)}
+        in_force = holds_in_force(changes)
+        placements = []
+        for name in _family_names(stores, dataset):
+            replaced_times = _placement_times(changes, (name, begin))
+            placement = HoldChange(name, _to_utc(begin), placed_at, reason, actor, replaced_times, _to_utc(end))
+            placements.append(replace(placement, range_end=held_until([placement, *in_force.get((name, begin), ())])))
         # The records go first. After a crash before the ledger's update, the next `_apply_records` completes it.
-        problems = compliance_records.add_compliance_records(
-            stores, [HoldChange(name, _to_utc(begin), placed_at, reason, actor, ends[name]) for name in ends]
-        )
-        for name in ends:
-            stores.ledger.place_hold(name, begin, reason, actor, placed_at)
+        problems = compliance_records.add_compliance_records(stores, placements)
+        for placement in placements:
+            _place_in_ledger(stores, placement)
     # The new mark makes a restore to before the hold a divergence, which stops expiry until the hold is reapplied.
     marks.advance_marks(stores)
     return problems
@@ -65,6 +79,58 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
     return problems
 
 
+def require_current_holds(stores: Stores, operation: str, actor: str, needs: Collection[str] = ()) -> None:
+    """Refuse to destroy data unless the ledger has every hold. A ledger that was restored may lack one.
+
+    The lake shows such a restore by its marks. The records are read too, because a hold that was placed while the
+    lake was down left no mark there. `needs` names the other stores that must agree with the ledger.
+
+    Raises:
+        NotReconciled: the stores diverge.
+        TieringError: the lake, one of `needs`, or the record of a hold cannot be read.
+    """
+    if stores.is_reconciling:  # it has begun by reapplying the holds
+        return
+    marks.require_reconciled(stores, operation, {LAKE, *needs})
+    reapply_holds(stores, actor, required_for=operation)
+
+
+def _find_unit_end(stores: Stores, name: str, begin: datetime) -> datetime | None:
+    """Return the end of the unit that a start names: an existing one, or else one of the policy's grid.
+
+    None if that is not known now. The hold then lasts one unit length, until `_record_missing_ends` completes it.
+    """
+    dataset = stores.policies.dataset(name)
+    if dataset is None or dataset.is_state_table:
+        return None
+    try:
+        known_ends = dict(read_grid(stores, dataset.root).known)
+    except errors.TieringError:  # a hot database that is down must not block a hold
+        return None
+    return known_ends.get(begin) or add_span(begin, dataset.unit)
+
+
+def _record_missing_ends(stores: Stores) -> None:
+    """Record the range of each hold that has only a start, so that a later edit of `unit` cannot change it."""
+    for row in hold_rows(stores.warm):
+        if row.is_lifted or row.end or row.begin is None:
+            continue
+        if end := _find_unit_end(stores, row.dataset, row.begin):
+            compliance_records.add_compliance_records(stores, [_placement_of(replace(row, end=end))])
+            with stores.warm.transaction("hold", row.dataset) as connection:
+                set_hold_end(connection, row.dataset, row.begin, end)
+
+
+def _placement_of(row: HoldRow) -> HoldChange:
+    return HoldChange(row.dataset, row.begin, row.placed_at, row.reason, row.placed_by, range_end=row.end)
+
+
+def _place_in_ledger(stores: Stores, change: HoldChange) -> None:
+    stores.ledger.place_hold(
+        change.dataset, change.begin, change.reason, change.actor, change.placed_at, change.range_end
+    )
+
+
 def _family_names(stores: Stores, name: str) -> list[str]:
     dataset = stores.policies.dataset(name)
     if dataset is None:
@@ -73,14 +139,17 @@ def _family_names(stores: Stores, name: str) -> list[str]:
     return family_names or [name]
 
 
-def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False) -> list[str]:
-    """Bring the ledger's holds and the records into agreement, and return a sentence for each hold that changed."""
+def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False, required_for: str = "") -> list[str]:
+    """Bring the ledger's holds and the records into agreement, and return a sentence for each hold that changed.
+
+    The operation in `required_for` is refused if the records cannot be read, as in `compliance_records.synchronize`.
+    """
     if dry_run:
         rows = hold_rows(stores.warm)
         changes = compliance_records.read_compliance_records(stores, HoldChange)
         pending_changes = _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
         return [_describe_change(change) for change in pending_changes]
-    compliance_records.synchronize(stores, HoldChange.KIND)
+    compliance_records.synchronize(stores, HoldChange.KIND, required_for=required_for)
     with _lock_holds(stores):
         applied_changes = _apply_records(stores, actor)
     if applied_changes:
@@ -112,13 +181,14 @@ def _apply_records(stores: Stores, actor: str) -> list[HoldChange]:
     pending_changes = _find_pending_changes(rows, [*changes, *unrecorded])
     for change in pending_changes:
         if change.placed_at:
-            stores.ledger.place_hold(change.dataset, change.begin, change.reason, change.actor, change.placed_at)
+            _place_in_ledger(stores, change)
         else:
             stores.ledger.lift_hold(change.dataset, change.begin, change.reason, change.actor)
         with stores.warm.transaction("audit", change.dataset) as connection:
             append_audit(
                 connection, actor, "reapply-hold", change.dataset, change.begin, {"placed_at": change.placed_at}
             )
+    _record_missing_ends(stores)
     return pending_changes
 
 
@@ -131,7 +201,7 @@ def _find_unrecorded_holds(rows: Sequence[HoldRow], changes: Sequence[HoldChange
         if row.is_lifted and (row.dataset, row.begin, row.placed_at) not in ended_holds:
             new_changes.append(HoldChange(row.dataset, row.begin, None, "lifted in the ledger", "", (row.placed_at,)))
         elif not row.is_lifted and (row.dataset, row.begin, row.placed_at) not in placed_holds:
-            new_changes.append(HoldChange(row.dataset, row.begin, row.placed_at, row.reason, row.placed_by))
+            new_changes.append(_placement_of(row))
     return new_changes
 
 
@@ -139,11 +209,15 @@ def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]
     """List the placements that the ledger lacks, and the records that lift a hold which it still has."""
     in_force = holds_in_force(changes)
     active_holds = {(row.dataset, row.begin): row.placed_at for row in rows if not row.is_lifted}
+    active_ends = {(row.dataset, row.begin): row.end for row in rows if not row.is_lifted}
     pending_changes = []
     for subject, placements in in_force.items():
         placement_times = [change.placed_at for change in placements]
-        if active_holds.get(subject) not in placement_times:
-            pending_changes.append(placements[0])
+        end = held_until(placements)
+        active_end = active_ends.get(subject)
+        is_too_short = end is not None and (active_end is None or active_end < end)
+        if active_holds.get(subject) not in placement_times or is_too_short:
+            pending_changes.append(replace(placements[0], range_end=end))
 
     # A subject may have been lifted several times. The record that ends the ledger's placement is preferred, because
     # its actor and reason go into the audit trail.

@@ -10,6 +10,7 @@ from tiering import errors
 from tiering.lifecycle.definitions import evidence
 from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.times import require_format
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan import definitions as plan
 from tiering.model import Dataset
 from tiering.model.definition import Definition, PinnedColumn
@@ -84,10 +85,14 @@ def require_free_names(stores: Stores, dataset: Dataset) -> None:
 def require_harmless_edits(
     stores: Stores, dataset: Dataset, recorded: Definition, edits: Sequence[plan.PolicyEdit]
 ) -> None:
-    """Raise PolicyError if a copy of any rows depends on what the edits change."""
+    """Raise PolicyError if a copy of any rows, or a legal hold on a range, depends on what the edits change."""
     if not edits:
         return
     keys = {edit.key for edit in edits}
+    if keys & plan.TIME_KEYS:
+        for hold in read_holds(stores, dataset).holds:
+            if hold.begin:
+                raise plan.refuse_held_edits(dataset.name, hold.name, edits)
     # Warm documents are whole, so only lake files depend on the fields. The trash of documents is found by their time.
     is_by_time = recorded.hot == "mongodb" and keys != {"fields"}
     units = count_dependent_units(stores, dataset.name, in_lake=keys == {"fields"}, all_trash=is_by_time)

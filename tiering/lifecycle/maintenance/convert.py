@@ -25,8 +25,10 @@ from typing import TypeVar
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.definitions.pin import drop_companions
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.install import follow_columns, install_dataset
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
@@ -88,7 +90,7 @@ def convert_dataset(
         HeldError, ObjectLocked, InDeepArchive: a unit cannot be rebuilt now. Nothing was converted.
     """
     require_convertible(stores, dataset)
-    marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
+    require_current_holds(stores, "convert", actor, marks.stores_of(stores, dataset))
     with stores.warm.lock_operation(f"convert {dataset.name}", "in the ledger", "Wait until it has finished."):
         _retire_missing_columns(stores, dataset, request.discarded)
         lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
@@ -387,7 +389,7 @@ def _list_pending_units(stores: Stores, dataset: Dataset, converter: RowConverte
 def _require_rebuildable(stores: Stores, dataset: Dataset, converter: RowConverter, now: datetime) -> None:
     with stores.warm.transaction("convert", dataset.name) as connection:
         converter.validate(connection, dataset.name)
-    for hold in stores.ledger.holds(dataset.name):
+    for hold in read_holds(stores, dataset).holds:
         hint = "Lift the hold first: `tiering hold lift`."
         raise errors.HeldError("convert", dataset.name, f"rows are under legal hold: {hold.reason}", hint)
     cold = [record for record in _list_pending_units(stores, dataset, converter) if record.tier is Tier.COLD]

@@ -13,6 +13,8 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.compliance.holds import require_current_holds
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
 from tiering.lifecycle.plan.steps import MoveStep
@@ -52,7 +54,7 @@ def plan_discard(stores: Stores, dataset: Dataset, now: datetime) -> list[Reside
 
 
 def _require_unprotected(stores: Stores, dataset: Dataset, now: datetime) -> None:
-    for hold in stores.ledger.holds(dataset.name):
+    for hold in read_holds(stores, dataset).holds:
         hint = "Nothing was discarded. When the hold has ended, run `tiering hold lift`."
         raise errors.HeldError("discard", dataset.name, f"rows are under legal hold: {hold.reason}", hint)
     records = [record for record in stores.ledger.units(dataset.name, fingerprints=False) if record.tier is Tier.COLD]
@@ -70,7 +72,7 @@ def discard_dataset(
     stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str, progress: Callable[[str], None]
 ) -> list[Residence]:
     """Trash every row of a dataset and of its children. Can be killed and repeated. Raises as `plan_discard`."""
-    marks.require_reconciled(stores, "discard", marks.stores_of(stores, dataset))
+    require_current_holds(stores, "discard", actor, marks.stores_of(stores, dataset))
     with stores.warm.lock_operation(f"discard {dataset.root.name}", "in the ledger", "Wait until it has finished."):
         residences = plan_discard(stores, dataset, now)
         with stores.warm.transaction("discard", dataset.name) as connection:

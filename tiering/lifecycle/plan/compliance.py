@@ -21,7 +21,7 @@ COMPLIANCE_PREFIX = "compliance/"
 """The prefix of the records in every location. Nothing deletes them."""
 
 Subject = tuple[str, datetime | None]
-"""What a hold is on: a dataset, and the start of a unit or None for the whole dataset."""
+"""What a hold is on: a dataset, and the start of a range or None for the whole dataset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +31,7 @@ class HoldChange:
     Attributes:
         placed_at: identifies the placement, here and in the ledger; None if the record only lifts.
         ends: the placements that this record lifts or replaces. This orders the records, not their times.
+        range_end: the end of the held range. Records of earlier releases have none.
     """
 
     KIND: ClassVar[str] = "holds"
@@ -40,6 +41,7 @@ class HoldChange:
     reason: str
     actor: str
     ends: tuple[datetime, ...] = ()
+    range_end: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,11 @@ def holds_in_force(changes: Sequence[HoldChange]) -> dict[Subject, list[HoldChan
         if change.placed_at and (change.dataset, change.begin, change.placed_at) not in ended_holds:
             in_force[change.dataset, change.begin].append(change)
     return dict(in_force)
+
+
+def held_until(placements: Iterable[HoldChange]) -> datetime | None:
+    """Return the end of the range that the placements of one subject hold together, if any of them has one."""
+    return max((placement.range_end for placement in placements if placement.range_end), default=None)
 
 
 def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:

@@ -14,6 +14,9 @@ from tiering.model.text import plural
 from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.spans import unit_bounds
 
+TIME_KEYS = frozenset({"time_column", "time_format", "time_zone", "parent"})
+"""The keys that decide a row's time, and so whether it is in a held range."""
+
 _FIELD_TYPES = {str(kind): name for name, kind in FIELD_KINDS.items()}
 
 
@@ -104,6 +107,14 @@ def refuse_edits(name: str, root: str, edits: Sequence[PolicyEdit], units: int) 
         hint += ". A copy that replaces the original must have the original's name for one `tiering install`"
     cause = f"the policy has {present}, but {plural(units, 'unit')} moved with {recorded}"
     return errors.PolicyError("use the definition of", name, cause, f"{hint}. See docs/runbooks/upgrade-policy.md.")
+
+
+def refuse_held_edits(name: str, hold_name: str, edits: Sequence[PolicyEdit]) -> errors.PolicyError:
+    """Return the error for edits that would take rows out of a held range."""
+    recorded = " and ".join(_format_setting(edit.key, edit.recorded) for edit in edits if edit.key in TIME_KEYS)
+    cause = f"the legal hold {hold_name} was placed with {recorded}, and would now cover other rows"
+    hint = f"Give it {recorded} again. Or hold the whole dataset, and then lift {hold_name}."
+    return errors.PolicyError("use the definition of", name, cause, hint)
 
 
 def _format_setting(key: str, value: str) -> str:

@@ -19,6 +19,7 @@ from tiering.lifecycle import files
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.times import suggest_format
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.grid import UnitGrid, find_overlaps
 from tiering.lifecycle.plan.moves import LateRows, hold_back_expiries, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
@@ -191,7 +192,7 @@ def _join_ledger(
     hot, waiting_counts, newest = hot_survey
     late = {unit.begin: count for unit, count in waiting_counts}
     open_moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
-    holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
+    holds = read_holds(stores, dataset)
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
         records = list_unit_records(connection, dataset.name)
         leases = lease_owners(connection, dataset.name) if open_moves else {}
@@ -220,7 +221,7 @@ def _join_ledger(
             "move_state": move.state if move else None,
             "move_transition": move.transition if move else None,
             "quarantine": move.problem if move and move.state is State.QUARANTINED else "",
-            "hold": holds.get(begin) or holds.get(None) or "",
+            "hold": holds.reason_for(residence.unit),
             "lease_owner": leases.get(move.move_id, "") if move else "",
             "is_kept": overlaps_any(begin, residence.unit.end, kept),
             "rehydrated_until": copies.get(begin),

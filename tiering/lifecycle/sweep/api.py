@@ -16,7 +16,6 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
 from tiering.lifecycle.lake.registrations import refresh_catalogs
 from tiering.lifecycle.maintenance import rehydrate
-from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.space.reclaim import vacuum_tables
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
@@ -44,9 +43,7 @@ def run_sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = Fals
     if dry_run:
         marks.warn_if_diverged(stores)
     else:
-        marks.require_reconciled(stores, "sweep", needs=[LAKE])
-        # A restored ledger can lack a legal hold. Holds are reapplied from their records before anything is destroyed.
-        holds.reapply_holds(stores, actor)
+        holds.require_current_holds(stores, "sweep", actor)
         erased.synchronize_records(stores)
 
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:

@@ -9,11 +9,12 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.ledger.trash import lock_items
-from tiering.stores.ledger.units import lock_holds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
@@ -69,8 +70,6 @@ class SweepRun:
         therefore either seen, or placed after the destruction.
         """
         with self.stores.warm.transaction("sweep", items[0].location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            lock_holds(connection)
-            held_units = {(hold.dataset, hold.begin) for hold in self.stores.ledger.holds()}
-            # A hold without a start time covers the whole dataset.
-            unheld_items = [t for t in items if not held_units & {(t.dataset, None), (t.dataset, t.begin)}]
+            holds = lock_dataset_holds(self.stores, connection, require_dataset(self.stores, items[0].dataset))
+            unheld_items = [item for item in items if not holds.reason_for_copy(item.begin)]
             yield connection, lock_items(connection, unheld_items)

@@ -12,6 +12,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import parse_trash_location
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
@@ -40,8 +41,9 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
     stores = run.stores
     old_items = stores.ledger.trash(dataset.name, before=subtract_span(run.now, stores.policies.undo_window))
     # This check takes no lock. `claim_trash` repeats it in the transaction that destroys a copy.
-    held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)} if old_items else set()
-    old_items = [item for item in old_items if not held_begins & {None, item.begin}]
+    if old_items:
+        holds = read_holds(stores, dataset)
+        old_items = [item for item in old_items if not holds.reason_for_copy(item.begin)]
     if not old_items:
         return [], []
 

@@ -2,6 +2,7 @@ from .cold_matches import find_matching_positions as find_matching_positions
 from .cold_matches import select_positions as select_positions
 from .hot_to_warm import create_stage as create_stage
 from .hot_to_warm import trash_sealed_table as trash_sealed_table
+from .lost_units import find_lost_units as find_lost_units
 from .merge import analyze_stage as analyze_stage
 from .merge import stage_kept_rows as stage_kept_rows
 from .merge import swap_unit_copy as swap_unit_copy

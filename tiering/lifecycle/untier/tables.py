@@ -13,6 +13,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.compliance.holds import require_current_holds
+from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.pacer import pacer_of
 from tiering.lifecycle.schema.columns import record_layout
@@ -34,7 +36,7 @@ from tiering.model import Column, Dataset, Tier, Unit
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash
-from tiering.stores.ledger.units import append_audit, lock_hold_reason
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
@@ -133,12 +135,14 @@ class TableUntier(UntierEffects):
         members = list(dataset.family)
         # `_has_orphans` scans in short transactions. It usually saves a scan of the whole table in the transaction
         # below.
-        if not _has_orphans(stores, dataset, table, tiered_tables):
+        if _has_orphans(stores, dataset, table, tiered_tables):
+            require_current_holds(stores, "untier", actor)
+        else:
             members.remove(dataset)
         with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (ledger, waiting):
             # A legal hold forbids deleting or changing the rows. Their foreign key then refuses them, and they are
             # withheld.
-            if not lock_hold_reason(ledger, unit):
+            if not lock_dataset_holds(stores, ledger, dataset).reason_for(unit):
                 for member in reversed(members):
                     waiting.apply_delete_actions(member, tiered_tables)
 

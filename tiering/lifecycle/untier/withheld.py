@@ -9,7 +9,9 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering import errors
+from tiering.lifecycle.compliance.holds import require_current_holds
 from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.held_ranges import lock_dataset_holds
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.stores.waiting_rows import WaitingRows, reject_bad_sql
 from tiering.lifecycle.untier import api as untier
@@ -18,7 +20,6 @@ from tiering.lifecycle.untier.subscribers import find_subscriber_conflicts
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.obstacles import reject_blocking
 from tiering.stores.ledger.records import OPEN_STATES
-from tiering.stores.ledger.units import lock_hold_reason
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.rows import sealed
@@ -64,7 +65,7 @@ def change_withheld(
     """
     operation = "change withheld rows of"
     root = dataset.root
-    marks.require_reconciled(stores, operation, marks.stores_of(stores, root))
+    require_current_holds(stores, operation, actor, marks.stores_of(stores, root))
     action = "drop-withheld" if assignments is None else "correct-withheld"
     row_count = 0
     trash_tables = list[str]()
@@ -78,7 +79,7 @@ def change_withheld(
             with change as (ledger, waiting), reject_bad_sql(operation, dataset):
                 if not (count := waiting.count(dataset, sql.SQL(where))):
                     continue
-                if reason := lock_hold_reason(ledger, unit):
+                if reason := lock_dataset_holds(stores, ledger, root).reason_for(unit):
                     hint = "Lift the hold first: `tiering hold lift`."
                     raise errors.HeldError(operation, unit.name, f"under legal hold: {reason}", hint)
                 if assignments is None:

@@ -83,7 +83,7 @@ def _dataset_costs(data_map: DatasetMap, prices: Prices, times: list[datetime]) 
         may_move &= (
             (stages != LifecycleStage.HOT) | (units["end"] <= unix_time(begin)) | (units["begin"] >= unix_time(end))
         )
-    may_expire = may_move & ~np.r_[data_map.is_held, np.full(len(arrivals), None in data_map.holds)]
+    may_expire = may_move & ~np.r_[data_map.is_held, np.full(len(arrivals), data_map.is_wholly_held)]
     has_hot_size = (stages == hottest) | (hottest >= LifecycleStage.STANDARD)  # an object keeps its size
     hot_sizes = np.where(has_hot_size, sizes, np.maximum(sizes, rows * row_bytes[LifecycleStage.HOT]))
     per_byte = np.array([_stage_price(prices, stage) for stage in LifecycleStage]) / GIB

@@ -5,8 +5,8 @@ The units are one array, because an object for each would take seconds in a larg
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
 from functools import cached_property
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from tiering.lifecycle.plan import tier_of
 from tiering.model import Dataset, Form, Residence, StorageClass, Tier
+from tiering.model.holds import Hold
 
 UNIT = np.dtype([(name, "i8") for name in ("begin", "end", "rows", "bytes", "stage")])
 """A unit, with its bounds in Unix time."""
@@ -79,7 +80,7 @@ class DatasetMap:
     Attributes:
         units: in time order.
         newest: the time of its newest hot row.
-        holds: the reason for each legal hold by the start of its unit, or under None for the whole dataset.
+        holds: the legal holds that protect it.
         quarantined: the start of each quarantined unit.
         when_hot: the size that some recently moved units had in the hot tier.
         kept: the ranges that `tiering untier` keeps hot.
@@ -91,7 +92,7 @@ class DatasetMap:
     dataset: Dataset
     units: Units
     newest: datetime | None = None
-    holds: Mapping[datetime | None, str] = field(default_factory=dict)
+    holds: Sequence[Hold] = ()
     quarantined: tuple[datetime, ...] = ()
     when_hot: UnitTotal = UnitTotal()
     kept: Sequence[tuple[datetime, datetime]] = ()
@@ -111,8 +112,16 @@ class DatasetMap:
     @cached_property
     def is_held(self) -> Mask:
         """Which units are under a legal hold."""
-        mask: Mask = self._begins_at(filter(None, self.holds)) | (None in self.holds)
+        mask = np.full(len(self.units), self.is_wholly_held)
+        for hold in self.holds:
+            if hold.begin and hold.end:
+                mask |= (self.units["begin"] < unix_time(hold.end)) & (unix_time(hold.begin) < self.units["end"])
         return mask
+
+    @property
+    def is_wholly_held(self) -> bool:
+        """Whether a legal hold covers the whole dataset, including future units."""
+        return any(hold.begin is None for hold in self.holds)
 
     @cached_property
     def is_quarantined(self) -> Mask:
@@ -172,7 +181,7 @@ class DatasetMap:
             if piece.kind in ("hold", "quarantined"):
                 first = min(first, length - 1)
                 last = max(last, first + 1)
-            if piece.kind != "hold" or None not in self.holds:
+            if piece.kind != "hold" or not self.is_wholly_held:
                 cells[first:last] = SYMBOLS[piece.kind] * (last - first)
         return "".join(cells)
 

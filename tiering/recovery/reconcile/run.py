@@ -12,7 +12,7 @@ from typing import IO, ClassVar
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle import kind_of
+from tiering.lifecycle import kind_of, read_holds
 from tiering.model import Column, Dataset, State, Tier, Transition, Unit
 from tiering.model.marks import Divergence, DivergenceKind
 from tiering.model.reconcile import Loss, Repair
@@ -113,7 +113,7 @@ class ReconcileRun(ABC):
         """Return whether the policy has ended a unit and no hold keeps it."""
         if not is_past_retention(self.dataset, unit, self.now):
             return False
-        return not any(hold.begin in (None, unit.begin) for hold in self.stores.ledger.holds(self.dataset.name))
+        return not read_holds(self.stores, self.dataset).reason_for(unit)
 
     @cached_property
     def units_with_trash(self) -> set[datetime]:

@@ -24,7 +24,7 @@ from tiering.lifecycle.schema import (
     record_layout,
     table_layout_of,
 )
-from tiering.lifecycle.tables import copy_rows
+from tiering.lifecycle.tables import copy_rows, find_lost_units
 from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
@@ -86,6 +86,9 @@ class TableReconcileRun(ReconcileRun):
         _resolve_overlaps(self)
         for begin in unsettled:
             _repair_cold_unit(self, objects, begin)
+        for record in find_lost_units(self.stores, self.units.values()):
+            text = f"{record.location} was dropped or emptied; restore it from a backup under this name"
+            self.report_loss(record.unit, record.row_count, text)
 
         row_count = sum(record.row_count for record in self.units.values() if not objects.is_missing(record))
         if self.is_ahead(HOT_POSTGRES):
@@ -175,20 +178,9 @@ class TableReconcileRun(ReconcileRun):
 def _resolve_overlaps(run: ReconcileRun) -> None:
     """Turn the partitions and units that overlap an older unit into late rows, which a merge gives to that unit.
 
-    Earlier releases created them on the UTC grid, for late rows of units that have other bounds. One that is under a
-    legal hold stays, because the hold would not cover its rows in another unit.
+    Earlier releases created them on the UTC grid, for late rows of units that have other bounds.
     """
     name = run.dataset.name
-    held_begins = {hold.begin for hold in run.stores.ledger.holds(name)}
-
-    def is_unheld(bounds: tuple[datetime, datetime]) -> bool:
-        if bounds[0] in held_begins:
-            remedy = "hold the dataset or the units that it overlaps instead, and reconcile again"
-            run.report_repair(
-                Unit(name, *bounds), f"still overlaps an older unit, because it is under legal hold; {remedy}"
-            )
-        return bounds[0] not in held_begins
-
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
         parts = {
             (part.begin, part.end)
@@ -197,14 +189,13 @@ def _resolve_overlaps(run: ReconcileRun) -> None:
         }
     units = {(record.unit.begin, record.unit.end): record for record in run.units.values()}
     strays = {bounds for pair in find_overlaps([*parts, *units]) for bounds in pair} - units.keys()
-    strays = set(filter(is_unheld, sorted(strays)))
     for bounds in strays:
         run.cancel_move(Unit(name, *bounds))
     _convert_to_late_rows(run, {begin for begin, _ in strays})
 
     for bounds in sorted({bounds for pair in find_overlaps(units) for bounds in pair}):
         # Of two overlapping units, the one on the UTC grid is the one that was created for late rows.
-        if bounds == unit_bounds(bounds[0], run.dataset.unit) and is_unheld(bounds):
+        if bounds == unit_bounds(bounds[0], run.dataset.unit):
             record = units[bounds]
             if record.tier is not Tier.EXPIRED and not run.dry_run:
                 columns = read_layout(run.stores, run.dataset).live

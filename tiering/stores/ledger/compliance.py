@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from tiering.stores.ledger.holds import HOLD_END
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
 
@@ -20,6 +21,7 @@ class HoldRow:
     reason: str
     placed_by: str
     is_lifted: bool
+    end: datetime | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +74,8 @@ def hold_rows(database: Postgres) -> list[HoldRow]:
     with database.transaction("list", "holds", read_only=True) as connection:
         rows = fetch(
             connection,
-            "SELECT dataset, begin_at, placed_at, reason, placed_by, released_at IS NOT NULL FROM tiering.hold",
+            f"""SELECT dataset, begin_at, placed_at, reason, placed_by, released_at IS NOT NULL, {HOLD_END}
+                FROM tiering.hold""",
         )
     return [HoldRow(*row) for row in rows]
 

@@ -95,16 +95,6 @@ class TrashRecord:
     keep_until: datetime | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class HoldRecord:
-    """An active legal hold; `begin` is None for a hold on the whole dataset."""
-
-    dataset: str
-    begin: datetime | None
-    reason: str
-    placed_by: str
-
-
 def fingerprint_to_json(fingerprint: Fingerprint) -> dict[str, Any]:
     """Convert a fingerprint to JSON. Hashes are in hex, because many readers parse JSON numbers as doubles."""
     columns = [[c.name, c.value_count, f"{c.hash_sum:016x}"] for c in fingerprint.columns]

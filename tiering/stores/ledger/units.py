@@ -18,11 +18,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Move, Plan, State, StorageClass, Tier, Transition, Unit
+from tiering.model.holds import Hold
+from tiering.stores.ledger.holds import list_holds
 from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import (
     OPEN_STATES,
-    HoldRecord,
     MoveRecord,
     MoveUpdate,
     TrashRecord,
@@ -358,20 +359,27 @@ class Ledger:
         return [TrashRecord(*row) for row in rows]
 
     def place_hold(
-        self, dataset: str, begin: datetime | None, reason: str, actor: str, placed_at: datetime | None = None
+        self,
+        dataset: str,
+        begin: datetime | None,
+        reason: str,
+        actor: str,
+        placed_at: datetime | None = None,
+        end: datetime | None = None,
     ) -> None:
         """Insert or replace a hold in the ledger alone. `compliance.holds.place_hold` also records it outside."""
         with self.database.transaction("hold", dataset) as connection:
             execute(
                 connection,
-                """INSERT INTO tiering.hold (dataset, begin_at, reason, placed_by, placed_at)
-                   VALUES (%(dataset)s, %(begin)s, %(reason)s, %(actor)s, coalesce(%(at)s, clock_timestamp()))
+                """INSERT INTO tiering.hold (dataset, begin_at, reason, placed_by, end_at, placed_at)
+                   VALUES (%(dataset)s, %(begin)s, %(reason)s, %(actor)s, %(end)s, coalesce(%(at)s, clock_timestamp()))
                    ON CONFLICT (dataset, coalesce(begin_at, '-infinity')) WHERE released_at IS NULL
-                   DO UPDATE SET reason = excluded.reason, placed_by = excluded.placed_by,
+                   DO UPDATE SET reason = excluded.reason, placed_by = excluded.placed_by, end_at = excluded.end_at,
                                  placed_at = coalesce(%(at)s, hold.placed_at)""",
-                {"dataset": dataset, "begin": begin, "reason": reason, "actor": actor, "at": placed_at},
+                {"dataset": dataset, "begin": begin, "end": end, "reason": reason, "actor": actor, "at": placed_at},
             )
-            append_audit(connection, actor, "hold", dataset, begin, {"reason": reason})
+            details = {"reason": reason, "end": end} if end else {"reason": reason}
+            append_audit(connection, actor, "hold", dataset, begin, details)
 
     def lift_hold(self, dataset: str, begin: datetime | None, reason: str, actor: str) -> None:
         """Lift a hold in the ledger alone; NotFound if there is none."""
@@ -386,17 +394,10 @@ class Ledger:
                 raise errors.NotFound("lift hold on", dataset, "no such hold", "List holds with `tiering hold list`.")
             append_audit(connection, actor, "lift-hold", dataset, begin, {"reason": reason})
 
-    def holds(self, dataset: str | None = None) -> list[HoldRecord]:
-        """List the active holds."""
+    def holds(self, dataset: str | None = None) -> list[Hold]:
+        """List the active holds as they are stored. `lifecycle.read_holds` says what they protect."""
         with self.database.transaction("list holds of", dataset or "all datasets") as connection:
-            rows = fetch(
-                connection,
-                """SELECT dataset, begin_at, reason, placed_by FROM tiering.hold
-                   WHERE released_at IS NULL AND (%(dataset)s::text IS NULL OR dataset = %(dataset)s)
-                   ORDER BY dataset, begin_at NULLS FIRST""",
-                {"dataset": dataset},
-            )
-        return [HoldRecord(*row) for row in rows]
+            return [hold for hold in list_holds(connection) if dataset in (None, hold.dataset)]
 
 
 def _acquire_leases(connection: Connection, move_ids: Sequence[int], owner: str) -> Leases:

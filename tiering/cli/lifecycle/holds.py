@@ -1,0 +1,145 @@
+"""`tiering hold`: place, lift and list legal holds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from tiering import errors
+from tiering.cli import output
+from tiering.cli.common import Json, actor, parse_bound, parse_unit
+from tiering.context import open_current_stores, select_families
+from tiering.model.text import format_time
+
+if TYPE_CHECKING:
+    from tiering.lifecycle.compliance import HoldCoverage
+    from tiering.model import Dataset
+    from tiering.stores.opening import Stores
+
+hold_app = typer.Typer(
+    help="Place, lift and list legal holds.\n\nData under a hold does not expire.", no_args_is_help=True
+)
+Subject = Annotated[str, typer.Argument(help="A dataset (market_bars) or one unit (market_bars/2024-01-05).")]
+Reason = Annotated[str, typer.Option("--reason", help="The reason, recorded in the audit trail.")]
+Begin = Annotated[
+    str | None, typer.Option("--from", metavar="<time>", help="Start of the held range: a date, or a time with a zone.")
+]
+End = Annotated[str | None, typer.Option("--to", metavar="<time>", help="End of the held range (exclusive).")]
+
+
+@hold_app.command("place")
+def hold_place(subject: Subject, reason: Reason, begin: Begin = None, end: End = None, as_json: Json = False) -> None:
+    """Place a legal hold on a dataset or a range of time.
+
+    The hold covers every unit that overlaps the range. A unit's name stands for that unit's range.
+
+    Examples:
+        tiering hold place market_bars/2014-01-06 --reason "case 12/2024"
+        tiering hold place news --from 2024-01-01 --to 2024-07-01 --reason audit
+    """
+    from tiering.lifecycle.compliance import measure_coverage, place_hold
+
+    if not reason.strip():
+        raise typer.BadParameter("a hold requires a reason", param_hint="--reason")
+    if (begin is None) != (end is None):
+        raise typer.BadParameter("give both, or neither to hold the whole dataset", param_hint="--from and --to")
+    with open_current_stores() as stores:
+        name, begin_at, end_at = _parse_range(stores, subject, begin, end)
+        for hold in stores.ledger.holds(name):
+            if hold.begin == begin_at and hold.reason != reason:
+                output.note(f"{hold.name} is already held for: {hold.reason}. The two become one hold.")
+        problems = place_hold(stores, name, begin_at, reason, actor(), end_at)
+        family_names = {member.name for member in select_families(stores.policies, [name])}
+        holds = [hold for hold in stores.ledger.holds() if hold.dataset in family_names and hold.begin == begin_at]
+        coverages = measure_coverage(stores, holds)
+    _show_coverage("held", {"held": subject, "reason": reason, "warnings": problems}, coverages, as_json)
+    if problems:
+        output.note("The hold is in force. The next sweep writes the missing records.")
+
+
+@hold_app.command("lift")
+def hold_lift(subject: Subject, reason: Reason, begin: Begin = None, as_json: Json = False) -> None:
+    """Lift a legal hold.
+
+    Name it as `tiering hold list` does, or by its dataset and the start of its range.
+
+    Examples:
+        tiering hold lift market_bars/2014-01-06 --reason "case closed"
+    """
+    from tiering.lifecycle.compliance import lift_hold
+
+    with open_current_stores() as stores:
+        problems = lift_hold(stores, *_find_hold(stores, subject, begin), reason, actor())
+    document = {"lifted": subject, "reason": reason}
+    output.emit(document | {"warnings": problems}, as_json, output.record_table("", document))
+    if problems:
+        output.note("The hold is lifted. The next sweep writes the missing records.")
+
+
+@hold_app.command("list")
+def hold_list(as_json: Json = False) -> None:
+    """List the active holds, and what each covers.
+
+    Examples:
+        tiering hold list
+    """
+    from tiering.lifecycle.compliance import measure_coverage
+    from tiering.lifecycle.integrity import warn_if_diverged
+
+    with open_current_stores() as stores:
+        coverages = measure_coverage(stores, stores.ledger.holds())
+        warn_if_diverged(stores)
+    _show_coverage("holds", {}, coverages, as_json)
+
+
+def _parse_range(
+    stores: Stores, subject: str, begin: str | None, end: str | None
+) -> tuple[str, datetime | None, datetime | None]:
+    """Return a dataset's name and a range. A unit has only a start here, because its end is in the stores."""
+    if "/" not in subject:
+        dataset = _find_dataset(stores, subject)
+        return subject, parse_bound(dataset, begin, "--from"), parse_bound(dataset, end, "--to")
+    if begin is not None:
+        raise typer.BadParameter("name a dataset with it, not a unit", param_hint="--from")
+    unit = parse_unit(stores, subject)
+    return unit.dataset, unit.begin, None
+
+
+def _find_dataset(stores: Stores, name: str) -> Dataset:
+    if dataset := stores.policies.dataset(name):
+        return dataset
+    names = ", ".join(dataset.name for dataset in stores.policies.datasets)
+    raise errors.BadArgument("find dataset", name, "not in the policy file", f"Known datasets: {names}.")
+
+
+def _find_hold(stores: Stores, subject: str, begin: str | None) -> tuple[str, datetime | None]:
+    """Return a hold's dataset and start. Stored names come first, since the policy may have changed meanwhile."""
+    matches = [hold for hold in stores.ledger.holds() if hold.name == subject] if begin is None else []
+    if len(matches) > 1:
+        hint = f"Choose one: `tiering hold lift {matches[0].dataset} --from TIME`."
+        raise errors.BadArgument("lift hold on", subject, "several holds begin in that hour", hint)
+    if matches:
+        return matches[0].dataset, matches[0].begin
+    name, begin_at, _ = _parse_range(stores, subject, begin, None)
+    return name, begin_at
+
+
+def _show_coverage(title: str, document: dict[str, Any], coverages: Sequence[HoldCoverage], as_json: bool) -> None:
+    entries = []
+    rows = []
+    for coverage in coverages:
+        hold = coverage.hold
+        covered = {"units": coverage.unit_names, "rows": coverage.row_count, "trash": coverage.trash_count}
+        entries.append({"name": hold.name, **asdict(hold), **covered, "note": coverage.note})
+        span = " to ".join(format_time(bound) for bound in (hold.begin, hold.end) if bound) or "the whole dataset"
+        counts = (len(coverage.unit_names), coverage.row_count, coverage.trash_count)
+        rows.append((hold.name, span, *counts, hold.reason, hold.placed_by))
+    table = output.Table(title, ["hold", "range", "units", "rows", "in trash", "reason", "placed by"], rows)
+    output.emit(document | {"holds": entries}, as_json, table)
+    for coverage in coverages:
+        if coverage.note:
+            output.note(f"{coverage.hold.name}: {coverage.note}.")

@@ -1,0 +1,77 @@
+"""Decide what legal holds cover: every unit that overlaps a held range, whatever the grid is or was."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tiering.model import Dataset, Span, Unit
+from tiering.model.definition import Definition
+from tiering.model.holds import Hold
+from tiering.policy.spans import add_span
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetHolds:
+    """The holds that protect a dataset. Each `reason_…` method returns "" for what is not held.
+
+    Attributes:
+        unit_ends: for the start of each unit that has ever moved, the latest end that it has had.
+    """
+
+    holds: tuple[Hold, ...]
+    unit_length: Span
+    unit_ends: Mapping[datetime, datetime]
+
+    @classmethod
+    def of(cls, dataset: Dataset, holds: Iterable[Hold], unit_ends: Mapping[datetime, datetime]) -> DatasetHolds:
+        """Give each stored hold the range that it has in a dataset."""
+        empty = cls((), dataset.unit, unit_ends)
+        ranged_holds = []
+        for hold in holds:
+            if dataset.is_state_table:  # its rows are in no unit, so a range would protect none
+                ranged_holds.append(replace(hold, begin=None, end=None))
+            elif hold.begin and not hold.end:
+                ranged_holds.append(replace(hold, end=empty._end_of(hold.begin)))
+            else:
+                ranged_holds.append(hold)
+        return replace(empty, holds=tuple(ranged_holds))
+
+    def reason_for(self, unit: Unit) -> str:
+        """Return why a unit is held."""
+        return self.reason_between(unit.begin, unit.end)
+
+    def reason_between(self, begin: datetime, end: datetime) -> str:
+        """Return why any time in `[begin, end)` is held. The reason of a range comes before that of the dataset."""
+        for hold in self.holds:
+            if hold.begin and hold.overlaps(begin, end):
+                return hold.reason
+        return self.reason_for_dataset()
+
+    def reason_for_copy(self, begin: datetime | None) -> str:
+        """Return why a copy is held, of whose unit only the start is recorded, as in the trash or an object's key."""
+        if begin is None:
+            return self.reason_for_dataset()
+        return self.reason_between(begin, self._end_of(begin))
+
+    def reason_for_dataset(self) -> str:
+        """Return why the whole dataset is held. Only such a hold covers rows without a time."""
+        return next((hold.reason for hold in self.holds if hold.begin is None), "")
+
+    def _end_of(self, begin: datetime) -> datetime:
+        return self.unit_ends.get(begin) or add_span(begin, self.unit_length)
+
+
+def is_former_name(name: str, dataset: Dataset, definitions: Mapping[str, Definition]) -> bool:
+    """Return whether a name that has left the policy may have stood for a dataset's rows.
+
+    The ledger records no source for files, so a former dataset of files counts for every present one.
+    """
+    former = definitions.get(name)
+    if former is None or former.hot != dataset.hot:
+        return False
+    if former.source == Definition.of(dataset).source:
+        return True
+    present = definitions.get(dataset.name)
+    return bool(present and former.source_identity and former.source_identity == present.source_identity)
