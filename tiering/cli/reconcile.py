@@ -51,6 +51,8 @@ def reconcile(
         output.note(text)
     output.emit({"dry_run": dry_run, **asdict(result)}, as_json, *reconciled_tables(result, dry_run=dry_run))
     output.note(f"{'dry run' if dry_run else 'reconciled'}: {result.summary}")
+    if not as_json:
+        output.note("not checked: hot rows, files, and the contents of units, which `tiering fsck --deep` reads")
     if result.losses:
         raise typer.Exit(output.DIFFERENCES)
 

@@ -15,8 +15,9 @@ from tiering import errors
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
 from tiering.lifecycle.documents.trash import parse_trash_location
-from tiering.lifecycle.documents.unknown import find_unknown_documents
+from tiering.lifecycle.documents.unknown import find_emptied_units, find_unknown_documents
 from tiering.lifecycle.fsck_deep import check_warm_contents, start_cold_checks
+from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
 from tiering.lifecycle.lake.readable import is_deep_archived
@@ -28,6 +29,7 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
+from tiering.lifecycle.tables.lost_units import find_lost_units
 from tiering.model import Dataset, Form, State, Tier
 from tiering.model.text import format_time, plural
 from tiering.policy.spans import subtract_span
@@ -60,12 +62,14 @@ class FsckResult:
         findings: differences and notes, in order.
         units, objects: the number of ledger units and bucket objects that were checked.
         rows: the number of rows that were counted or read (deep check only).
+        not_checked: what the check leaves out, even if it has no finding.
     """
 
     findings: tuple[FsckFinding, ...]
     units: int
     objects: int
     rows: int
+    not_checked: tuple[str, ...] = ()
 
     @property
     def is_clean(self) -> bool:
@@ -112,6 +116,8 @@ def run_fsck(
         if any(finding.code is FindingCode.EDITED_DEFINITION for finding in edits):
             all_findings += edits
             continue
+        if dataset.form is Form.DOCUMENTS and not stores.hot_documents.is_configured:
+            reader.omissions.append(f"the collections of {dataset.name}, because MongoDB is not configured")
         check = _DatasetCheck(stores, dataset, now, reader, bool(divergences))
         findings, (unit_count, object_count) = check.run()
         if findings:
@@ -128,7 +134,14 @@ def run_fsck(
     all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
     went_back = ledger_may_be_restored(divergences)
     all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back))
-    return FsckResult((*all_findings, *reader.unreachable.values()), units, objects, rows)
+    not_checked = (*reader.omissions, *_list_omissions(stores, deep=deep))
+    return FsckResult((*all_findings, *reader.unreachable.values()), units, objects, rows, not_checked)
+
+
+def _list_omissions(stores: Stores, *, deep: bool) -> Iterator[str]:
+    yield "hot rows, and the values of warm rows" if deep else "the contents of tables and objects (use --deep)"
+    if names := [dataset.name for dataset in stores.policies.datasets if dataset.form is Form.FILES]:
+        yield f"the files of {', '.join(names)}"
 
 
 def _find_policy_edit(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
@@ -141,6 +154,7 @@ class _FsckReader:
 
     def __init__(self, skipped_stores: list[str]) -> None:
         self.unreachable: dict[str, FsckFinding] = {}
+        self.omissions: list[str] = []
         self._skipped_stores = skipped_stores
 
     def reads(self, store: str) -> bool:
@@ -189,6 +203,7 @@ class _DatasetCheck:
             parts += [(_TABLES, lambda: self._check_tables(records)), (_TABLES, self._check_columns)]
         elif stores.hot_documents.is_configured:
             parts += [(_DOCUMENTS, lambda: find_unknown_documents(stores, self.dataset))]
+            parts += [(_DOCUMENTS, lambda: find_emptied_units(stores, self.dataset, records))]
         other_trash = [item for item in trash if item.store != "lake"]
         parts += [(_warm_store(self.dataset), lambda: self._check_trash(other_trash, listing))]
         findings = [finding for store, part in parts for finding in self.reader.check(store, name, part)]
@@ -218,6 +233,8 @@ class _DatasetCheck:
             if location not in attached_tables:
                 text = f"the ledger points to {record.location}, which is not attached to the warm table"
                 yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
+        for record in find_lost_units(stores, [warm[table] for table in attached_tables & warm.keys()]):
+            yield FsckFinding(FindingCode.WRONG_ROWS, str(record.unit), f"0 rows, the ledger has {record.row_count:,}")
 
         with stores.hot.transaction("check", name, read_only=True) as connection:
             hot = partitions.list_hot_and_sealed(connection, self.dataset)
@@ -332,10 +349,12 @@ class _DatasetCheck:
         # These moves have recorded their trash, but create it only when they retire their source.
         unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
         needed_by_dumps = find_needed_by_dumps(stores, [item for item in items if item.trashed_at < cutoff])
+        holds = read_holds(stores, self.dataset)
         for item in items:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
             is_kept = item in needed_by_dumps or kept_until > subtract_span(self.now, stores.policies.grace)
-            if item.trashed_at < cutoff and not is_kept and not self._is_object_locked(item):
+            is_due = item.trashed_at < cutoff and not is_kept and not holds.reason_for_copy(item.begin)
+            if is_due and not self._is_object_locked(item):
                 text = f"superseded at {format_time(item.trashed_at)} and not swept yet, {item.size_bytes} bytes"
                 yield FsckFinding(FindingCode.OVERDUE_TRASH, item.location, text)
             if item.move_id not in unretired_ids and not self._trash_exists(item, listing):
@@ -381,7 +400,10 @@ def _check_contents(
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
             has_table = partitions.relation_exists(connection, partitions.hot_parent(dataset))
         if not has_table and not is_dropped(stores, dataset):
+            reader.omissions.append(f"the contents of {dataset.name}, whose hot table does not exist")
             return [], 0
+    if archived_records := list(filter(is_deep_archived, records)):
+        reader.omissions.append(f"{plural(len(archived_records), 'unit')} of {dataset.name} in deep archive")
     records = [record for record in records if str(record.unit) not in damaged and not is_deep_archived(record)]
     cold_records = [record for record in records if record.tier is Tier.COLD]
     all_findings = []

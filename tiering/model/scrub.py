@@ -53,9 +53,13 @@ class ScrubReport:
     @property
     def summary(self) -> str:
         """The result in one line."""
+        if not self.object_count:
+            return "nothing was checked: there is no cold unit"
         read_text = (
             f"read {self.read_count:,} of {plural(self.object_count, 'object')} ({format_bytes(self.read_bytes)})"
         )
+        if unread_count := self.object_count - self.read_count:
+            read_text += f", checked only the presence and size of {unread_count:,}"
         if not self.damaged:
             return f"{read_text}, no damage"
         repaired_count = len(self.damaged) - len(self.unrepaired)

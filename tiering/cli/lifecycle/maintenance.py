@@ -98,7 +98,9 @@ def fsck(
     cells = [list(row.values())[:4] for row in rows]
     table = output.Table(f"checked {counts}; findings", ["code", "subject", "finding", "remedy"], cells)
     document = {"clean": report.is_clean, "units": report.units, "objects": report.objects, "rows": report.rows}
-    output.emit(document | {"findings": rows}, as_json, table)
+    output.emit(document | {"findings": rows, "not_checked": report.not_checked}, as_json, table)
+    if not as_json:
+        output.note(f"not checked: {'; '.join(report.not_checked)}")
     if not report.is_clean:
         raise typer.Exit(output.DIFFERENCES if report.is_complete else output.FAILED)
 

@@ -1,9 +1,9 @@
-"""Find what MongoDB holds of a dataset without the ledger knowing, for fsck. A restore of either leaves this behind."""
+"""Find where MongoDB and the ledger differ on a dataset, for fsck. A restore of either leaves this behind."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from tiering.lifecycle.documents import locations
@@ -13,7 +13,7 @@ from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.text import plural
 from tiering.policy.spans import merge_ranges, unit_bounds
-from tiering.stores.ledger.records import OPEN_STATES
+from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.opening import Stores
 
 
@@ -36,6 +36,20 @@ def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFin
     for name in sorted({name for _, name in read_ownership(stores, dataset).own} - known_names):
         if is_trash_collection(name, dataset.name):
             yield FsckFinding(FindingCode.UNKNOWN_TRASH, name, "a trash collection that the ledger does not list")
+
+
+def find_emptied_units(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> Iterator[FsckFinding]:
+    """Report the warm units of which no document is left, as after a drop. Each takes one index lookup."""
+    warm = locations.warm_collection(stores, dataset)
+    for record in records:
+        if record.tier is not Tier.WARM or not record.row_count:
+            continue
+        unit = record.unit
+        first_at = warm.documents.first_at_or_after(warm.collection, warm.time_field, unit.begin)
+        is_empty = first_at is None or first_at >= unit.end
+        # An open delete removes documents before it commits the new count.
+        if is_empty and not stores.ledger.moves(dataset.name, OPEN_STATES, unit.begin):
+            yield FsckFinding(FindingCode.WRONG_ROWS, str(unit), f"0 rows, the ledger has {record.row_count:,}")
 
 
 def _find_outside_units(
