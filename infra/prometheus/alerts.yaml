@@ -158,6 +158,16 @@ groups:
       description: Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the
         gap.
       runbook: docs/runbooks/alerts.md#archivegap
+  - alert: SourceShrank
+    expr: tiering_source_losses > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: A store has lost most of its content between two backups.
+      description: 'Restore the data, unless that was intended. Then run `tiering backups accept-loss {{ reReplaceAll "/.*"
+        "" $labels.store }}`: until then, the last good backup does not expire, except in pgBackRest.'
+      runbook: docs/runbooks/alerts.md#sourceshrank
   - alert: TestRestoreOverdue
     expr: tiering_test_restore_overdue > 0
     for: 1800s

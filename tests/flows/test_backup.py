@@ -82,6 +82,22 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
 
 
 @pytest.mark.slow
+def test_the_flows_name_what_is_left_out_and_keep_the_backup_before_a_loss(catalogue, tmp_path):
+    paths = [tmp_path / "data" / f"report-{number}" for number in range(20)]
+    for path in paths:
+        path.touch()
+    (tmp_path / "data" / "uploads").symlink_to(tmp_path)
+    [good_id] = backup(FILES).backup_ids
+    [row] = artifact("backup-application-data")
+    assert "uploads" in row["not covered"]
+    for path in paths:
+        path.unlink()
+    assert "shrank from about 22 files to 2" in backup(FILES, return_state=True).message
+    backup_retention()
+    assert [row["backup"] for row in artifact("backup-retention") if "has lost most" in row["why"]] == [good_id]
+
+
+@pytest.mark.slow
 def test_if_changed_takes_no_backup_until_something_changes(catalogue: Catalogue, tmp_path: Path) -> None:
     before = 0
     for text, count in (("one", 1), ("one", 1), ("other", 2)):

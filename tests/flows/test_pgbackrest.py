@@ -12,6 +12,8 @@ from flows.drill import dr_drill
 from tests.support.servers.pgbackrest import PASSPHRASE, ArchivedServer, installed_programs
 from tests.support.setups.installation import days_ago
 from tests.support.setups.rented_postgres import POLICY, RentedShop
+from tests.support.setups.short_backups import hidden_from_base_backups
+from tests.support.wait import wait_until
 from tiering.backup import api
 from tiering.backup.stores.postgres.programs import major_version
 from tiering.embedded.ports import choose_port
@@ -174,6 +176,19 @@ def test_a_side_copy_crosses_a_failover_and_touches_nothing_outside_its_director
     server.stop()
     assert files_in(*outside) == before
     assert not elsewhere.exists()
+
+
+@pytest.mark.parametrize("policy", [TAKEN, FOLLOWED], ids=["taken", "followed"])
+def test_a_backup_without_a_tables_rows_fails(server, shop, policy):
+    shop.write_policy(policy)
+    with hidden_from_base_backups(shop.sql, server.directory / "data"):
+        if policy == FOLLOWED:
+            server.pgbackrest("backup")
+            assert "was not read before" in shop.back_up("--no-prove")["not_compared"][0]
+            next_second = datetime.now(UTC) + timedelta(seconds=1)  # pgBackRest rounds its start down
+            wait_until(lambda: datetime.now(UTC) > next_second, "the next second")
+            server.pgbackrest("backup", "--type=diff")
+        assert "public.hidden has 0 of" in shop.tiering("backup", "postgresql", "--json").out
 
 
 def test_the_owners_backups_are_followed_and_only_the_owner_expires_them(prefect, server, shop):

@@ -31,6 +31,8 @@ from .location import create_bucket as create_bucket
 from .location import initialize_location as initialize_location
 from .location import shared_disk_warning as shared_disk_warning
 from .location import warn_about_backup_location as warn_about_backup_location
+from .losses import accept_losses as accept_losses
+from .losses import list_open_losses as list_open_losses
 from .migration import back_up_migrated as back_up_migrated
 from .mongo.oplog import stream_oplog as stream_oplog
 from .mongo.restore import contiguous_end as contiguous_end

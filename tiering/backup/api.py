@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.backup import retention
 from tiering.backup.catalogue import Catalogue, Progress, mirror_to_postgres, no_progress, open_catalogue
 from tiering.backup.interface import RestoreRequest, StoreBackups
+from tiering.backup.losses import record_losses
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.method import find_physical_obstacle
 from tiering.backup.plan.timelines import Timelines
@@ -325,6 +326,10 @@ def apply_retention(
 ) -> list[retention.RetentionResult]:  # fmt: skip
     """Apply the retention rules of the policy file. Without `apply`, only report what would expire."""
     strategy = read_strategy(settings)
+    if apply:
+        # Backups record losses themselves, unless an archiver took them, or their run was killed.
+        for source_key in {(listed.store, listed.source) for listed in catalogue.list_backups(store)}:
+            record_losses(settings, catalogue.vault, catalogue.all_entries(*source_key), now)
     return retention.expire_backups(
         catalogue,
         strategy,

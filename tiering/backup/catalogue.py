@@ -5,6 +5,7 @@ UPLOADED record does, which is written last. Objects without such a record are l
 
     catalogue/<store>/<source>/<backup id>/UPLOADED                     the serialised `Backup`
     catalogue/<store>/<source>/<backup id>/<STATE>-<UTC time>           one check: VERIFIED, PROVEN or FAILED
+    catalogue/<store>/<source>/<backup id>/CAVEATS                      a PROVEN record names what it did not compare
     catalogue/<store>/<source>/<backup id>/REMOVED                      the backup has expired and is hidden
     log/<store>/<source>/<incarnation>/<timeline>/<begins>-<ends>       one WAL or oplog range
     index/…                                                             a cache of records; see `record_index.py`
@@ -32,6 +33,7 @@ from typing import Any
 
 from tiering.backup.coverage import RELIST_SECONDS, ArchiveCoverage, RangeRun, Rewind
 from tiering.backup.lease import EXPIRES_AFTER, WAIT_MAX, BackupLease, Result, hold_lease, retry_when_released
+from tiering.backup.plan.source_inventory import list_not_compared
 from tiering.backup.record_index import INDEXED_MIN, read_index
 from tiering.backup.records import (
     RECORDS_PREFIX,
@@ -76,6 +78,7 @@ Progress = Callable[[int, str], None]
 """Receives a number of bytes or oplog entries processed, and the name of what they belong to."""
 
 REMOVED = "REMOVED"
+_CAVEATS = "CAVEATS"
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
 # Of two checks with the same timestamp, the one with the higher rank counts as the later.
@@ -112,6 +115,7 @@ class ListedBackup:
     is_removed: bool
     records: tuple[CheckRecord, ...]
     record_bytes: int
+    has_caveats: bool = False
 
     @property
     def state(self) -> BackupState:
@@ -214,6 +218,9 @@ class Catalogue:
         prefix = record_prefix(backup.store, backup.source, backup.backup_id)
         name = f"{prefix}{state}-{at.astimezone(UTC):{_RECORD_TIME}}"
         record = {"state": state, "at": at.isoformat(), "details": dict(details), "problem": problem}
+        # The mark spares a listing the records of all other checks. It comes first, so that no kill hides a caveat.
+        if details.get("not_compared"):
+            self._put_once(prefix + _CAVEATS, b"")
         self._put_once(name, json.dumps(record, sort_keys=True).encode())
 
     def all_entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
@@ -445,7 +452,17 @@ class Catalogue:
         if listed.state is BackupState.FAILED:
             failures = [record for record in listed.records if record.state is BackupState.FAILED]
             problem = str(self.read_check(failures[-1])["problem"])
-        return CatalogueEntry(backup, listed.state, listed.proven_at, problem)
+        not_compared = (*list_not_compared(backup), *self._read_caveats(listed))
+        return CatalogueEntry(backup, listed.state, listed.proven_at, problem, not_compared=not_compared)
+
+    def _read_caveats(self, listed: ListedBackup) -> list[str]:
+        if not listed.has_caveats or listed.state is not BackupState.PROVEN:
+            return []
+        proofs = [record for record in listed.records if record.state is BackupState.PROVEN]
+        try:
+            return list(self.read_check(proofs[-1])["details"].get("not_compared", ()))
+        except (CorruptCopy, KeyMissing):  # the backup itself may be intact
+            return ["what the unreadable record of its test restore names"]
 
     def _entry_or_placeholder(self, listed: ListedBackup) -> CatalogueEntry:
         try:
@@ -542,13 +559,14 @@ def _parse_listed_backup(store: StoreName, source: str, backup_id: str, sizes: M
     records = []
     for name in sizes:
         state, dash, checked_at = name.partition("-")
-        # Only the records of checks have a time in their name. UPLOADED and REMOVED do not.
+        # Only the records of checks have a time in their name. The other records do not.
         if dash:
             records.append(CheckRecord(BackupState(state), datetime.fromisoformat(checked_at), prefix + name))
     records.sort(key=lambda record: (record.at, _RANKS[record.state]))
     return ListedBackup(
-        store, source, backup_id, UPLOADED in sizes, REMOVED in sizes, tuple(records), sizes.get(UPLOADED, 0)
-    )
+        store, source, backup_id, UPLOADED in sizes, REMOVED in sizes, tuple(records), sizes.get(UPLOADED, 0),
+        _CAVEATS in sizes,
+    )  # fmt: skip
 
 
 def _placeholder_backup(listed: ListedBackup) -> Backup:

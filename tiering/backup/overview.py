@@ -9,6 +9,8 @@ from datetime import datetime, timedelta
 from tiering import errors
 from tiering.backup import api
 from tiering.backup.catalogue import open_catalogue
+from tiering.backup.losses import list_open_losses
+from tiering.backup.plan.losses import ContentLoss
 from tiering.model.backup import BackupState, BackupStrategy, CatalogueEntry, StoreName
 from tiering.policy.backups import BackupDue, list_due_backups
 from tiering.settings import load_recovery_settings, load_settings
@@ -19,12 +21,13 @@ GRACE = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class BackupOverview:
-    """The backups, their schedule, and the archives with their gaps."""
+    """The backups, their schedule, the archives with their gaps, and the losses that nobody has accepted."""
 
     entries: list[CatalogueEntry]
     due: list[BackupDue]
     archives: list[api.ArchiveState]
     gaps: list[api.LogGap]
+    losses: list[ContentLoss]
 
 
 def read_backup_overview(store: StoreName | None, now: datetime) -> BackupOverview:
@@ -39,7 +42,7 @@ def read_backup_overview(store: StoreName | None, now: datetime) -> BackupOvervi
     archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
     gaps = api.find_log_gaps(catalogue, entries, archives)
     gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
-    return BackupOverview(entries, due, archives, gaps)
+    return BackupOverview(entries, due, archives, gaps, list_open_losses(catalogue.vault, store))
 
 
 def _due_backups(

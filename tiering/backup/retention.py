@@ -19,6 +19,7 @@ from tiering.backup.chunks import chunk_prefix
 from tiering.backup.clock import ClockRecords
 from tiering.backup.lease import BackupLease
 from tiering.backup.listing import read_listing
+from tiering.backup.losses import list_open_losses
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
@@ -154,10 +155,11 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
     logs = run.catalogue.logs(strategy.store, source)
     clock = ClockRecords(run.catalogue.vault, strategy.store, source)
     entries, logs = clamp_future_dates(entries, logs, run.now, clock.future_dates())
+    losses = list_open_losses(run.catalogue.vault, strategy.store, source)
     plan = plan_retention(
         strategy, source, entries, logs, run.now, _read_forks(run, strategy.store, source),
         expire_unreadable=run.expire_unreadable, primary=find_primary(run.catalogue, strategy.store, source),
-        last_expiry=clock.last_expiry(run.now),
+        last_expiry=clock.last_expiry(run.now), good_backup_ids={loss.good_backup_id for loss in losses},
     )  # fmt: skip
     kept_entries = [verdict.entry for verdict in plan.backups if verdict.is_kept]
     leftovers = _find_leftovers(run, strategy.store, source)

@@ -6,18 +6,24 @@ retried must not carry the time for which it was scheduled: it has the writes si
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import islice
 
 from tiering import errors
 from tiering.backup import api
 from tiering.backup.catalogue import Catalogue, ListedBackup, Progress, no_progress, parse_start_time
 from tiering.backup.interface import StoreBackups
+from tiering.backup.losses import list_open_losses, record_losses
+from tiering.backup.plan.losses import BASELINES
 from tiering.backup.primary import is_of_another_cluster
 from tiering.backup.sources import sources_to_back_up
 from tiering.model.backup import CLOCK_AHEAD_MAX, Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.settings import Settings
+
+log = logging.getLogger(__name__)
 
 
 def choose_sources(settings: Settings, store: StoreName, source: str | None) -> list[str]:
@@ -65,11 +71,16 @@ class BackupSteps:
         def take_now() -> Backup:
             return api.take_backup(self.settings, self.catalogue, store, kind, source, self._now(), progress)
 
-        return self.catalogue.run_when_free(store, source, take_now) if kind is BackupKind.FULL else take_now()
+        backup = self.catalogue.run_when_free(store, source, take_now) if kind is BackupKind.FULL else take_now()
+        self._record_losses(store, source)
+        return backup
 
     def take_if_changed(self, store: StoreName, source: str, *, proof: bool = False) -> Backup | None:
         """Take a snapshot of files; return None if it would equal the newest one."""
-        return api.take_if_changed(self.settings, self.catalogue, store, source, self._now(), proof=proof)
+        backup = api.take_if_changed(self.settings, self.catalogue, store, source, self._now(), proof=proof)
+        if backup:
+            self._record_losses(store, source)
+        return backup
 
     def take_first(self, store: StoreName, source: str) -> Backup | None:
         """Find or take the backup for a source's first test restore; return None if it has had one."""
@@ -120,7 +131,17 @@ class BackupSteps:
         if is_of_another_cluster(self.catalogue, backup):
             remedy = f"If it has replaced the primary, run `tiering backup {backup.store} --primary`."
             caveats.append(f"the earlier backups are of another cluster than this server. {remedy}")
+        for loss in list_open_losses(self.catalogue.vault, backup.store, backup.source):
+            caveats.append(f"{loss}. If that is intended, run `tiering backups accept-loss {backup.store}`.")
         return [f"{backup.store}/{backup.source}: {caveat}" for caveat in caveats]
+
+    def _record_losses(self, store: StoreName, source: str) -> None:
+        try:
+            newest = list(islice(self.catalogue.newest_first(store, source), BASELINES + 1))
+            record_losses(self.settings, self.catalogue.vault, newest[::-1], self._now())
+        except errors.TieringError as exc:
+            # The backup is published, and still needs its checks. Retention repeats this before it deletes anything.
+            log.warning("could not compare %s/%s with its earlier backups: %s", store, source, exc)
 
     def _backups_with(self, backup: Backup) -> StoreBackups:
         return replace(api.backups_with(self.catalogue, backup, self.settings.scratch_dir), reads_all=self.reads_all)

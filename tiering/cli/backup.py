@@ -59,7 +59,7 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     timelines = _timeline_rows(archives)
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
     document = {"now": now, "backups": [_entry_document(entry) for entry in entries], "due": schedule, "gaps": gaps}
-    tables = [_entries_table(entries, now)]
+    tables = _entry_tables(entries, now)
     if overview.due:
         tables.append(_due_table(overview.due, pauses))
     if clusters := _cluster_rows(archives):
@@ -73,9 +73,11 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
         tables.append(output.Table("latest recoverable time", ["store", "source", "time", "problem"], rows))
     if gaps:
         tables.append(output.Table("gaps", ["store", "source", "gap"], [(g.store, g.source, g.text) for g in gaps]))
-    output.emit(
-        document | {"clusters": clusters, "timelines": timelines, "latest_recoverable": latest}, as_json, *tables
-    )
+    if overview.losses:
+        rows = [(loss.store, loss.source, str(loss)) for loss in overview.losses]
+        tables.append(output.Table("losses (see `tiering backups accept-loss`)", ["store", "source", "loss"], rows))
+    document |= {"clusters": clusters, "timelines": timelines, "latest_recoverable": latest, "losses": overview.losses}
+    output.emit(document, as_json, *tables)
 
 
 def _cluster_rows(archives: list[ArchiveState]) -> list[dict[str, object]]:
@@ -159,6 +161,28 @@ def retention(
     output.emit({"now": now, "retention": document}, as_json, output.Table(title, headers, rows, ["source", "store"]))
 
 
+@backups_app.command("accept-loss")
+def accept_loss(
+    store: Annotated[StoreName, typer.Argument(help="The store that has shrunk.")],
+    source: Annotated[str | None, typer.Option(help="The server: main, hot, warm or platform. Default: all.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Let the backups from before a loss of data expire.
+
+    When a source suddenly loses most of its content, the alert SourceShrank fires, and retention keeps the last good
+    backup. Run this once the data is back, or if the loss was intended. It deletes nothing itself.
+
+    Examples:
+        tiering backups accept-loss postgresql
+    """
+    from tiering.backup import accept_losses, api
+
+    _, catalogue = api.open_configured_catalogue()
+    losses = accept_losses(catalogue.vault, store, source, actor(), datetime.now(UTC))
+    rows = [(loss.store, loss.source, str(loss)) for loss in losses]
+    output.emit({"accepted": losses}, as_json, output.Table("accepted", ["store", "source", "loss"], rows))
+
+
 def backup(
     store: Annotated[StoreName, typer.Argument(help="The store to back up.")],
     kind: Annotated[BackupKind, typer.Option(help="The type of backup.")] = BackupKind.FULL,
@@ -199,7 +223,7 @@ def backup(
         output.notes(problems[1:])
         raise problems[0]
     output.emit(
-        {"backups": [_entry_document(entry) for entry in entries]}, as_json, _entries_table(entries, datetime.now(UTC))
+        {"backups": [_entry_document(entry) for entry in entries]}, as_json, *_entry_tables(entries, datetime.now(UTC))
     )
 
 
@@ -252,7 +276,7 @@ def verify(
         "backups": [_entry_document(entry) for entry in checked_entries],
         "problems": [str(problem) for problem in problems],
     }
-    output.emit(document, as_json, _entries_table(checked_entries, datetime.now(UTC)))
+    output.emit(document, as_json, *_entry_tables(checked_entries, datetime.now(UTC)))
     output.exit_on_problems(problems, output.DIFFERENCES)
 
 
@@ -334,8 +358,25 @@ def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
         "state": entry.state, "parent_id": backup.parent_id, "began_at": backup.began_at, "ended_at": backup.ended_at,
         "begins": backup.begins, "ends": backup.ends, "size_bytes": backup.size_bytes,
         "stored_bytes": backup.stored_bytes, "proven_at": entry.proven_at, "problem": entry.problem,
+        "not_compared": entry.not_compared,
         **{fact: backup.facts[fact] for fact in ("consistency", "left_out") if fact in backup.facts},
     }  # fmt: skip
+
+
+def _entry_tables(entries: list[CatalogueEntry], now: datetime) -> list[output.Table]:
+    """Return the table of backups, and one of their caveats, in which backups with the same caveat share a row."""
+    ids_by_caveat: dict[tuple[str, str], list[str]] = {}
+    for entry in entries:
+        backup = entry.backup
+        for caveat in entry.caveats:
+            ids_by_caveat.setdefault((f"{backup.store}/{backup.source}", caveat), []).append(backup.backup_id)
+    rows = []
+    for (source, caveat), ids in ids_by_caveat.items():
+        rows.append((source, ids[-1] if len(ids) == 1 else f"{ids[-1]} and {len(ids) - 1:,} earlier", caveat))
+    tables = [_entries_table(entries, now)]
+    if rows:
+        tables.append(output.Table("not covered", ["source", "backup", "caveat"], rows))
+    return tables
 
 
 def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, time, timedelta
 from enum import StrEnum
+from typing import cast
 
 PLATFORM = "platform"
 """The source name of the MongoDB of TradingAgents-CN. It is backed up, but is no part of drills and recoveries."""
@@ -198,6 +199,7 @@ class CatalogueEntry:
         proven_at: when it last passed a test restore.
         problem: why a verification failed; empty if none did.
         is_key_missing: its record was encrypted with a key that is not configured, so `backup` is a placeholder.
+        not_compared: what its test restore does not compare with the source.
     """
 
     backup: Backup
@@ -205,6 +207,17 @@ class CatalogueEntry:
     proven_at: datetime | None = None
     problem: str = ""
     is_key_missing: bool = False
+    not_compared: tuple[str, ...] = field(default=(), compare=False)
+
+    @property
+    def caveats(self) -> list[str]:
+        """What its state does not cover: what the backup lacks, and what is not compared."""
+        caveats = []
+        if left_out := cast("list[str]", self.backup.facts.get("left_out")):
+            caveats.append(f"not in the backup: {'; '.join(left_out)}")
+        if self.not_compared:
+            caveats.append(f"not compared: {'; '.join(self.not_compared)}")
+        return caveats
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from tiering.errors import TieringError
 from tiering.hooks.registry import open_gateway_collector, trading_names
 from tiering.model.backup import StoreName
 from tiering.model.watched import Sample, Series
-from tiering.monitor.backups import collect_archive_gaps, collect_overdue_backups
+from tiering.monitor.backups import collect_archive_gaps, collect_backups
 from tiering.monitor.data import (
     collect_damage,
     collect_data,
@@ -123,7 +123,7 @@ def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[
     checks: list[Check] = []
     if backed_up_stores(settings) and settings.backup_key:
         catalogue = open_catalogue(settings)
-        checks.append(("the backups", partial(collect_overdue_backups, settings, catalogue), DATA_POLLS))
+        checks.append(("the backups", partial(collect_backups, settings, catalogue), DATA_POLLS))
         checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue), ARCHIVE_POLLS))
     targets = _targets_of(checks, every_seconds)
     with ExitStack() as stack:

@@ -1,10 +1,18 @@
-"""Collect whether backups are overdue, and whether the WAL and oplog archives have gaps."""
+"""Collect whether backups are overdue, a source has shrunk, or the WAL and oplog archives have gaps."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tiering.backup import Catalogue, ListedBackup, api, parse_start_time, sources_of, sources_to_back_up
+from tiering.backup import (
+    Catalogue,
+    ListedBackup,
+    api,
+    list_open_losses,
+    parse_start_time,
+    sources_of,
+    sources_to_back_up,
+)
 from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
 from tiering.monitor.plan.coverage import backup_age_max
@@ -13,6 +21,13 @@ from tiering.settings import Settings
 
 ARCHIVE_LAG_MAX = timedelta(seconds=15)
 CLOCK_SKEW_MAX = timedelta(minutes=5)
+
+
+def collect_backups(settings: Settings, catalogue: Catalogue) -> Sample:
+    """Collect what the names of the vault's records show."""
+    overdue = collect_overdue_backups(settings, catalogue)
+    losses = collect_losses(settings, catalogue)
+    return Sample({**overdue.values, **losses.values}, details={**overdue.details, **losses.details})
 
 
 def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
@@ -38,6 +53,20 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
             else:
                 values[series] = float(age_max is not None and now - newest > age_max)
                 details[series] = f"The newest one is from {newest:%F %H:%M} UTC."
+    return Sample(values, details=details)
+
+
+def collect_losses(settings: Settings, catalogue: Catalogue) -> Sample:
+    """Count each source's losses of content that nobody has accepted."""
+    values = {}
+    for store in api.backed_up_stores(settings):
+        for source in sources_to_back_up(settings, store):
+            values[Series("source_losses", f"{store}/{source}")] = 0.0
+    details = {}
+    for loss in list_open_losses(catalogue.vault):
+        series = Series("source_losses", f"{loss.store}/{loss.source}")
+        values[series] = values.get(series, 0.0) + 1
+        details[series] = f"Found: {loss}."
     return Sample(values, details=details)
 
 

@@ -7,7 +7,7 @@ import json
 import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path, PurePosixPath
@@ -20,6 +20,7 @@ from typing_extensions import override
 from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.files.restore import check_restored_files, restore_snapshot
+from tiering.backup.files.source_reading import measure_files
 from tiering.backup.files.take import SnapshotSources, take_snapshot
 from tiering.backup.interface import (
     LATEST,
@@ -29,6 +30,8 @@ from tiering.backup.interface import (
     RestoreResult,
     StoreBackups,
 )
+from tiering.backup.plan.source_inventory import describe_names
+from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.configuration import postgres_settings, redis_settings
 from tiering.errors import HeldError, PolicyError, VerificationError
 from tiering.launch import PROJECT
@@ -82,11 +85,12 @@ class FileBackups(StoreBackups):
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        """Restore to a temporary directory, read it, and compare it with the snapshot's digest."""
+        """Restore to a temporary directory, read it, and compare it with the snapshot's digest and its source."""
         with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, self._open_scratch_dir() as into:
             # The digest covers every symbolic link, so none may be skipped. The comparison follows no link.
             result = restore_snapshot(self.catalogue.vault, backup, into, outside_links=True)
             check_restored_files(backup, into)
+            details.update(compare_with_source(self.catalogue.vault, backup, measure_files(into), "byte"))
             details.update(files=result.files, bytes=result.size_bytes)
         return details
 
@@ -179,7 +183,7 @@ class ConfigurationBackups(FileBackups):
             sources = collect_configuration(Path(PROJECT), settings.policies, databases, settings.redis_url)
         overrides = {INSTALLATION_PREFIX + name: Path(name) for name in INSTALLATION_FILES if Path(name).is_file()}
         env = {f"{INSTALLATION_PREFIX}{ENV_FILE}": _env_without_keys(read_text(ENV_FILE))} if ENV_FILE.exists() else {}
-        return SnapshotSources({**sources.trees, **overrides}, {**sources.texts, **env})
+        return SnapshotSources({**sources.trees, **overrides}, {**sources.texts, **env}, sources.left_out)
 
 
 def snapshot_path_of(name: str) -> str:
@@ -193,10 +197,14 @@ def snapshot_path_of(name: str) -> str:
     return str(path) if is_beside else f"elsewhere/{quote(name, safe='')}"
 
 
-def _files_named_by(policies: Path) -> list[str]:
-    with suppress(PolicyError):  # a broken policy file is backed up as it is
-        return referenced_files(read_policies(policies), str(policies))
-    return []
+def _collect_named_files(policies: Path) -> SnapshotSources:
+    try:
+        names = referenced_files(read_policies(policies), str(policies))
+    except PolicyError:  # a broken policy file is backed up as it is
+        return SnapshotSources(left_out=["the files that the policy names, because it is invalid"])
+    missing_names = [name for name in names if not (policies.parent / name).is_file()]
+    trees = {snapshot_path_of(name): policies.parent / name for name in names if name not in missing_names}
+    return SnapshotSources(trees, left_out=describe_names("missing files that the policy names", missing_names))
 
 
 def _env_without_keys(text: str) -> bytes:
@@ -222,9 +230,8 @@ def collect_configuration(
     files = {path for pattern in CONFIGURATION_FILES for path in root.glob(pattern) if path.is_file()}
     trees = {f"project/{path.relative_to(root).as_posix()}": path for path in sorted(files)}
     trees["policies.yaml"] = policies
-    for name in _files_named_by(policies):
-        if (path := policies.parent / name).is_file():  # lint reports a missing one
-            trees[snapshot_path_of(name)] = path.resolve()
+    named_files = _collect_named_files(policies)
+    trees.update(named_files.trees)
     texts: dict[str, bytes] = {}
     for name, database in databases.items():
         texts[f"servers/postgresql-{name}.conf"] = postgres_settings(database)
@@ -232,4 +239,4 @@ def collect_configuration(
         texts[f"servers/postgresql-{name}.schema.json"] = shape.encode()
     if redis is not None:
         texts["servers/redis.conf"] = redis_settings(redis)
-    return SnapshotSources(trees, texts)
+    return SnapshotSources(trees, texts, named_files.left_out)

@@ -7,26 +7,31 @@ also detects corruption that leaves the modification time unchanged.
 Chunks are compressed with zstd rather than gzip: it is smaller and several times faster, and has no timestamp in its
 header that would make equal contents differ.
 
-Symbolic links are not followed, and a snapshot is not atomic. A file that changes while it is read is read again. One
-that keeps changing is stored, and listed as `torn` in the backup's facts.
+Symbolic links inside a directory are not followed, and a snapshot is not atomic. A file that changes while it is read
+is read again. One that keeps changing is stored, and listed as `torn` in the backup's facts.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.chunks import ChunkRange, ChunkWriter, chunk_prefix, corrupt_chunks
+from tiering.backup.files.source_reading import read_trees
 from tiering.backup.listing import LIST, put_listing, read_listing
-from tiering.backup.stores.file_tree import DIRECTORY, FILE, RetryingReader, TreeNode, walk_tree
+from tiering.backup.plan.source_inventory import describe_names, lacks_any
+from tiering.backup.source_inventory import save_source_inventory
+from tiering.backup.stores.file_tree import DIRECTORY, FILE, LINK, RetryingReader, TreeNode, walk_tree
 from tiering.backup.vault.encrypted import Vault
-from tiering.errors import CorruptCopy
+from tiering.errors import CommitConflict, CorruptCopy
 from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
+from tiering.model.text import plural
 
 NAMED_MAX = 20
 
@@ -38,10 +43,12 @@ class SnapshotSources:
     Attributes:
         trees: directories or single files, keyed by their path in the snapshot.
         texts: generated files, keyed by path.
+        left_out: describes what belongs in the snapshot, but could not be found.
     """
 
     trees: Mapping[str, Path] = field(default_factory=dict)
     texts: Mapping[str, bytes] = field(default_factory=dict)
+    left_out: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +74,12 @@ def take_snapshot(
     prefix = f"backups/{store}/{source}/{backup_id}/"
     with catalogue.lease(store, source, backup_id, now):
         writer = ChunkWriter(catalogue.vault, chunk_prefix(store, source), corrupt_chunks(catalogue, store, source))
+        before = read_trees(sources.trees)
         stream = SourceStream(sources, progress)
         writer.put(stream.blocks())
+        sizes = {node.path: node.size for _, node in stream.nodes if node.kind == FILE}
+        after = read_trees(sources.trees) if lacks_any(before, sizes) else before
+        after.unread += describe_names("files that kept changing, and may be inconsistent", stream.torn)
         node_pieces = writer.locate([(begin, node.size) for begin, node in stream.nodes])
         lines = (
             [asdict(node), list(map(astuple, pieces))]
@@ -85,10 +96,13 @@ def take_snapshot(
             "skipped": stream.skipped,
             "list_objects": len(parts),
         }
+        if left_out := stream.list_left_out():
+            facts["left_out"] = left_out
         snapshot = Backup(
             backup_id, store, source, BackupKind.FULL, None, "files", now, max(now, datetime.now(UTC)), "", "",
             parts, facts, ChunkTotals.of(writer.table),
         )  # fmt: skip
+        snapshot = save_source_inventory(catalogue.vault, snapshot, before, after)
         catalogue.publish(snapshot)
     return snapshot
 
@@ -129,6 +143,7 @@ class SourceStream:
         self.nodes: list[tuple[int, TreeNode]] = []
         self.torn: list[str] = []
         self.skipped = 0
+        self._outside_links: list[str] = []
         self._done = 0
         self._made: set[str] = set()
 
@@ -139,7 +154,7 @@ class SourceStream:
         for path, root in sorted(self._sources.trees.items()):
             self._make_parents(path)
             if root.is_file():
-                yield from self._read_file(root, _file_node(path, root.stat().st_size))
+                yield from self._read_named_file(root, path)
                 continue
             for entry in walk_tree(root):
                 if entry is None:
@@ -147,6 +162,8 @@ class SourceStream:
                     continue
                 file_path, node = entry
                 rebased_node = replace(node, path="/".join(part for part in (path, node.path) if part))
+                if node.kind == LINK and not Path(os.path.realpath(file_path)).is_relative_to(root.resolve()):
+                    self._outside_links.append(rebased_node.path)
                 if node.kind == FILE:
                     yield from self._read_file(file_path, rebased_node)
                 elif rebased_node.path not in self._made:
@@ -159,6 +176,20 @@ class SourceStream:
             )
             self._done += len(text)
             yield text
+
+    def list_left_out(self) -> list[str]:
+        """Describe what the exhausted stream lacks of its sources."""
+        left_out = [*self._sources.left_out, *describe_names("the targets of symbolic links", self._outside_links)]
+        if self.skipped:
+            left_out.append(plural(self.skipped, "device, socket or pipe", "devices, sockets or pipes"))
+        return left_out
+
+    def _read_named_file(self, file_path: Path, path: str) -> Iterator[bytes]:
+        """Read a file that the sources name. It may be a symbolic link, as in a ConfigMap, but it may not be gone."""
+        node_count = len(self.nodes)
+        yield from self._read_file(file_path.resolve(), _file_node(path, 0))
+        if len(self.nodes) == node_count:
+            raise CommitConflict("back up", str(file_path), "it was removed or replaced during the backup", "Retry.")
 
     def _read_file(self, file_path: Path, node: TreeNode) -> Iterator[bytes]:
         offset = self._done

@@ -55,7 +55,7 @@ class LakeBackups(StoreBackups):
         with closing(LedgerDatabase(settings.warm_pg_url)) as warm:
             return take_inventory(
                 self.catalogue, buckets, partial(read_table_pointers, warm), now, source=self.source, names=names,
-                progress=progress,
+                ledger=warm, progress=progress,
             )  # fmt: skip
 
     @override

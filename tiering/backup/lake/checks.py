@@ -15,7 +15,9 @@ from tiering.backup.catalogue import Catalogue, CheckRecord, parse_start_time
 from tiering.backup.chunks import ChunkReader, corrupt_chunks
 from tiering.backup.interface import verify_objects
 from tiering.backup.lake.inventory import LAKE, Inventory, InventoryVersion, read_inventory, stream_version
+from tiering.backup.lake.source_reading import measure_objects
 from tiering.backup.listing import read_chunks
+from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.lake import table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, KeyMissing, NotFound, VerificationError
@@ -88,6 +90,7 @@ def prove_inventory(catalogue: Catalogue, backup: Backup, details: dict[str, obj
     with ChunkReader(vault, changes.table) as reader:
         details["bytes"] = sum(sum(map(len, _read_copy(reader, backup, copy, details))) for copy in changes.versions)
     details["objects"] = _check_tables(vault, backup, inventory, pointers, details)
+    details.update(compare_with_source(vault, backup, measure_objects(inventory.versions), "byte"))
 
 
 def _has_known_damage(catalogue: Catalogue, backup: Backup, inventory: Inventory) -> bool:

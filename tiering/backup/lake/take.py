@@ -24,14 +24,18 @@ from typing import IO, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.chunks import ChunkWriter, chunk_prefix, corrupt_chunks
-from tiering.backup.lake.inventory import Inventory, InventoryVersion, put_inventory, read_inventory
+from tiering.backup.lake.inventory import LAKE, Inventory, InventoryVersion, put_inventory, read_inventory
 from tiering.backup.lake.repack import repack_chunks
+from tiering.backup.lake.source_reading import measure_objects, read_buckets
 from tiering.backup.listing import CHANGES, LIST
+from tiering.backup.plan.source_inventory import describe_names, lacks_any
+from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.vault.transfer import Transfer
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
 from tiering.model.backup import Backup, BackupKind, BackupState, ChunkTotals, StoredObject, StoreName
 from tiering.model.text import plural
 from tiering.stores.ports import Bucket, ObjectStore
+from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
 
@@ -49,12 +53,13 @@ def take_inventory(
     *,
     source: str = "main",
     names: Mapping[str, str] | None = None,
+    ledger: Postgres | None = None,
     progress: Progress = no_progress,
 ) -> Backup:
     """Take an inventory, and copy the object versions that the vault does not have.
 
     `buckets` has the keys "lake" and "files". Their `names` are recorded so that a restore can create them. The backup
-    includes every object that the catalog references at `now`.
+    includes every object that the catalog references at `now`. Its test restore also expects those of `ledger`.
 
     Raises:
         LeaseHeld: another backup of this source is running.
@@ -72,8 +77,10 @@ def take_inventory(
             writer.corrupt_names |= lost_names
         copies = _intact_copies(earlier.table, earlier.versions, writer.corrupt_names)
 
-        table_pointers = dict(pointers())
         transfer = vault.transfer.for_other_store()
+        read_source = partial(transfer.run, partial(read_buckets, buckets, ledger, (names or {}).get(LAKE, LAKE)))
+        before = read_source()
+        table_pointers = dict(pointers())
         listing = [version for role in sorted(buckets) for version in _list_versions(role, buckets[role], transfer)]
         new_versions = [version for version in listing if not version.is_deletion and version.identity not in copies]
         stream = _VersionStream(buckets, new_versions, progress, transfer)
@@ -86,6 +93,7 @@ def take_inventory(
         inventory = _assemble_inventory(listing, copies, stream.done, writer)
         inventory = repack_chunks(vault, writer, inventory, progress)
         versions = inventory.versions
+        after = read_source() if lacks_any(before, measure_objects(versions)) else before
         parts = put_inventory(vault, prefix + LIST, inventory)
         change_parts: tuple[StoredObject, ...] = ()
         if base_id and (changes := inventory.changes_since(earlier)).versions:
@@ -106,10 +114,14 @@ def take_inventory(
             "base_id": base_id,
             "key_ids": sorted({vault.key_ids[0], *key_ids}),
         }
+        if uncopied_names := [f"{version.bucket}/{version.key}" for version in problems if version.is_current]:
+            objects = plural(len(uncopied_names), "archived or unreadable object")
+            facts["left_out"] = describe_names(objects, uncopied_names)
         new_backup = Backup(
             backup_id, StoreName.LAKE, source, BackupKind.FULL, None, "lake", now, max(now, datetime.now(UTC)), "", "",
             parts + change_parts, facts, ChunkTotals.of(inventory.table),
         )  # fmt: skip
+        new_backup = save_source_inventory(vault, new_backup, before, after)
         catalogue.publish(new_backup)
     return new_backup
 

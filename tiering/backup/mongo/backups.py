@@ -32,6 +32,7 @@ from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.plan.timelines import EARLIEST, NEVER, Timelines
 from tiering.backup.primary import confirm_primary
+from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.expiry import RESUME_TTL
 from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
@@ -120,6 +121,7 @@ class MongoBackups(StoreBackups):
                     self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
                     source=backup.source, backup_id=backup.backup_id, progress=progress,
                 )  # fmt: skip
+            details.update(compare_with_source(self.catalogue.vault, backup, result.backup_counts, "document"))
             verify_restored_mongo(url, backup.backup_id, now)
             details.update(
                 at=result.at, documents=result.documents, entries=result.entries, beats=_check_heartbeats(url)

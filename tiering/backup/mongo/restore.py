@@ -110,6 +110,7 @@ class RestoredServer:
         left_out: the time series collections that the original had at the target.
         untouched: the server's own collections that stay, because the backup cannot have them.
         expiring: by namespace, the documents that a TTL index deletes within an hour.
+        backup_counts: by namespace, the documents at the backup's end, plus those that were deleted during it.
     """
 
     backup_id: str
@@ -121,6 +122,7 @@ class RestoredServer:
     left_out: tuple[str, ...]
     untouched: tuple[str, ...]
     expiring: Mapping[str, int]
+    backup_counts: Mapping[str, int]
 
 
 def restore_server(
@@ -159,6 +161,8 @@ def restore_server(
             replacement.hold_ttl(server) if holds_ttl else nullcontext(),
         ):
             replay = OplogReplay(server, staged.create_collection, rules)
+            load_backup(catalogue, backup, replay, progress)
+            backup_counts = {name: content.count + replay.deletions[name] for name, content in replay.contents.items()}
             _replay_and_compare(catalogue, plan, replay, progress)
             # The count precedes the index builds, because a TTL index starts to delete as soon as it exists.
             expiring = count_expiring(server, replay.contents)
@@ -181,7 +185,7 @@ def restore_server(
     untouched = set(present.namespaces) - {shape.namespace for shape in old_shapes}
     return RestoredServer(
         backup.backup_id, at, replay.written_at, incarnation.name, documents, replay.entries,
-        tuple(sorted(replay.time_series)), tuple(sorted(untouched)), expiring,
+        tuple(sorted(replay.time_series)), tuple(sorted(untouched)), expiring, backup_counts,
     )  # fmt: skip
 
 
@@ -196,7 +200,6 @@ def replay_rules(backup: Backup, server: MongoServer) -> ReplayRules:
 
 
 def _replay_and_compare(catalogue: Catalogue, plan: MongoRestorePlan, replay: OplogReplay, progress: Progress) -> None:
-    load_backup(catalogue, plan.backup, replay, progress)
     for entries in read_oplog(catalogue, plan):
         replay.apply(entries, may_be_newer=False)
         progress(len(entries), "oplog")

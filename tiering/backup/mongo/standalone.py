@@ -19,9 +19,12 @@ from tiering.backup.mongo.take import (
     collection_facts,
     dump_collection,
     inventory_facts,
+    read_after_dump,
     restoring_error,
 )
+from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.source_reading import GATEWAY, read_collections
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
 from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
@@ -35,9 +38,6 @@ CONSISTENCY = (
     "no oplog was used, so there is no PITR. The backup has every write from before it began, and each document is "
     "whole; of the writes during the backup it may have only some"
 )
-
-GATEWAY = "tiering_gateway"
-"""The database in which the gateway records the documents that it has trimmed."""
 
 LOCK_ATTEMPTS = 300
 """Each attempt waits for two seconds."""
@@ -64,7 +64,9 @@ def take_backup(
         incarnation = _read_incarnation(server)
         began_at = server.clock()
         with _lock_out_trims(server, ledger_url):
+            before = read_collections(server, has_oplog=False)
             inventory, dumps = _dump_collections(catalogue, server, prefix, progress)
+            after = read_after_dump(server, before, dumps, has_oplog=False)
         if _read_incarnation(server) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         ended_at = server.clock()
@@ -85,6 +87,7 @@ def take_backup(
             backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, TIMELINE, now, max(ended_at, now),
             begins, ends, objects, facts,
         )  # fmt: skip
+        new_backup = save_source_inventory(catalogue.vault, new_backup, before, after)
         catalogue.publish(new_backup)
     return new_backup
 
@@ -101,7 +104,7 @@ def _dump_collections(
     final_uuids = {shape.namespace: shape.uuid for shape in read_inventory(server).shapes}
     for shape, dump in zip(collections, dumps, strict=True):
         if dump.is_gone or final_uuids.get(shape.namespace) != shape.uuid:
-            cause = f"{shape.namespace} was dropped or renamed during the backup"
+            cause = f"{shape.namespace} was dropped or renamed during the backup, or its cursor was lost"
             raise CommitConflict("back up", server.name, cause, "No backup was published. Retry.")
     return inventory, dumps
 

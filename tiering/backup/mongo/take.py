@@ -22,7 +22,10 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.interface import side_copy_error
 from tiering.backup.mongo.window import OplogWindow
+from tiering.backup.plan.source_inventory import SourceReading, is_short
+from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.source_reading import read_collections
 from tiering.backup.stores.mongo.staging import ABORT_COMMAND
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
@@ -59,7 +62,7 @@ def take_mongo_backup(
 
     Raises:
         LeaseHeld: another backup of this server is running.
-        CommitConflict: a collection was renamed during the dump. Retry.
+        CommitConflict: a collection was renamed during the dump, or a cursor was lost. Retry.
         PermanentError: the server has no oplog.
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
@@ -70,13 +73,15 @@ def take_mongo_backup(
         prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
         # The oplog is copied while the dump runs, because it could roll over before a long dump ends.
         with OplogWindow(server, begins, catalogue.vault, prefix) as window:
+            before = read_collections(server, has_oplog=True)
             inventory = read_inventory(server)
             collections = [shape for shape in inventory.shapes if shape.kind == "collection"]
             dumps = [dump_collection(catalogue, server, prefix, shape, progress) for shape in collections]
             ends = window.finish()
         if ensure_incarnation(catalogue, server, source, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
-        _check_window(source, window, dumps)
+        _check_window(source, window, collections, dumps)
+        after = read_after_dump(server, before, dumps, has_oplog=True)
 
         head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(inventory.shapes))
         tail = window.objects
@@ -95,6 +100,7 @@ def take_mongo_backup(
             backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, incarnation.name, now, max(last or now, now),
             str(begins), str(ends), (head, *(part for dump in dumps for part in dump.objects), *tail), facts,
         )  # fmt: skip
+        new_backup = save_source_inventory(catalogue.vault, new_backup, before, after)
         catalogue.publish(new_backup)
     return new_backup
 
@@ -190,7 +196,18 @@ def dump_collection(
     return DumpedCollection(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
 
 
-def _check_window(source: str, window: OplogWindow, dumps: list[DumpedCollection]) -> None:
+def read_after_dump(
+    server: MongoServer, before: SourceReading, dumps: list[DumpedCollection], *, has_oplog: bool
+) -> SourceReading:
+    """Read the source again. An estimate must not fail a backup, so a collection whose dump seems short is counted."""
+    counts = {dump.namespace: dump.count for dump in dumps}
+    short_names = {name for name, item in before.items.items() if is_short(counts.get(name), item.amount)}
+    return read_collections(server, has_oplog=has_oplog, recounted=short_names)
+
+
+def _check_window(
+    source: str, window: OplogWindow, shapes: list[CollectionShape], dumps: list[DumpedCollection]
+) -> None:
     """Refuse a dump that its oplog cannot make consistent."""
     if window.obstacle:
         raise CommitConflict(
@@ -201,9 +218,10 @@ def _check_window(source: str, window: OplogWindow, dumps: list[DumpedCollection
         cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
         raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
     # A collection may be missing from the dump only if replay drops it anyway.
-    for dump in dumps:
-        if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
-            raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Retry.")
+    for shape, dump in zip(shapes, dumps, strict=True):
+        if dump.is_gone and (shape.namespace, shape.uuid) not in window.dropped:
+            cause = f"the cursor on {dump.namespace} was lost, and the collection was not dropped"
+            raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
 
 
 def inventory_facts(inventory: ServerInventory) -> dict[str, object]:

@@ -14,6 +14,7 @@ from tiering.backup.vault.encrypted import Vault
 from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.activity import ignore_this_thread
+from tiering.stores.bson.edit import decode_string
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.entries import (
     OplogPosition,
@@ -33,7 +34,8 @@ class OplogWindow:
 
     Attributes:
         objects: the parts stored so far. They hold `count` entries, of which the last was written at `written_at`.
-        renamed, dropped: the databases in which a collection was renamed or dropped.
+        renamed: the databases in which a collection was renamed.
+        dropped: the namespaces of the dropped collections, each with its UUID in hex.
         obstacle: why one of the entries cannot be replayed; empty if all can.
     """
 
@@ -55,7 +57,7 @@ class OplogWindow:
         self.count = 0
         self.written_at: datetime | None = None
         self.renamed = set[str]()
-        self.dropped = set[str]()
+        self.dropped = set[tuple[str, str]]()
         self.obstacle = ""
 
     def __enter__(self) -> OplogWindow:
@@ -118,8 +120,9 @@ class OplogWindow:
                 self.obstacle = self.obstacle or find_replay_obstacle(raw)
             if position > self._since and is_command(raw, b"renameCollection"):
                 self.renamed.add(parse_entry(raw).database)
-            elif is_command(raw, b"drop") or is_command(raw, b"dropDatabase"):
-                self.dropped.add(parse_entry(raw).database)
+            elif is_command(raw, b"drop"):  # dropDatabase logs one for each collection
+                entry = parse_entry(raw)
+                self.dropped.add((f"{entry.database}.{decode_string(entry.change[b'drop'])}", entry.uuid[-16:].hex()))
         prefix = f"{self._prefix}{layout.OPLOG}."
         if self.objects:
             prefix += f"{len(self.objects):05d}."

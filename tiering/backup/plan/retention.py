@@ -9,6 +9,7 @@ The guarantees for each source are:
 - An older backup that is kept also keeps the WAL that it needs to become consistent.
 - The parent of a kept backup is kept, and so are the two newest PROVEN full backups, whatever their age.
 - Backups of another cluster replace none of the primary's, which keeps its own PROVEN backups and its last state.
+- The last backup and the last PROVEN one from before a source lost most of its content stay until that is accepted.
 - A backup whose key is missing is kept with the WAL or oplog that it may need, because the key may be found.
 
 Nothing expires while no full backup is PROVEN, or while the clock is in doubt (`clock.py`).
@@ -43,6 +44,7 @@ PROVEN_MIN = 2
 """The number of PROVEN full backups that are kept regardless of age."""
 
 _KEY_MAY_BE_FOUND = "its key is missing; --expire-unreadable deletes it"
+_PRECEDES_LOSS = "the source has lost most of its content since; `tiering backups accept-loss {}` lets it expire"
 _AFTER_ALL = "~"
 """A string that sorts after every encoded position."""
 
@@ -105,18 +107,19 @@ def plan_retention(
     expire_unreadable: bool = False,
     primary: str = "",
     last_expiry: datetime = NEVER,
+    good_backup_ids: Collection[str] = (),
 ) -> RetentionPlan:
     """Decide which backups and ranges of one source expire.
 
     `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known. `primary` is
     the primary's cluster; without it, each cluster is taken to have replaced the previous one. Only the time after
-    `last_expiry` is checked for a jump of the clock.
+    `last_expiry` is checked for a jump of the clock. `good_backup_ids` are the last backups before the open losses.
     """
     own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
     bases = _WindowBases(strategy, own_entries, logs, now, forks or {}, foreign)
-    reasons = _reasons_to_keep(strategy, own_entries, bases, now)
+    reasons = _reasons_to_keep(strategy, own_entries, bases, now, good_backup_ids)
     unreadable = [entry.backup for entry in own_entries if entry.is_key_missing]
     for backup in unreadable:
         reasons[backup.backup_id] = [] if expire_unreadable else [_KEY_MAY_BE_FOUND]
@@ -195,7 +198,11 @@ def _is_chain_complete(entry: CatalogueEntry, by_id: Mapping[str, CatalogueEntry
 
 
 def _reasons_to_keep(
-    strategy: StoreStrategy, entries: Sequence[CatalogueEntry], bases: _WindowBases, now: datetime
+    strategy: StoreStrategy,
+    entries: Sequence[CatalogueEntry],
+    bases: _WindowBases,
+    now: datetime,
+    good_backup_ids: Collection[str],
 ) -> dict[str, list[str]]:
     """Return, for every backup, the reasons to keep it."""
     reasons: dict[str, list[str]] = {entry.backup.backup_id: [] for entry in entries}
@@ -215,6 +222,8 @@ def _reasons_to_keep(
             proven.append((backup, f"{reason} of the primary's cluster"))
     for backup, reason in proven + bases.chosen:
         reasons[backup.backup_id].append(reason)
+    for backup_id in _backups_before_losses(entries, good_backup_ids):
+        reasons[backup_id].append(_PRECEDES_LOSS.format(strategy.store))
 
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
     # Newest first: a parent that is kept for a child's sake keeps its own parent.
@@ -222,6 +231,16 @@ def _reasons_to_keep(
         if reasons[entry.backup.backup_id]:
             _keep_chain(entry.backup.backup_id, parents, reasons)
     return reasons
+
+
+def _backups_before_losses(entries: Sequence[CatalogueEntry], good_backup_ids: Collection[str]) -> set[str]:
+    """Return each good backup and, because it may yet fail a check, the newest PROVEN one up to it."""
+    kept_ids = set()
+    for index, entry in enumerate(entries):
+        if entry.backup.backup_id in good_backup_ids:
+            proven = [older for older in restorable_entries(entries[: index + 1]) if older.state is BackupState.PROVEN]
+            kept_ids |= {kept.backup.backup_id for kept in (entry, *proven[-1:])}
+    return kept_ids
 
 
 def _is_in_repository(strategy: StoreStrategy, backup: Backup) -> bool:

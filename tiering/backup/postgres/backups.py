@@ -19,6 +19,7 @@ from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.clock import ClockRecords
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.plan.clusters import ArchivedClusters
+from tiering.backup.plan.source_inventory import describe_names
 from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import (
     RecoveryTarget,
@@ -46,6 +47,7 @@ from tiering.backup.postgres.wal.archive import LogArchive, read_histories, segm
 from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.primary import confirm_primary, find_primary
+from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect_server
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
@@ -121,6 +123,8 @@ class PostgresBackups(StoreBackups):
                     hint = "Keep the backup for investigation, and run a test restore of an older one."
                     raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
                 details.update(findings.facts())
+            unchecked = describe_names("what this machine cannot read", findings.unchecked)
+            details.update(compare_with_source(self.catalogue.vault, backup, findings.table_bytes, "byte", unchecked))
 
             # pg_checksums needs a data directory whose server has been shut down cleanly.
             if backup.facts.get("data_checksums") == "on":

@@ -6,6 +6,7 @@ import os
 import time
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from pydantic import SecretStr
@@ -17,14 +18,17 @@ from tiering.backup.interface import Details, RestoreResult, side_copy_error
 from tiering.backup.plan import wal
 from tiering.backup.plan.method import PHYSICAL_VERSION_MIN
 from tiering.backup.plan.pgbackrest import current_cluster
+from tiering.backup.plan.source_inventory import SourceReading
 from tiering.backup.postgres.backups import PostgresBackups
 from tiering.backup.postgres.pgbackrest.archive import RepositoryArchive
 from tiering.backup.postgres.pgbackrest.records import RepositoryCatalogue, record_backups
 from tiering.backup.postgres.restore import RestoredDirectory
 from tiering.backup.postgres.wal.archive import LogArchive, newest_backup, segment_bytes_of
+from tiering.backup.source_inventory import load_last_reading, save_source_inventory
 from tiering.backup.stores.postgres.archiving import read_archiving_status
 from tiering.backup.stores.postgres.external_configuration import read_external_configuration
 from tiering.backup.stores.postgres.pgbackrest import GUIDE_HINT, PgBackRest
+from tiering.backup.stores.postgres.source_reading import read_cluster
 from tiering.backup.stores.postgres.wal import WalServer, parse_segment_name
 from tiering.model.backup import Backup, BackupKind, BackupState, PgBackRestRules, StoreName, lsn_number, lsn_text
 from tiering.model.recovery import Window
@@ -32,6 +36,7 @@ from tiering.settings import Settings
 
 NOT_ARCHIVING = "the server archives no WAL: archive_mode is off, or archive_command is empty, as after a recovery"
 _POLL_SECONDS = 2.0
+_READ_AT = "source_read_at"
 
 
 @dataclass(frozen=True)
@@ -67,9 +72,29 @@ class PgBackRestBackups(PostgresBackups):
         repository, server_facts = admit_server(url, self.source, self.rules)
         configuration = read_external_configuration(url)
         with self.records.lease(self.store, self.source, f"{kind} backup", now):
+            before = None
             if not self.rules.follows:
+                before = read_cluster(url)
                 repository.back_up(kind)
-            return record_backups(self.records, self.source, repository, server_facts, configuration, now)[-1]
+            add_inventory = partial(self._add_source_inventory, url, before)
+            return record_backups(
+                self.records, self.source, repository, server_facts, configuration, now, add_inventory
+            )[-1]
+
+    def _add_source_inventory(self, url: SecretStr, before: SourceReading | None, backup: Backup) -> Backup:
+        after = read_cluster(url)
+        backup = replace(backup, facts={**backup.facts, _READ_AT: WalServer(url).now().isoformat()})
+        return save_source_inventory(self.records.vault, backup, before or self._find_reading_before(backup), after)
+
+    def _find_reading_before(self, backup: Backup) -> SourceReading:
+        """Return the last reading from before a backup that the owner took."""
+        for earlier in reversed(self.records.backups(self.store, self.source)):
+            read_at = earlier.facts.get(_READ_AT)
+            is_before = read_at and datetime.fromisoformat(str(read_at)) < backup.began_at
+            if is_before and (reading := load_last_reading(self.records.vault, earlier)):
+                reading.unread.append(f"what the source has gained since backup {earlier.backup_id}")
+                return reading
+        return SourceReading(unread=["the whole source, which was not read before pgBackRest took this backup"])
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

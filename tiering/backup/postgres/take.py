@@ -20,11 +20,13 @@ from tiering.backup.plan.wal import WalRange
 from tiering.backup.postgres.external_configuration import save_configuration
 from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.keeper import WalKeeper, server_changed_error
+from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.backup.stores.postgres.base_tar import HashedTar, parse_start_lsn
 from tiering.backup.stores.postgres.external_configuration import read_external_configuration
 from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
+from tiering.backup.stores.postgres.source_reading import read_cluster
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
 from tiering.model.backup import HAS_ALL_BLOCKS, WAL_ENDS, Backup, BackupKind, StoreName, lsn_text
 from tiering.model.text import plural
@@ -85,6 +87,7 @@ def _stream_base_backup(
     kind = BackupKind.INCREMENTAL if parent else BackupKind.FULL
     server = WalServer(url)
     configuration = read_external_configuration(url)
+    before = read_cluster(url)
     backup_id = new_backup_id(kind, now)
     prefix = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/"
     parent_manifest = catalogue.vault.fetch(parent.objects[0]) if parent else None
@@ -130,6 +133,7 @@ def _stream_base_backup(
         ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (manifest_object, *parts), facts,
     )  # fmt: skip
     new_backup = save_configuration(catalogue.vault, new_backup, configuration)
+    new_backup = save_source_inventory(catalogue.vault, new_backup, before, read_cluster(url))
     catalogue.publish(new_backup)
     return new_backup
 

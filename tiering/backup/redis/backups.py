@@ -21,7 +21,8 @@ from tiering.backup.interface import (
     verify_objects,
 )
 from tiering.backup.redis.restore import Servers, check_slot_map, open_loaded_backup, restore_keys
-from tiering.backup.redis.take import master_parts, snapshot_at, snapshot_time, take_redis_backup
+from tiering.backup.redis.take import master_name, master_parts, snapshot_at, snapshot_time, take_redis_backup
+from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.redis.keys import count_keys
 from tiering.embedded import scratch_redis
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
@@ -65,6 +66,8 @@ class RedisBackups(StoreBackups):
             open_loaded_backup(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy,
         ):
             details.update(keys=copy.keys, expired=copy.expired, servers=len(copy.urls))
+            key_counts = {master_name(number): count for number, count in enumerate(copy.master_keys)}
+            details.update(compare_with_source(self.catalogue.vault, backup, key_counts, "key"))
         return details
 
     @override

@@ -49,12 +49,14 @@ class LoadedRedisBackup:
     Attributes:
         urls: the masters, in the backup's order, with the logical database that was backed up.
         expired: the number of keys whose TTL had passed when they were loaded.
+        master_keys: the number of keys that each master found in its files, including the expired ones.
     """
 
     backup: Backup
     urls: tuple[SecretStr, ...]
     keys: int
     expired: int
+    master_keys: tuple[int, ...]
 
 
 @contextmanager
@@ -77,10 +79,11 @@ def open_loaded_backup(
         ]
         slots = [part.slots for part in parts] if is_cluster else []
         urls = tuple(stack.enter_context(servers(files, slots, scratch)))
-        expired = sum(_check_loaded_keys(backup, part, url) for part, url in zip(parts, urls, strict=True))
+        counts = [_check_loaded_keys(backup, part, url) for part, url in zip(parts, urls, strict=True)]
+        expired = sum(expired_count for _, expired_count in counts)
         urls = tuple(with_database(url, int(str(backup.facts.get("database", 0)))) for url in urls)
         keys = sum(part.keys for part in parts) - expired if is_cluster else read_loaded_keys(urls[0]).keys
-        yield LoadedRedisBackup(backup, urls, keys, expired)
+        yield LoadedRedisBackup(backup, urls, keys, expired, tuple(map(sum, counts)))
 
 
 def check_slot_map(backup: Backup, parts: Sequence[MasterNodeBackup]) -> None:
@@ -193,8 +196,8 @@ def _write_file(catalogue: Catalogue, objects: Sequence[StoredObject], path: Pat
     return path
 
 
-def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -> int:
-    """Compare a server's keys with its snapshot's record, and return how many have expired."""
+def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -> tuple[int, int]:
+    """Compare a server's keys with its snapshot's record, and return the numbers of loaded and expired keys."""
     state = read_loaded_keys(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"
     if part.files:
@@ -207,8 +210,9 @@ def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -
         if not backup.facts["is_cluster"] and (expired or len(list_used_databases(url)) > 1):
             # The record counts only the snapshot's first logical database.
             is_complete = state.loaded + expired >= part.keys
+    loaded = state.keys if part.files else state.loaded
     if not is_complete:
-        key_count = plural(state.keys if part.files else state.loaded, "key was", "keys were")
+        key_count = plural(loaded, "key was", "keys were")
         cause = f"{key_count} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
         raise CorruptCopy("load", subject, cause, "Choose another backup: `tiering backups`.")
 
@@ -218,4 +222,4 @@ def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -
             f"it has keys in {plural(len(foreign_slots), 'slot')} of other masters, including slot {min(foreign_slots)}"
         )
         raise VerificationError("load", subject, cause, "The slot map does not belong to these snapshots.")
-    return expired
+    return loaded, expired

@@ -17,8 +17,11 @@ from typing import Any, cast
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
+from tiering.backup.plan.source_inventory import SourceReading
+from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
 from tiering.backup.stores.redis.keys import database_number
+from tiering.backup.stores.redis.source_reading import read_master
 from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
@@ -77,10 +80,15 @@ def take_redis_backup(
         check_slots_stable(before, source)
         parts = []
         moments = []
+        keys_before = SourceReading()
+        keys_after = SourceReading()
         for number, master in enumerate(before.masters):
+            count_keys = partial(read_master, node_url(url, master), f"{master.host}:{master.port}")
+            keys_before.items[master_name(number)] = count_keys()
             # The time is read before the snapshot, so that the snapshot has every write up to that time.
             moments.append(datetime.now(UTC))
             parts.append(take_part(catalogue, url, master, f"{prefix}master-{number:03d}.", progress))
+            keys_after.items[master_name(number)] = count_keys()
 
         # A slot that moved between two snapshots would have its keys in both, or in neither.
         after = read_topology(url)
@@ -92,8 +100,14 @@ def take_redis_backup(
             now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
             {**_backup_facts(before, parts, min(moments)), "database": database_number(url)},
         )  # fmt: skip
+        new_backup = save_source_inventory(catalogue.vault, new_backup, keys_before, keys_after)
         catalogue.publish(new_backup)
     return new_backup
+
+
+def master_name(number: int) -> str:
+    """Name a master in the source inventory, by its position in the backup."""
+    return f"master {number}"
 
 
 def check_slots_stable(topology: ClusterTopology, source: str) -> None:

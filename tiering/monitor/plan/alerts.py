@@ -119,6 +119,10 @@ ALERTS = (
           "The WAL or oplog archive has a gap or lags, so some times cannot be recovered.",
           "Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the "
           "gap.", repeat_seconds=WEEK),
+    AlertRule("SourceShrank", "source_losses", 0.0, 0, AlertSeverity.CRITICAL,
+          "A store has lost most of its content between two backups.",
+          "Restore the data, unless that was intended. Then run `tiering backups accept-loss {store}`: until then, the "
+          "last good backup does not expire, except in pgBackRest.", repeat_seconds=DAY),
     AlertRule("TestRestoreOverdue", "test_restore_overdue", 0.0, 1800, AlertSeverity.WARNING,
           "No recent backup has passed a test restore.",
           "Check the runs of the flow `test-restore` in Prefect, and that its schedule is on. "

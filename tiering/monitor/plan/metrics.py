@@ -94,6 +94,7 @@ METRICS = (
     ),
     MetricDefinition("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
     MetricDefinition("test_restore_overdue", "count", "store", "1 if two scheduled test restores have not passed."),
+    MetricDefinition("source_losses", "count", "store", "Losses of most of the content that nobody has accepted."),
     MetricDefinition("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
     MetricDefinition("gateway_connections", "count", "", "Client connections of the gateway."),
     MetricDefinition(

@@ -92,3 +92,27 @@ def sum_swept_since(connection: Connection, since: datetime) -> tuple[int, int]:
     statement = "SELECT count(*), coalesce(sum(size_bytes), 0) FROM tiering.trash WHERE reclaimed_at >= %s"
     [(copy_count, size_bytes)] = fetch(connection, statement, (since,))
     return int(copy_count), int(size_bytes)
+
+
+def sum_moved_rows(connection: Connection, since: datetime, except_datasets: list[str]) -> int:
+    """Add up the rows of the moves that have advanced since a time, and that can take rows out of a database."""
+    statement = """SELECT coalesce(sum(row_count), 0) FROM tiering.move
+                   WHERE changed_at >= %s AND transition <> 'archive' AND dataset <> ALL(%s)"""
+    return int(fetch_value(connection, statement, (since, except_datasets)))
+
+
+def sum_removed_object_bytes(connection: Connection, since: datetime) -> int:
+    """Add up the lake objects and files that were trashed or swept since a time."""
+    statement = """SELECT coalesce(sum(size_bytes), 0) FROM tiering.trash
+                   WHERE store IN ('lake', 'files') AND coalesce(reclaimed_at, trashed_at) >= %s"""
+    return int(fetch_value(connection, statement, (since,)))
+
+
+def sum_read_copy_rows(connection: Connection) -> int:
+    """Add up the rows of the read copies in a database; 0 if it has no ledger that the role may read."""
+    is_readable = """SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                     WHERE (nspname, relname) = ('tiering', 'rehydrated')
+                       AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')"""
+    if not fetch(connection, is_readable):
+        return 0
+    return int(fetch_value(connection, "SELECT coalesce(sum(row_count), 0) FROM tiering.rehydrated"))

@@ -16,11 +16,18 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.plan.dumps import DumpedDatabase, DumpUse, parse_dump_manifest
 from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, take_dump
+from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.sources import POSTGRES_SCHEMES
 from tiering.backup.stores.postgres.dump_programs import DumpArchive
-from tiering.backup.stores.postgres.dump_restore import SCRATCH_HINT, require_destination, restore_dump
+from tiering.backup.stores.postgres.dump_restore import (
+    SCRATCH_HINT,
+    connect_autocommit,
+    require_destination,
+    restore_dump,
+)
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.stores.postgres.scratch_databases import create_scratch_database, url_of_database
+from tiering.backup.stores.postgres.source_reading import measure_tables
 from tiering.embedded import LocalScratchPostgres, StackError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.model.recovery import Defect
@@ -55,6 +62,11 @@ class LogicalBackups(StoreBackups):
             manifest = read_manifest(self.catalogue, backup)
             with self._open_scratch(manifest) as urls:
                 remarks = self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
+                table_bytes: dict[str, int] = {}
+                for dumped, url in zip(manifest, urls, strict=True):
+                    with connect_autocommit(url, backup.backup_id) as connection:
+                        table_bytes |= measure_tables(connection, dumped.name)
+            details.update(compare_with_source(self.catalogue.vault, backup, table_bytes, "byte"))
             row_counts = _row_counts(manifest)
             details.update(databases=len(manifest), relations=len(row_counts), rows=sum(row_counts), remarks=remarks)
         return details

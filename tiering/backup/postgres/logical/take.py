@@ -16,11 +16,14 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
-from tiering.backup.plan.dumps import FORMAT_VERSION, manifest_to_json
+from tiering.backup.plan.dumps import FORMAT_VERSION, DumpedDatabase, manifest_to_json
+from tiering.backup.plan.source_inventory import describe_names
+from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.sources import MAIN
 from tiering.backup.stores.postgres.dump_programs import open_dump
 from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash_in_background, hold_snapshots
 from tiering.backup.stores.postgres.programs import PgTools, find_programs, major_version
+from tiering.backup.stores.postgres.source_reading import list_databases, read_snapshots
 from tiering.backup.vault.encrypted import ReadableStream
 from tiering.context import load_policies
 from tiering.embedded import StackError, find_postgres_bin
@@ -78,6 +81,8 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
                         stream = cast(ReadableStream, archive)
                         parts += catalogue.vault.put_stream(f"{prefix}dump-{number}.", stream, report_block)
                     manifest[number] = await_hashes()
+            reading = read_snapshots(snapshots, manifest)
+            left_out = _list_left_out(manifest, list_databases(snapshots[0]))
 
         omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
         facts = {
@@ -85,6 +90,7 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
             "server_version": server_version,
             "pg_dump_version": major_version(tools.bin),
             "consistency": CONSISTENCY + (f"; {omissions}" if omissions else ""),
+            "left_out": left_out,
         }
         objects = (catalogue.vault.put(f"{prefix}manifest", manifest_to_json(manifest)), *parts)
         ended_at = now + timedelta(seconds=time.monotonic() - started_at)
@@ -92,8 +98,19 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
             backup_id, StoreName.POSTGRESQL, source, BackupKind.FULL, None, "", snapshot_at, ended_at, "", "", objects,
             facts,
         )  # fmt: skip
+        new_backup = save_source_inventory(catalogue.vault, new_backup, reading, reading)
         catalogue.publish(new_backup)
     return new_backup
+
+
+def _list_left_out(manifest: list[DumpedDatabase], databases: list[str]) -> list[str]:
+    omitted = [relation for dumped in manifest for relation in dumped.omitted]
+    other_databases = sorted(set(databases) - {dumped.name for dumped in manifest})
+    return [
+        *describe_names("relations that our role cannot read in full", omitted),
+        *describe_names("other databases", other_databases),
+        "the passwords, attributes and memberships of roles",
+    ]
 
 
 def database_urls(settings: Settings, source: str) -> list[SecretStr]:

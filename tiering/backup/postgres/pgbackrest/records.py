@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
@@ -33,8 +33,11 @@ def record_backups(
     server_facts: Mapping[str, object],
     configuration: ExternalConfiguration,
     now: datetime,
+    add_inventory: Callable[[Backup], Backup],
 ) -> list[Backup]:
     """Record new backups, remove the records of those that pgBackRest has expired, and return all, oldest first.
+
+    Only the newest backup gets a source inventory, because the source may have changed since the others.
 
     Raises:
         NotFound: the stanza has no backup. No record is removed then, because it may be the wrong repository.
@@ -47,6 +50,8 @@ def record_backups(
     for index, backup in enumerate(backups):
         if backup.backup_id not in listed_by_id:
             backups[index] = save_configuration(catalogue.vault, backup, configuration)
+            if index == len(backups) - 1:
+                backups[index] = add_inventory(backups[index])
             catalogue.publish(backups[index])
 
     # The labels include those of the stanza's former clusters, which `backups` omits but the repository still has.

@@ -110,6 +110,7 @@ class OplogReplay:
         contents: the expected contents, by namespace.
         time_series: the time series collections, whose entries are skipped.
         entries: the number of entries applied.
+        deletions: the number of those that delete a document, by namespace.
         at: the position of the last entry.
         written_at: when the last entry was originally written.
     """
@@ -124,6 +125,7 @@ class OplogReplay:
         self.time_series = set(rules.time_series)
         self.contents: dict[str, CollectionContent] = {}
         self.entries = 0
+        self.deletions = Counter[str]()
         self.at: OplogPosition | None = None
         self.written_at: datetime | None = None
         self._known: dict[tuple[str, Element], bytes] = {}
@@ -235,6 +237,8 @@ class OplogReplay:
         elif entry.namespace == f"{entry.database}.{_VIEWS}":
             self._apply_view_change(entry)
         elif entry.namespace in self.contents or self._is_restored(entry.namespace):
+            if entry.kind == "d":
+                self.deletions[entry.namespace] += 1
             self._waiting.append(entry)
             self._waiting_bytes += size
             if len(self._waiting) >= _CHUNK_ENTRIES or self._waiting_bytes >= _CHUNK_BYTES:

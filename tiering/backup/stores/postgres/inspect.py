@@ -22,6 +22,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
+from tiering.backup.stores.postgres.source_reading import measure_tables
 from tiering.errors import SettingsError
 from tiering.model.backup import lsn_number
 from tiering.model.text import plural
@@ -102,6 +103,7 @@ class InspectionFindings:
     indexes: int = 0
     has_amcheck: bool = False
     ours: dict[str, int] = field(default_factory=dict)
+    table_bytes: dict[str, int] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
 
@@ -195,6 +197,9 @@ def _inspect_database(connections: list[Any], name: str, piece_blocks: int, find
     connection = connections[0]
     for (gid,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
         execute(connection, "ROLLBACK PREPARED %s", (gid,))  # nobody else would release its locks
+
+    with findings.record_errors(name):
+        findings.table_bytes |= measure_tables(connection, name)
 
     # The indexes come first, because their checks cannot be split.
     checks: list[_Check] = []

@@ -166,6 +166,14 @@ class WalServer:
             connection.autocommit = True
             yield connection
 
+    @contextmanager
+    def open_database(self, database: str) -> Iterator[Any]:
+        """Open a transaction in any database of the server, to inspect it."""
+        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "client_encoding": "UTF8"}
+        with map_errors("inspect", database), closing(self._connect(dsn)) as connection:
+            connection.autocommit = False
+            yield connection
+
     def _query(self, operation: str, statement: str) -> Any:
         """Return the single value of a query."""
         with self.open_connection(operation) as connection:
@@ -293,8 +301,7 @@ class WalServer:
 
     def _inspect_database(self, database: str) -> tuple[dict[str, str], list[str]]:
         """Return a database's extension versions and its unlogged tables."""
-        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "client_encoding": "UTF8"}
-        with map_errors("inspect", database), closing(self._connect(dsn)) as connection:
+        with self.open_database(database) as connection:
             rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")
             return dict(rows), [name for (name,) in fetch(connection, _UNLOGGED)]
 

@@ -49,14 +49,14 @@ _MAYBE_EMPTY_TIMESTAMP = re.compile(rb"\x11[^\0\x11]*\0{9}")
 
 
 class CollectionDropped(Exception):
-    """The collection was dropped while it was being read."""
+    """A cursor ended early. Its collection may have been dropped, but a killed cursor gives the same errors."""
 
 
 def read_documents(server: MongoServer, namespace: str, *, by_id: bool = False) -> Iterator[RawBatch]:
     """Read a collection in natural or `_id` order, with majority read concern. This is not a snapshot.
 
     Raises:
-        CollectionDropped: the collection was dropped during the read.
+        CollectionDropped: the cursor was lost. The caller must confirm the drop.
     """
     source = server.collection(namespace).with_options(read_concern=ReadConcern("majority"))
     with map_errors("dump", namespace):

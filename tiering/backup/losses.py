@@ -1,0 +1,117 @@
+"""Record that a source has lost most of its content (`plan/losses.py`), and that somebody has accepted it.
+
+    loss/<store>/<source>/found-<time>-<amount before>-<amount after>-<ID of the last good backup>
+    loss/<store>/<source>/accepted-<the same>
+
+The names say everything, so the monitor needs one listing, and a lost key hides no loss.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from datetime import UTC, datetime, timedelta
+from functools import cache, partial
+
+from tiering.backup.plan.losses import UNITS, ContentLoss, find_losses
+from tiering.backup.plan.timelines import EARLIEST
+from tiering.backup.sources import database_of
+from tiering.backup.vault.encrypted import Vault
+from tiering.context import load_policies
+from tiering.errors import AlreadyExists, NotFound, PolicyError
+from tiering.model.backup import CatalogueEntry, StoreName
+from tiering.settings import Settings
+from tiering.stores.ledger.statistics import sum_moved_rows, sum_removed_object_bytes
+from tiering.stores.postgres.connection import Postgres
+
+_FOUND = "found"
+_ACCEPTED = "accepted"
+_NAME_TIME = "%Y%m%dT%H%M%S.%fZ"
+_MOVE_MARGIN = timedelta(hours=1)
+"""A move deletes its source after its commit, and the statistics follow later still."""
+
+
+def record_losses(settings: Settings, vault: Vault, entries: Sequence[CatalogueEntry], now: datetime) -> None:
+    """Record the losses that these backups of one source show, which are ordered from the oldest. Idempotent.
+
+    Raises:
+        StoreUnavailable: the source has shrunk, and the ledger cannot say whether moves explain that.
+    """
+    if not entries or entries[0].backup.store not in UNITS:
+        return
+    store = entries[0].backup.store
+    records = _list_records(vault, f"loss/{store}/{entries[0].backup.source}/")
+    # An accepted size is the new baseline. Otherwise an older backup would take the good one's place when that expires.
+    accepted_at = max((loss.noticed_at for loss in records[_ACCEPTED]), default=EARLIEST)
+    entries = [entry for entry in entries if entry.backup.began_at >= accepted_at]
+    entries = [entry for entry in entries if not entry.backup.is_dated_after(now)]
+    known_ids = {loss.good_backup_id for loss in records[_FOUND]}
+    for loss in find_losses(entries, _main_parts(settings, store), cache(partial(_sum_moved, settings, store))):
+        if loss.good_backup_id not in known_ids:
+            with suppress(AlreadyExists):
+                vault.put(_record_name(_FOUND, loss), b"")
+
+
+def list_open_losses(vault: Vault, store: StoreName | None = None, source: str | None = None) -> list[ContentLoss]:
+    """List the losses that nobody has accepted."""
+    records = _list_records(vault, f"loss/{store}/" if store else "loss/")
+    return [loss for loss in records[_FOUND] if loss not in records[_ACCEPTED] and source in (None, loss.source)]
+
+
+def accept_losses(vault: Vault, store: StoreName, source: str | None, actor: str, now: datetime) -> list[ContentLoss]:
+    """Let the backups from before a store's losses expire as usual; raise NotFound if it has no open loss."""
+    losses = list_open_losses(vault, store, source)
+    if not losses:
+        subject = f"{store}/{source}" if source else str(store)
+        raise NotFound("accept the loss of", subject, "none is open", "`tiering backups` lists the open losses.")
+    for loss in losses:
+        with suppress(AlreadyExists):
+            vault.put(_record_name(_ACCEPTED, loss), json.dumps({"actor": actor, "at": now.isoformat()}).encode())
+    return losses
+
+
+def _main_parts(settings: Settings, store: StoreName) -> set[str]:
+    match store:
+        case StoreName.POSTGRESQL:
+            return {database_of(settings.hot_pg_url), database_of(settings.warm_pg_url)}
+        case StoreName.MONGODB:
+            return {database_of(url) for url in (settings.hot_mongo_url, settings.warm_mongo_url) if url}
+        case StoreName.LAKE:
+            return {"lake"}
+        case _:
+            return set()
+
+
+def _sum_moved(settings: Settings, store: StoreName, since: datetime) -> int:
+    """Return how much moves and sweeps may have removed from a store, in the unit of its content."""
+    if store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
+        return 0
+    other_datasets = []
+    with suppress(PolicyError):
+        other_datasets = [dataset.name for dataset in load_policies(settings.policies).datasets if dataset.hot != store]
+    with (
+        suppress(NotFound),  # the ledger may be among what was lost
+        closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as ledger,
+        ledger.transaction("read", "the recent moves", read_only=True) as connection,
+    ):
+        if store is StoreName.LAKE:
+            return sum_removed_object_bytes(connection, since - _MOVE_MARGIN)
+        return sum_moved_rows(connection, since - _MOVE_MARGIN, other_datasets)
+    return 0
+
+
+def _record_name(kind: str, loss: ContentLoss) -> str:
+    noticed_at = f"{loss.noticed_at.astimezone(UTC):{_NAME_TIME}}"
+    amounts = f"{loss.amount_before}-{loss.amount_after}"
+    return f"loss/{loss.store}/{loss.source}/{kind}-{noticed_at}-{amounts}-{loss.good_backup_id}"
+
+
+def _list_records(vault: Vault, prefix: str) -> dict[str, list[ContentLoss]]:
+    records: dict[str, list[ContentLoss]] = {_FOUND: [], _ACCEPTED: []}
+    for stat in vault.list_objects(prefix):
+        _, store, source, name = stat.key.split("/")
+        kind, time_text, before, after, backup_id = name.split("-", 4)
+        noticed_at = datetime.fromisoformat(time_text)
+        records[kind].append(ContentLoss(StoreName(store), source, backup_id, noticed_at, int(before), int(after)))
+    return records

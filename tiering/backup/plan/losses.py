@@ -1,0 +1,146 @@
+"""Decide whether a source has suddenly lost most of its content, from the source inventories of its backups.
+
+A backup of an emptied server passes every check, and in time would replace the last one that has the data. Content is
+counted in rows and documents, not bytes, which VACUUM FULL and compression change. Redis is a cache, and may be empty.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import NamedTuple
+
+from tiering.backup.plan.source_inventory import Content, read_summary
+from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoreName
+from tiering.model.text import TimeStyle, format_time, plural
+from tiering.model.trash_name import TRASH_COLLECTION
+
+BASELINES = 3
+"""A backup is compared with this many before it, because a deletion, or its statistics, can span several."""
+
+
+class ContentUnit(NamedTuple):
+    """What a store's content is counted in, and the least amount whose loss is reported."""
+
+    noun: str
+    amount_min: int
+
+
+UNITS = {
+    StoreName.POSTGRESQL: ContentUnit("row", 1000),
+    StoreName.MONGODB: ContentUnit("document", 1000),
+    StoreName.LAKE: ContentUnit("byte", 1_000_000),
+    StoreName.APPLICATION_DATA: ContentUnit("file", 10),
+    StoreName.CONFIGURATION: ContentUnit("file", 10),
+}
+
+_ROW_BYTES_MIN = 28
+_OWN_COLLECTION = re.compile(TRASH_COLLECTION.format(dataset=".+") + r"|rehydrated_.+_g\d+|tiering_.*")
+
+
+class TableStatistics(NamedTuple):
+    """What PostgreSQL knows of a table. Its size is None while it is locked, and `analyzed_rows` -1 before ANALYZE."""
+
+    size_bytes: int | None
+    analyzed_bytes: int
+    analyzed_rows: int
+    live_rows: int
+    dead_rows: int
+
+
+@dataclass(frozen=True, slots=True)
+class ContentLoss:
+    """A loss between the last good backup and a later one, which began at `noticed_at`."""
+
+    store: StoreName
+    source: str
+    good_backup_id: str
+    noticed_at: datetime
+    amount_before: int
+    amount_after: int
+
+    def __str__(self) -> str:
+        amounts = f"from about {plural(self.amount_before, UNITS[self.store].noun)} to {self.amount_after:,}"
+        noticed_at = format_time(self.noticed_at, TimeStyle.SECOND_UTC)
+        return f"the source shrank {amounts} between backup {self.good_backup_id} and {noticed_at}"
+
+
+def is_content_table(table: str) -> bool:
+    """Return whether a table has original rows, unlike the ledger and the trash."""
+    return not table.startswith(("tiering.", "tier_trash."))
+
+
+def is_content_collection(name: str) -> bool:
+    """Return whether a collection has original documents, unlike the trash, read copies and our own records."""
+    return not _OWN_COLLECTION.fullmatch(name)
+
+
+def estimate_rows(tables: Iterable[TableStatistics]) -> tuple[int, int]:
+    """Return a low and a high estimate of the rows. Statistics that are stale or reset only widen the range."""
+    low = 0
+    high = 0
+    for table in tables:
+        size_bytes = table.analyzed_bytes if table.size_bytes is None else table.size_bytes
+        capacity = size_bytes // _ROW_BYTES_MIN
+        if table.analyzed_rows < 0 or not table.analyzed_bytes:
+            low += min(capacity, table.live_rows)
+            high += capacity
+        else:
+            grown_rows = table.analyzed_rows * size_bytes // table.analyzed_bytes
+            low += min(capacity, max(0, table.analyzed_rows - table.dead_rows))
+            high += min(capacity, max(table.analyzed_rows, grown_rows, table.live_rows))
+    return low, high
+
+
+def find_losses(
+    entries: Sequence[CatalogueEntry], main_parts: Collection[str], moved_since: Callable[[datetime], int]
+) -> list[ContentLoss]:
+    """Find the losses among the backups of one source, which are ordered from the oldest.
+
+    `main_parts` are the databases or buckets that also count alone, so that a large neighbor does not hide their loss.
+    `moved_since` returns how much our own moves and sweeps may have removed since a time.
+    """
+    losses: dict[str, ContentLoss] = {}
+    baselines: list[Backup] = []
+    for entry in entries:
+        if "content" not in read_summary(entry.backup):
+            continue
+        for baseline in reversed(baselines[-BASELINES:]):
+            if loss := _compare_content(baseline, entry.backup, main_parts, moved_since):
+                losses.setdefault(loss.good_backup_id, loss)
+                break
+        if entry.state is not BackupState.FAILED:
+            baselines.append(entry.backup)
+    return list(losses.values())
+
+
+def _compare_content(
+    earlier: Backup, later: Backup, main_parts: Collection[str], moved_since: Callable[[datetime], int]
+) -> ContentLoss | None:
+    before: Content = read_summary(earlier)["content"]
+    after: Content = read_summary(later)["content"]
+    groups = [main_parts]
+    if earlier.is_logical == later.is_logical:  # a dump does not cover the other databases
+        groups.append({*before, *after})
+    for parts in groups:
+        low_before, high_after = _sum_estimates(before, after, parts)
+        if low_before < UNITS[later.store].amount_min or 2 * high_after >= low_before:
+            continue
+        if 2 * (high_after + moved_since(earlier.began_at)) < low_before:
+            return ContentLoss(later.store, later.source, earlier.backup_id, later.began_at, low_before, high_after)
+    return None
+
+
+def _sum_estimates(before: Content, after: Content, parts: Collection[str]) -> tuple[int, int]:
+    """Add up the low estimates before and the high ones after, without the parts that either could not read."""
+    low_before = 0
+    high_after = 0
+    for part in parts:
+        first = before.get(part, (0, 0))
+        last = after.get(part, (0, 0))
+        if first and last:
+            low_before += first[0]
+            high_after += last[1]
+    return low_before, high_after

@@ -1,0 +1,121 @@
+"""List a server's tables from its catalogs, with the sizes of their files. No table is scanned."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from psycopg2.extensions import connection as Connection
+from pydantic import SecretStr
+
+from tiering.backup.plan.dumps import DumpedDatabase
+from tiering.backup.plan.losses import TableStatistics, estimate_rows, is_content_table
+from tiering.backup.plan.source_inventory import SourceItem, SourceReading, describe_names
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.errors import TieringError
+from tiering.stores.ledger.statistics import sum_read_copy_rows
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch
+
+_DATABASES = """SELECT datname FROM pg_database
+                WHERE datconnlimit <> -2 AND datname NOT IN ('template0', 'template1') ORDER BY 1"""
+
+# Names are read as UTF-8 bytes, so that they are equal under any client encoding. SQL_ASCII cannot be converted.
+_NAME = """convert_to(format('%I.%I', n.nspname, c.relname),
+                      CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)"""
+_TABLES = """pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relkind IN ('r', 'm') AND c.relpersistence = 'p' AND n.nspname !~ '^(pg_|information_schema$)'"""
+_DUMPED = f"""
+    SELECT {_NAME},
+           c.relkind = 'r' AND NOT EXISTS (SELECT FROM pg_depend
+                                           WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+    FROM {_TABLES} ORDER BY 1"""
+
+# A rename, rewrite or TRUNCATE gives a catalog row a new xmin. Otherwise only VACUUM shortens a table's file.
+# pg_relation_size would wait for an exclusive lock, so a table that has one gets no size.
+_READING = f"""
+    SELECT {_NAME},
+           concat_ws(' ', (SELECT xmin FROM pg_database WHERE datname = current_database()), n.xmin, c.oid, c.xmin,
+                     pg_stat_get_vacuum_count(c.oid) + pg_stat_get_autovacuum_count(c.oid)),
+           CASE WHEN c.oid NOT IN (SELECT relation FROM pg_locks WHERE mode = 'AccessExclusiveLock'
+                                   AND locktype = 'relation') THEN pg_relation_size(c.oid) END,
+           c.relpages * current_setting('block_size')::bigint, c.reltuples::bigint,
+           pg_stat_get_live_tuples(c.oid), pg_stat_get_dead_tuples(c.oid)
+    FROM {_TABLES}"""
+
+
+def read_cluster(url: SecretStr) -> SourceReading:
+    """Read every database. One that cannot be read is named, because a base backup has it nevertheless."""
+    server = WalServer(url)
+    with server.open_connection("inspect") as connection:
+        databases = list_databases(connection)
+        [(is_standby,)] = fetch(connection, "SELECT pg_is_in_recovery()")
+    reading = SourceReading()
+    unread_names = []
+    for name in databases:
+        try:
+            with server.open_database(name) as connection:
+                _read_database(connection, name, reading)
+        except TieringError:
+            reading.content[name] = None
+            unread_names.append(name)
+    reading.unread += describe_names("databases that our role could not query", unread_names)
+    if is_standby:
+        # Its backup ends at the last flushed page, which can be earlier than what a query has seen.
+        return SourceReading({}, reading.content, ["the whole source, which is a standby"])
+    return reading
+
+
+def _read_database(connection: Connection, database: str, reading: SourceReading) -> None:
+    execute(connection, "SET LOCAL quote_all_identifiers = off; SET LOCAL lock_timeout = %s", (LOCK_TIMEOUT_MS,))
+    statistics = []
+    locked_names = []
+    for raw_name, version, size_bytes, *counters in fetch(connection, _READING):
+        table = _decode(raw_name)
+        reading.items[f"{database}.{table}"] = SourceItem(size_bytes or 0, version)
+        if size_bytes is None:
+            locked_names.append(f"{database}.{table}")
+        if is_content_table(table):
+            statistics.append(TableStatistics(size_bytes, *counters))
+    reading.content[database] = _without_read_copies(connection, *estimate_rows(statistics))
+    reading.unread += describe_names("the sizes of locked tables", locked_names)
+
+
+def read_snapshots(snapshots: Sequence[Connection], manifest: Sequence[DumpedDatabase]) -> SourceReading:
+    """List the tables in the snapshots of a dump. They have no amounts, because a restore compares all their rows."""
+    reading = SourceReading()
+    unhashed_names = []
+    for snapshot, dumped in zip(snapshots, manifest, strict=True):
+        for raw_name, is_original in fetch(snapshot, _DUMPED):
+            table = _decode(raw_name)
+            if table in dumped.omitted:
+                continue
+            if is_original:
+                reading.items[f"{dumped.name}.{table}"] = SourceItem(0)
+            elif table not in dumped.tables:
+                unhashed_names.append(f"{dumped.name}.{table}")
+        if fetch(snapshot, "SELECT FROM pg_largeobject_metadata LIMIT 1"):
+            reading.unread.append(f"the large objects of {dumped.name}")
+        row_count = sum(count for table, (count, _) in dumped.tables.items() if is_content_table(table))
+        reading.content[dumped.name] = _without_read_copies(snapshot, row_count, row_count)
+    reading.unread += describe_names("materialized views and the tables of extensions", unhashed_names)
+    return reading
+
+
+def list_databases(connection: Connection) -> list[str]:
+    """List a server's databases, without the two templates."""
+    return [name for (name,) in fetch(connection, _DATABASES)]
+
+
+def measure_tables(connection: Connection, database: str) -> dict[str, int]:
+    """Return the size of each table of a restored database, under the name that it has in a reading of `database`."""
+    execute(connection, "SET quote_all_identifiers = off")
+    rows = fetch(connection, f"SELECT {_NAME}, pg_relation_size(c.oid) FROM {_TABLES}")
+    return {f"{database}.{_decode(raw_name)}": size_bytes for raw_name, size_bytes in rows}
+
+
+def _without_read_copies(connection: Connection, low: int, high: int) -> tuple[int, int]:
+    """Lower the low estimate of a database's rows, so that the end of a read copy is no loss."""
+    return max(0, low - sum_read_copy_rows(connection)), high
+
+
+def _decode(raw_name: memoryview) -> str:
+    return bytes(raw_name).decode(errors="backslashreplace")
