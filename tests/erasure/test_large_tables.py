@@ -64,8 +64,9 @@ def count_rows_read(shop, table='"Shop".visits'):
     return shop.sql(statement, (table,))[0][0]
 
 
-@pytest.mark.parametrize("scans", [1, pytest.param(2, marks=pytest.mark.slow)], ids=["indexed", "unindexed"])
-def test_a_run_reads_a_hot_table_once_and_once_more_without_an_index(shop, scans):
+@pytest.mark.parametrize("scans", [1, pytest.param(3, marks=pytest.mark.slow)], ids=["indexed", "unindexed"])
+def test_a_run_reads_a_hot_table_once_and_twice_more_without_an_index(shop, scans):
+    """Without an index, finding the rows and the verifying query each need a scan."""
     use_small_pieces(shop, 65_536)
     if scans == 1:
         shop.own(INDEX)
@@ -114,7 +115,7 @@ def test_each_of_many_people_gets_a_certificate_of_their_own(shop, is_large):
     assert str(FIRST_ID + 3) not in ran.out + ran.err
     assert bool(shop.sql("SELECT 1 FROM tiering.audit WHERE action = 'erase-rebuild'")) != is_large
     if is_large:  # the mention is also in a manifest, so the pieces with a trace are read again
-        assert (count_rows_read(shop, warm_table) - before) / 2000 == pytest.approx(2, abs=0.2)
+        assert (count_rows_read(shop, warm_table) - before) / 2000 == pytest.approx(3, abs=0.2)
     assert shop.sql("SELECT row_count FROM tiering.unit") == [(2000 - 17,)] * 3
     shop.twin(f"DELETE FROM visits WHERE person - {FIRST_ID} BETWEEN 1 AND 4")
     shop.assert_same_answer("visits")

@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import closing
 from dataclasses import replace
 
+import psycopg2
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -21,13 +22,23 @@ from tiering.erasure.stores.heaps import pin_heap
 from tiering.erasure.stores.lake import SubjectMatcher
 from tiering.erasure.stores.mentions import WINDOW_BYTES, MentionFinder
 from tiering.erasure.stores.pacing import ReadPacer
-from tiering.erasure.stores.postgres import bind_people, count_by_day, person_tables, remove_rows, times_after
+from tiering.erasure.stores.postgres import (
+    bind_people,
+    count_by_day,
+    find_equal_texts,
+    person_tables,
+    remove_rows,
+    times_after,
+)
+from tiering.model.subjects import IdType, SubjectColumn
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value
+from tiering.stores.postgres.subjects import read_comparison
 
 WORD_CHARACTERS = set(string.ascii_letters + string.digits + "_")
 UUID = "c4ca4238-a0b9-2382-0dcc-509a6f75849b"
 NAMES = ("1", "-1", "01", "+1", " 1", "1.00", "1\n", "١", "70000", "9" * 19, "9" * 30, "NaN", "u1", "U1", "u1 ", UUID)
-NAMES += (UUID.upper(), UUID.replace("-", ""))
+NAMES += (UUID.upper(), UUID.replace("-", ""), f"{{{UUID}}}", f"{{{UUID}", f" {UUID}", f"c4-{UUID[2:]}")
+NAMES += ("1e2", "1.", ".1e1", "-0", "1e-99999", "1__0", "_1", "\\x7531", "\\x75 31", "\\1651", "\\u1", "\\x753")
 PEOPLE = {
     "smallint": "n",
     "integer": "n",
@@ -38,6 +49,7 @@ PEOPLE = {
     "bpchar": "'u' || n",
     "varchar(8)": "'u' || n",
     "citext": "'u' || n",
+    "bytea": "('u' || n)::bytea",
     "person_id": "n",
 }
 
@@ -50,28 +62,47 @@ def connection(module_settings):
         yield opened
 
 
+def count_equal(connection, name):
+    """Count as the server compares a literal. One that is no value of the type equals nothing."""
+    execute(connection, "SAVEPOINT literal")
+    try:
+        return fetch_value(connection, "SELECT count(*) FROM twin WHERE name = %s", (name,))
+    except psycopg2.DataError:
+        execute(connection, "ROLLBACK TO literal")
+        return 0
+
+
+def activity_subject(id_type):
+    return SubjectColumn(own_policies().dataset("user_activity"), "user_id", id_type)
+
+
 @pytest.mark.parametrize("column_type", PEOPLE)
-def test_the_subject_index_finds_exactly_the_rows_with_that_text(connection, column_type):
+def test_the_subject_index_finds_exactly_the_rows_with_an_equal_value(connection, column_type):
     dataset = replace(own_policies().dataset("user_activity"), table="public.visits", subject="name")
     execute(connection, f"CREATE TABLE visits (name {column_type}, ts timestamptz)")
     fill = f"INSERT INTO visits SELECT {PEOPLE[column_type]}, %s FROM generate_series(0, 2500) n, generate_series(1, 2)"
     execute(connection, fill, (days_ago(1),))
-    execute(connection, "CREATE INDEX ON visits (name); ANALYZE visits")
-    by_text = "SELECT count(*) FROM visits WHERE name::text = %s"
-    expected = {name: fetch_value(connection, by_text, (name,)) for name in NAMES}
+    execute(connection, "CREATE INDEX ON visits (name); ANALYZE visits; CREATE TABLE twin AS TABLE visits")
+    expected = {name: count_equal(connection, name) for name in NAMES}
     assert any(expected.values())
-    [table] = person_tables(connection, dataset, [dataset.name])
+    column = SubjectColumn(dataset, "name", *read_comparison(connection, ["public.visits"], "name", column_type))
+    [table] = person_tables(connection, column, [dataset.name])
     pin_heap(connection, table.heap)
     count_scans = "SELECT pg_stat_get_xact_numscans('visits'::regclass)"
     scans_before = fetch_value(connection, count_scans)
 
     for name, row_count in expected.items():
         person = DataSubject(name)
-        bind_people(connection, [person])
+        if column.collation:
+            spellings = find_equal_texts(connection, column.collation, [name], ["u1", "u2"])
+            person = person.with_ids(column.space, [text for _, text in spellings])
+        execute(connection, "SAVEPOINT person")
+        bind_people(connection, column, [person])
         assert sum(count for *_, count in count_by_day(connection, dataset, table, [person], ())) == row_count, name
         times = times_after(connection, dataset, table, [person], days_ago(2))
         assert times == ([(person, days_ago(1))] if row_count else []), name
         assert remove_rows(connection, dataset, table, [person], ()).total() == row_count, name
+        execute(connection, "ROLLBACK TO person")
 
     assert fetch_value(connection, count_scans) == scans_before
 
@@ -135,7 +166,7 @@ def test_a_mention_is_found_in_every_page_format(tmp_path, encoding, page_versio
     pq.write_table(table, path, compression="zstd", data_page_size=99, data_page_version=page_version, **options)
     for person in map(DataSubject, ("user_777", "user_2777")):
         with path.open("rb") as file:
-            assert (person, "1 value of column note") in list(find_traces(file, None, MentionFinder([person])))
+            assert (person, "1 value of column note") in list(find_traces(file, (), MentionFinder([person])))
 
 
 class CountedFile(io.BytesIO):
@@ -152,16 +183,18 @@ def test_row_groups_that_cannot_have_the_person_are_not_read(value_of, group_cou
     values = [value_of(number) if number % 10 else None for number in range(100 * group_count)]
     file = CountedFile()
     pq.write_table(pa.table({"user_id": values, "_exact": pa.nulls(len(values), pa.string())}), file, 100)
-    people = [DataSubject(name) for name in (str(value_of(101)), str(value_of(399)), "0205", "9" * 30)]
-    assert SubjectMatcher(own_policies().dataset("user_activity"), people).count_rows(file) == Counter(people[:2])
+    people = [DataSubject(name) for name in (str(value_of(101)), str(value_of(399)), "2o5", "9" * 30)]
+    column = activity_subject(IdType.INTEGER if value_of is int else IdType.TEXT)
+    assert SubjectMatcher(column, people).count_rows(file) == Counter(people[:2])
     assert file.read_count == 3, "the footer, and the subjects of two groups"
 
 
-def test_a_uuid_in_the_lake_matches_only_its_canonical_text():
+def test_a_uuid_in_the_lake_matches_each_of_its_spellings():
     file = io.BytesIO()
     pq.write_table(pa.table({"user_id": pa.array([uuid.UUID(UUID).bytes, None, bytes(16)], pa.uuid())}), file)
-    matcher = SubjectMatcher(own_policies().dataset("user_activity"), [DataSubject(name) for name in NAMES])
-    assert matcher.count_rows(file) == {DataSubject(UUID): 1}
+    column = activity_subject(IdType.UUID)
+    found = [name for name in NAMES if SubjectMatcher(column, [DataSubject(name)]).count_rows(file)]
+    assert found == [UUID, UUID.upper(), UUID.replace("-", ""), f"{{{UUID}}}"]
 
 
 def test_reads_keep_to_the_rate_and_idle_time_is_not_saved_up():

@@ -208,7 +208,7 @@ def archived(people: PersonalDatasets) -> list[UnitRecord]:
 def test_erasure_reports_archived_objects_that_it_need_not_restore(people: PersonalDatasets) -> None:
     hits = verify_erasure(people.stores, DataSubject("user-none")).hits
     assert [hit.text for hit in hits] == ["in deep archive, which cannot be scanned"] * 2
-    datasets = tuple(replace(dataset, subject="") for dataset in people.stores.policies.datasets)
+    datasets = (replace(people.activity, subject=""), people.audit_log)
     stores = replace(people.stores, policies=replace(people.stores.policies, datasets=datasets))
     certificate = erase_person(stores, DataSubject("user-none"), "request 1", "test", NOW)
     assert certificate["complete"]

@@ -57,6 +57,18 @@ def test_it_names_what_will_change_and_changes_nothing(site):
 
 
 @pytest.mark.slow
+def test_it_suggests_a_subject_that_can_be_compared(site):
+    site.sql('CREATE TABLE visits (id int PRIMARY KEY, "user" jsonb, "customerId" uuid, created_at timestamptz)')
+    site.sql("INSERT INTO visits VALUES (1, NULL, NULL, %s)", (NOW,))
+    with site.mongo() as database:
+        database.posts.insert_one({"_id": 1, "created_at": NOW, "author": {"id": "ann"}})
+    sources, datasets = init(site)
+    assert "customerId may identify a person" in said(sources["public.visits"])
+    assert "author.id may identify a person" in said(sources["posts"])
+    assert "subject" not in datasets["visits"]
+
+
+@pytest.mark.slow
 def test_a_key_to_a_child_is_not_reported_as_left_behind(site):
     site.sql(
         """CREATE TABLE flows (id int PRIMARY KEY);

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.policy.samples import CLASS, DOCUMENTS, OWN, TABLE
-from tiering.errors import PolicyError
 from tiering.policy.lint import PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.usage import used_stores
@@ -73,6 +72,7 @@ def test_postgresql_and_s3_are_always_used_and_other_stores_if_named(more, store
     assert used_stores(OWN + more, "p.yaml") == {"postgresql", "s3"} | stores
 
 
-def test_files_cannot_have_a_subject():
-    with pytest.raises(PolicyError, match="does not reach files"):
-        parse_policies(OWN + FILES.replace("unit: 1d", "unit: 1d, subject: owner"), "policies.yaml")
+def test_a_subject_of_files_is_a_warning():
+    text = OWN + FILES.replace("unit: 1d", "unit: 1d, subject: owner")
+    [finding] = lint(PolicyFile("p.yaml", text, parse_policies(text, "p.yaml")))
+    assert (finding.severity, finding.key, finding.code) == ("warning", "datasets.scans.subject", "file_subject")

@@ -14,7 +14,15 @@ import typer
 from tiering.cli import output
 from tiering.cli.common import At, Json, actor, parse_time_option
 from tiering.context import open_current_stores
-from tiering.erasure.plan import PEOPLE_MAX, SCAN_MEGABYTES_PER_SECOND, DataSubject, ErasureObstacle, ErasureRefused
+from tiering.erasure.plan import (
+    NOBODY_FOUND,
+    PEOPLE_MAX,
+    SCAN_MEGABYTES_PER_SECOND,
+    DataSubject,
+    ErasureObstacle,
+    ErasureRefused,
+    OutstandingPlace,
+)
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -24,7 +32,7 @@ if TYPE_CHECKING:
 
 Users = Annotated[
     list[str] | None,
-    typer.Option("--user", help="A person's ID exactly as stored, or `-` to read it from stdin. Can be repeated."),
+    typer.Option("--user", help="A person's ID, or `-` to read it from stdin. Can be repeated."),
 ]
 UsersFile = Annotated[Path | None, typer.Option("--users-from", help="A file with one ID per line, or `-` for stdin.")]
 ScanRate = Annotated[int, typer.Option("--scan-rate", min=0, help="The most MB per second to scan; 0 for no limit.")]
@@ -59,8 +67,8 @@ def erase(
 
     Scans for remaining traces afterwards and writes a certificate. If any of the data is under a legal hold or an
     object lock, nothing is erased unless --except-locked is given. After a crash, run the command again to resume.
-    Exits with 1 if the erasure is refused, and with 3 if traces were found or kept, or a region was not reached. See
-    docs/runbooks/erasure.md.
+    Exits with 1 if the erasure is refused, and with 3 if traces were found or kept, or a dataset or region was not
+    searched. See docs/runbooks/erasure.md.
 
     Several people share one scan, and each gets a certificate. The output numbers them in the order given.
 
@@ -74,22 +82,29 @@ def erase(
     people = _read_people(users or [], users_file)
     if not (dry_run or verify or reason.strip()):
         raise typer.BadParameter("an erasure requires a reason", param_hint="--reason")
-    if any(person.is_mentioned_in(reason) for person in people):
+    if any(DataSubject(form).is_mentioned_in(reason) for person in people for form in person.text_forms):
         raise typer.BadParameter("it is stored permanently and must not name the person", param_hint="--reason")
     distinct_people = list(dict.fromkeys(people))
     with open_current_stores() as stores:
         if verify:
-            proofs = api.TraceSearch(stores, api.RowLocator(distinct_people, scan_rate)).run()
+            proofs = api.verify_erasures(stores, distinct_people, scan_rate)
             reports = [_report_proof(proofs[person]) for person in people]
             output.notes(f"Not covered: {limit}." for limit in proofs[people[0]].limits)
+            _note_unsearched(proofs[people[0]].unsearched)
         elif dry_run:
-            plans = api.plan_erasures(stores, api.RowLocator(distinct_people, scan_rate))
+            locator = api.locate_people(stores, distinct_people, scan_rate)
+            plans = api.plan_erasures(stores, locator)
+            _note_unsearched(api.list_unsearched(locator.survey))
             reports = [_report_plan(plans[person]) for person in people]
         else:
             reports = _erase(stores, people, reason, parse_time_option(at), except_locked, scan_rate)
     _show_reports(reports, as_json, is_list=users_file is not None or len(people) > 1)
     if exit_code := max(report.exit_code for report in reports):
         raise typer.Exit(exit_code)
+
+
+def _note_unsearched(places: Sequence[OutstandingPlace]) -> None:
+    output.notes(f"Not searched: {place.place}: {place.text}; until {place.until}" for place in places)
 
 
 def _read_people(users: Sequence[str], users_file: Path | None) -> list[DataSubject]:
@@ -159,6 +174,8 @@ def _report_plan(plan: ErasurePlan) -> _PersonReport:
     table = output.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
     places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
     document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}
+    if not plan.found:
+        return _PersonReport(document, 0, text=NOBODY_FOUND)
     return _PersonReport(document, output.FAILED if plan.obstacles else 0, [table, _obstacles_table(plan.obstacles)])
 
 
@@ -176,4 +193,4 @@ def _report_proof(proof: ErasureProof) -> _PersonReport:
     }
     title = f"scanned {', '.join(plural(count, noun) for noun, count in counts.items())}; traces"
     table = output.Table(title, ["place", "found"], [(hit.place, hit.text) for hit in proof.hits])
-    return _PersonReport(proof, output.DIFFERENCES if proof.hits else 0, [table])
+    return _PersonReport(proof, output.DIFFERENCES if proof.hits or proof.unsearched else 0, [table])

@@ -1,7 +1,8 @@
 """Erase a person's data from every tier and region and certify the result, as GDPR requires: `tiering erase`.
 
 Start with api.py, then rounds.py. tables.py, documents.py, lake.py and regions.py each erase from one kind of store.
-verification.py verifies, certificate.py records, and search.py finds erased people again by their hashes.
+identities.py reads an ID in each subject's type. verification.py and witness.py verify, certificate.py records, and
+search.py finds erased people again by their hashes.
 locator.py keeps a run from scanning a table or a lake file for the same rows twice.
 """
 

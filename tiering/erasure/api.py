@@ -6,7 +6,7 @@ contain a keyed hash, by which `reapply_erasures` recognizes the person's rows w
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict, replace
 from datetime import datetime
@@ -15,7 +15,9 @@ from typing import Any
 
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.effects import effects_of
-from tiering.erasure.locator import RowLocator as RowLocator
+from tiering.erasure.identities import locate_people as locate_people
+from tiering.erasure.identities import require_definitions, resolve_people
+from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import (
     SCAN_MEGABYTES_PER_SECOND,
     DataSubject,
@@ -28,17 +30,20 @@ from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import ErasurePlans
 from tiering.erasure.rounds import plan_erasure as plan_erasure
 from tiering.erasure.rounds import plan_erasures as plan_erasures
+from tiering.erasure.search import list_unsearched as list_unsearched
 from tiering.erasure.search import subject_datasets as subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
-from tiering.erasure.verification import ErasureProof
-from tiering.erasure.verification import TraceSearch as TraceSearch
+from tiering.erasure.verification import ErasureProof, TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
+from tiering.erasure.verification import verify_erasures as verify_erasures
 from tiering.hooks.registry import wait_for_adoption
 from tiering.lifecycle.compliance import read_erased_objects, read_registry, synchronize_records
 from tiering.lifecycle.integrity import require_reconciled
 from tiering.lifecycle.lake import require_datasets_readable
-from tiering.lifecycle.plan import ErasureRegistry, ErasureRequest, keyed_hash
+from tiering.lifecycle.plan import ErasedSubject, ErasureRegistry, ErasureRequest, hash_aliases, keyed_hash
+from tiering.lifecycle.schema import SubjectSurvey, survey_subjects
 from tiering.model import Dataset
+from tiering.model.subjects import IdType, TypedId, derive_ids
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.compliance import server_time
@@ -77,6 +82,7 @@ def erase_people(
 
     Raises:
         NotReconciled: a store was restored, so the ledger may not know every copy. Nothing was changed.
+        SchemaMismatch: a subject is no column, or has a type that cannot be compared. Nothing was changed.
         ErasureRefused: a hold or lock blocks the erasure. Nothing was changed.
         DocumentConflict: an upsert has split one of the person's documents. Nothing was changed.
         InDeepArchive: archived objects must be restored before they can be searched. The restore was requested, nothing
@@ -86,13 +92,13 @@ def erase_people(
     with _lock_erasures(stores):
         require_reconciled(stores, "erase")
         require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
-        locator = RowLocator(list(dict.fromkeys(people)), scan_rate)
+        locator = locate_people(stores, list(dict.fromkeys(people)), scan_rate)
         plans = plan_erasures(stores, locator)
         if any(plan.obstacles for plan in plans.values()) and not except_locked:
             raise refusal_error([plans[person].obstacles for person in people])
-        for dataset in subject_datasets(stores):
-            if affected_people := {item.person for item in rounds.erasable_places(plans, dataset)}:
-                effects_of(dataset).require_no_conflict(stores, dataset, list(affected_people))
+        for column in locator.survey.columns:
+            if affected_people := {item.person for item in rounds.erasable_places(plans, column)}:
+                effects_of(column.dataset).require_no_conflict(stores, column, list(affected_people))
 
         # Holds, locks and conflicts are refused before this first write. Erasures that a restored ledger has lost are
         # put back before new ones are opened, so that an open erasure is resumed.
@@ -110,12 +116,18 @@ def erase_people(
             later = tuple(sorted(later_times[person]))
             subject_hash = keyed_hash(salt, person.name)
             request = ErasureRequest(0, salt.hex(), subject_hash, reason, actor, until, until, later, backup_days)
-            erasures[person] = certificate.open_erasure(stores, request)
+            erasures[person] = certificate.open_erasure(stores, _with_aliases(request, person))
 
         # A round of `tiering adopt` that began before the requests were recorded can still copy the people's documents.
         wait_for_adoption(stores, wait_seconds)
         certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)
         return [certificates[person] for person in people]
+
+
+def _with_aliases(request: ErasureRequest, person: DataSubject) -> ErasureRequest:
+    """Add the hashes of a person's other IDs, also in the types that no subject has yet."""
+    ids = person.ids.union(*map(derive_ids, person.ids_in(IdType.TEXT)))
+    return replace(request, aliases=hash_aliases(bytes.fromhex(request.salt), person.name, ids))
 
 
 def _erase_and_certify(
@@ -138,14 +150,15 @@ def _erase_and_certify(
     missing_places = lake.list_missing_objects(stores, subject_datasets(stores))
     remaining_places = {(item.person, item.place) for item in rounds.all_places(plans)}
     unclean_places = {place for _, place in remaining_places} | {item.place for item in missing_places}
-    _record_clean_objects(stores, old_registry, registry, unclean_places)
+    _record_clean_objects(stores, locator.survey, old_registry, registry, unclean_places)
 
     subject_hashes = {erasure.request.subject_hash for erasure in erasures.values()}
     trace_search = TraceSearch(stores, locator, erasures.values())
     proofs = trace_search.run(purge_result.unfinished_regions(subject_hashes))
 
     # The rounds reread only the row positions of their first scan, so they can miss rows that were written since.
-    has_new_rows = not trace_search.subject_tables <= remaining_places
+    remaining_datasets = {(item.person, item.dataset) for item in rounds.all_places(plans)}
+    has_new_rows = trace_search.subject_tables - remaining_places or trace_search.queried_datasets - remaining_datasets
     stale_datasets = _datasets_with_manifest_hits(
         stores, [proofs[person] for person in plans if not plans[person].found]
     )
@@ -160,7 +173,8 @@ def _erase_and_certify(
 
     certificates = {}
     for person, erasure in erasures.items():
-        outstanding = [*missing_places, *purge_result.outstanding(erasure.request.subject_hash)]
+        in_regions = purge_result.outstanding(erasure.request.subject_hash)
+        outstanding = list(dict.fromkeys((*missing_places, *proofs[person].unsearched, *in_regions)))
         certificates[person] = certificate.issue_certificate(
             stores, erasure, asdict(proofs[person]), outstanding, now, actor, stays_open=bool(plans[person].erasable)
         )
@@ -188,11 +202,13 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
             erasure_ledger.forget_scanned_pieces(stores.warm)
         messages = certificate.restore_erasure_rows(stores, registry, actor, dry_run=dry_run)
         erased_keys = read_erased_objects(stores, is_synchronized=not dry_run)
-        search_result = search.search_stores(stores, registry, erased_keys)
+        survey = survey_subjects(stores)
+        search_result = search.search_stores(stores, survey, registry, erased_keys)
         # In a dry run, the ledger still names the objects that erasures have replaced.
         missing_places = [
             *lake.list_missing_objects(stores, subject_datasets(stores), erased_keys if dry_run else ()),
             *search_result.unreadable,
+            *list_unsearched(survey),
         ]
 
         was_restored = bool(messages or search_result.names)
@@ -200,8 +216,15 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
             messages += lake.purge_manifests(
                 stores, dataset, erased_keys, actor, went_back=was_restored, dry_run=dry_run
             )
-        for requests in _group_by_run(registry, search_result.names):
-            messages += _reapply_together(stores, requests, search_result.skipped, missing_places, now, actor, dry_run)
+        for requests in _group_by_run(search_result.names):
+            require_definitions(stores)
+            # The scans are not paced, because a recovery is waiting for them.
+            locator = resolve_people(stores, survey, list(requests), 0, search_result.unread)
+            missing_places += [place for place in list_unsearched(locator.survey) if place not in missing_places]
+            # An object without a known hash can still have a spelling or a parent's key that was found only now.
+            has_new_ids = any(not new.ids <= old.ids for new, old in zip(locator.people, requests, strict=True))
+            skipped_keys = search_result.unread if has_new_ids else search_result.skipped
+            messages += _reapply_together(stores, requests, locator, skipped_keys, missing_places, now, actor, dry_run)
         messages += samples.erase_restored_samples(stores, registry, dry_run=dry_run)
         messages += [f"Erasures cannot be applied to {place.place}: {place.text}." for place in missing_places]
 
@@ -209,7 +232,7 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
         if has_redis and (count := erasure_redis.purge_stale_cache(stores.heat, registry.digest, dry_run=dry_run)):
             messages.append(f"Redis has not seen every erasure, so it loses {plural(count, 'cached result')}.")
         if not dry_run:
-            erasure_ledger.put_checked_keys(stores.warm, search_result.clean, registry.digest)
+            erasure_ledger.put_checked_keys(stores.warm, search_result.clean, search.search_digest(registry, survey))
         return messages + _finish_erasures(stores, now, actor, missing_places, dry_run=dry_run)
 
 
@@ -230,27 +253,31 @@ def _lock_erasures(stores: Stores) -> AbstractContextManager[object]:
     return stores.warm.lock_operation("erase", "a person", "Try again when the other erasure has finished.")
 
 
-def _group_by_run(registry: ErasureRegistry, names: Iterable[str]) -> list[dict[DataSubject, ErasureRequest]]:
+def _group_by_run(recognized: search.Recognized) -> list[dict[DataSubject, ErasureRequest]]:
     """Group the people whose erasures cover the same times, and map each person to their first request."""
-    subjects = [(subject, name) for name in names if (subject := registry.find(name))]
+    ids: dict[ErasedSubject, set[TypedId]] = {}
+    for subject, typed_id in recognized:
+        is_name = typed_id.space == IdType.TEXT
+        ids.setdefault(subject, set()).update(derive_ids(typed_id.text) if is_name else [typed_id])
     groups: dict[object, dict[DataSubject, ErasureRequest]] = {}
-    for subject, name in sorted(subjects, key=lambda pair: pair[0].first.erasure_id):
+    for subject in sorted(ids, key=lambda subject: subject.first.erasure_id):
+        name = next((text for space, text in ids[subject] if space == IdType.TEXT), subject.first.subject_hash)
+        person = DataSubject(name, subject.until, subject.later, frozenset(ids[subject]))
         group = groups.setdefault((subject.until, subject.later), {})
-        group[DataSubject(name, subject.until, subject.later)] = replace(subject.first, until=subject.until, later=())
+        group[person] = replace(subject.first, until=subject.until, later=())
     return list(groups.values())
 
 
 def _reapply_together(
     stores: Stores,
     requests: Mapping[DataSubject, ErasureRequest],
+    locator: RowLocator,
     skipped_keys: Collection[str],
     missing_places: Sequence[OutstandingPlace],
     now: datetime,
     actor: str,
     dry_run: bool,
 ) -> Iterator[str]:
-    # The scans are not paced, because a recovery is waiting for them.
-    locator = RowLocator(list(requests), scan_rate=0)
     plans = {}
     new_obstacles = {}
     for person, plan in plan_erasures(stores, locator, skipped_keys).items():
@@ -260,11 +287,13 @@ def _reapply_together(
             plans[person] = plan
 
     endings = dict.fromkeys(plans, "")
+    remaining: ErasurePlans = {}
     if plans and not dry_run:
         if len(plans) < len(requests):  # the others get no new certificate
-            locator = RowLocator(list(plans), scan_rate=0)
+            locator = RowLocator(list(plans), locator.survey, scan_rate=0)
         erasures = {
-            person: certificate.open_erasure(stores, replace(requests[person], asked_by=actor)) for person in plans
+            person: certificate.open_erasure(stores, _with_aliases(replace(requests[person], asked_by=actor), person))
+            for person in plans
         }
         remaining = rounds.run_rounds(stores, plans, locator, erasures, now, actor, WAIT_SECONDS, skipped_keys)
         purge_result = _purge_regions(stores, read_registry(stores, is_synchronized=True), erasures.values())
@@ -281,6 +310,8 @@ def _reapply_together(
         row_count = sum(item.row_count for item in plan.erasable)
         yield f"{title} is applied again to {plural(row_count, 'row')}{endings[person]}."
         yield from (f"{title} is outstanding in {obstacle}." for obstacle in new_obstacles[person])
+        for item in remaining[person].erasable if remaining else ():
+            yield f"{title} is outstanding in {item.place}: {plural(item.row_count, 'row')} stayed."
 
 
 def _datasets_with_manifest_hits(stores: Stores, proofs: Sequence[ErasureProof]) -> list[Dataset]:
@@ -304,7 +335,11 @@ def _purge_regions(
 
 
 def _record_clean_objects(
-    stores: Stores, old_registry: ErasureRegistry, new_registry: ErasureRegistry, unclean_places: Collection[str]
+    stores: Stores,
+    survey: SubjectSurvey,
+    old_registry: ErasureRegistry,
+    new_registry: ErasureRegistry,
+    unclean_places: Collection[str],
 ) -> None:
     """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` can skip them."""
     keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
@@ -313,11 +348,10 @@ def _record_clean_objects(
     # This run searched only for its own people. An object is clean only if it was also checked for all earlier ones,
     # and likewise Redis below.
     if old_registry.requests:
-        clean_keys &= erasure_ledger.checked_keys(stores.warm, old_registry.digest)
-    erasure_ledger.put_checked_keys(stores.warm, clean_keys, new_registry.digest)
-    erasure_ledger.put_checked_keys(
-        stores.warm, search.search_lake(stores, new_registry, ()).clean, new_registry.digest
-    )
+        clean_keys &= erasure_ledger.checked_keys(stores.warm, search.search_digest(old_registry, survey))
+    digest = search.search_digest(new_registry, survey)
+    erasure_ledger.put_checked_keys(stores.warm, clean_keys, digest)
+    erasure_ledger.put_checked_keys(stores.warm, search.search_lake(stores, survey, new_registry, ()).clean, digest)
     if not old_registry.requests or erasure_redis.read_marker(stores.heat) == old_registry.digest:
         erasure_redis.set_marker(stores.heat, new_registry.digest)
 
@@ -363,7 +397,9 @@ def _finish_erasures(
         kept_places = [place for place in old_certificate["places"] if place["state"] == "KEPT"]
         erasure_ledger.restore_places(stores.warm, erasure.erasure_id, kept_places)
         erasure_ledger.record_regions(stores.warm, erasure.erasure_id, purge_result.deleted)
-        document = certificate.issue_certificate(stores, erasure, old_certificate["proof"], outstanding, now, actor)
+        proof = old_certificate["proof"] | {"unsearched": [asdict(p) for p in outstanding if p.store == "dataset"]}
+        was_found = old_certificate.get("found", True)
+        document = certificate.issue_certificate(stores, erasure, proof, outstanding, now, actor, was_found=was_found)
         state = "complete" if document["complete"] else "continued"
         messages.append(f"Erasure {erasure.follows} is {state}; the certificate is {document['object']}.")
     return messages

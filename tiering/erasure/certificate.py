@@ -63,12 +63,17 @@ def issue_certificate(
     actor: str,
     *,
     stays_open: bool = False,
+    was_found: bool = False,
 ) -> dict[str, Any]:
-    """Store the certificate and add its hash to the audit chain. Return it with its location and hash."""
+    """Store the certificate and add its hash to the audit chain. Return it with its location and hash.
+
+    `was_found` says that the certificate which this one continues has found the person.
+    """
     request = erasure.request
     places = _to_json_types(erasure_ledger.list_places(stores.warm, erasure.erasure_id))
     closed_at = max(server_time(stores.warm), request.opened_at)
     is_kept = any(place["state"] != "ERASED" for place in places)
+    has_rows = any(place["row_count"] for place in places)
     certificate = {
         "erasure_id": erasure.erasure_id,
         "follows": erasure.follows,
@@ -78,6 +83,7 @@ def issue_certificate(
         "opened_at": request.opened_at.isoformat(),
         "closed_at": closed_at.isoformat(),
         "complete": not (stays_open or is_kept or proof["hits"] or outstanding),
+        "found": has_rows or bool(proof["hits"]) or was_found,
         "places": places,
         "proof": _to_json_types(proof),
         "outstanding": [asdict(place) for place in outstanding],

@@ -20,6 +20,7 @@ from tiering.lifecycle.plan import subject_path
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_time import time_field
+from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
 from tiering.policy.spans import unit_bounds
 from tiering.stores.bson.batches import RawBatch
@@ -35,58 +36,59 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 class DocumentErasure:
     """Erases from the hot and warm collections of a dataset."""
 
-    def find(self, stores: Stores, dataset: Dataset, locator: RowLocator) -> list[PersonRows]:
+    def find(self, stores: Stores, column: SubjectColumn, locator: RowLocator) -> list[PersonRows]:
         """Find the collections of a dataset that contain the people's documents, and count them per unit."""
+        dataset = column.dataset
         places = []
         for store, documents in list_servers(stores):
             for collection in _dataset_collections(stores, documents, dataset):
-                for person in erasure_mongo.find_candidates(
-                    documents, collection, subject_path(dataset), locator.people
-                ):
-                    times = filter(person.covers, _document_times(documents, collection, dataset, person))
+                for person in erasure_mongo.find_candidates(documents, collection, column, locator.people):
+                    times = filter(person.covers, _document_times(documents, collection, column, person))
                     if counts := Counter(at and unit_bounds(at, dataset.unit)[0] for at in times):
-                        places.append(
-                            PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts), person)
-                        )
+                        place = f"{store}:{collection}"
+                        places.append(PersonRows("documents", place, dataset.name, dict(counts), person, column.name))
         return places
 
-    def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
+    def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
         """Refuse if an upsert without the subject field has missed one of the people's moved documents."""
+        dataset = column.dataset
         finder = ConflictFinder(stores, dataset)
         count = 0
         for pair in filter(finder.is_open, finder.find_all_pairs({subject_path(dataset): {"$exists": False}})):
             moved, _ = to_lake_batch(RawBatch.from_documents([pair.moved]), dataset)
-            count += SubjectMatcher(dataset, people).mask(moved).true_count
+            count += SubjectMatcher(column, people).mask(moved).true_count
         if count:
             cause = f"{plural(count, 'hot document')} of the person would stay, as an upsert left out {dataset.subject}"
             hint = f"Nothing was erased. Combine the versions with `{CONFLICTS_COMMAND} {dataset.name}` first."
             raise errors.DocumentConflict("erase from", dataset.name, cause, hint)
 
-    def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
-        """Return the names that `match` chooses from the subject values of a dataset's collections."""
-        names: set[str] = set()
+    def visit_subjects(self, stores: Stores, column: SubjectColumn, visit: Callable[[Subjects], None]) -> None:
+        """Pass the subject values of each of a dataset's collections to `visit`."""
         for _, documents in list_servers(stores):
-            for collection in _dataset_collections(stores, documents, dataset):
-                names |= match(
-                    erasure_mongo.iter_subjects(documents, collection, subject_path(dataset), time_field(dataset))
-                )
-        return names
+            for collection in _dataset_collections(stores, documents, column.dataset):
+                visit(erasure_mongo.iter_subjects(documents, collection, column, time_field(column.dataset)))
+
+    def find_equal_texts(
+        self, stores: Stores, column: SubjectColumn, names: Sequence[str], texts: Sequence[str]
+    ) -> list[tuple[int, str]]:
+        """Compare under the hot collection's default collation, which the other tiers lack."""
+        return erasure_mongo.find_equal_texts(stores.hot_documents, column.collation, names, texts)
 
     def times_after(
-        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+        self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
         """Yield the times of the people's documents in these places that are dated after `until`."""
         by_store = dict(list_servers(stores))
         for item in places:
             if item.store == "documents":
                 store, collection = item.place.split(":", 1)
-                times = _document_times(by_store[store], collection, dataset, item.person)
+                times = _document_times(by_store[store], collection, column, item.person)
                 yield from ((item.person, at) for at in times if at and at > until)
 
     def erase(
         self,
         stores: Stores,
-        dataset: Dataset,
+        column: SubjectColumn,
         places: Sequence[PersonRows],
         locator: RowLocator,
         erasures: RunningErasures,
@@ -99,6 +101,7 @@ class DocumentErasure:
             LeaseHeld: a unit is being moved; the caller retries.
         """
         by_store = dict(list_servers(stores))
+        dataset = column.dataset
         spared_begins = {begin for begin, _ in spared_ranges}
         for item in places:
             store, collection = item.place.split(":", 1)
@@ -112,7 +115,7 @@ class DocumentErasure:
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
                 removed_count = erasure_mongo.remove_documents(
-                    by_store[store], collection, subject_path(dataset), item.person, time_field(dataset), spared_ranges
+                    by_store[store], collection, column, item.person, time_field(dataset), spared_ranges
                 )
                 if collection == f"warm_{dataset.name}":
                     _recount_warm_units(stores, dataset, by_store[store], collection, begins)
@@ -123,9 +126,9 @@ class DocumentErasure:
 
 
 def _document_times(
-    documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject
+    documents: MongoDatabase, collection: str, column: SubjectColumn, person: DataSubject
 ) -> list[datetime | None]:
-    return erasure_mongo.document_times(documents, collection, subject_path(dataset), person.name, time_field(dataset))
+    return erasure_mongo.document_times(documents, collection, column, person, time_field(column.dataset))
 
 
 def list_servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:

@@ -12,30 +12,36 @@ from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, Spare
 from tiering.erasure.tables import TableErasure
 from tiering.model import Dataset
 from tiering.model.kinds import select_by_kind
+from tiering.model.subjects import SubjectColumn
 from tiering.stores.opening import Stores
 
 
 class ErasureEffects(Protocol):
     """Finds and erases a person in the hot and warm stores."""
 
-    def find(self, stores: Stores, dataset: Dataset, locator: RowLocator) -> list[PersonRows]:
+    def find(self, stores: Stores, column: SubjectColumn, locator: RowLocator) -> list[PersonRows]:
         """Find the places that contain the people's rows, and count them per unit."""
 
-    def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
+    def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
         """Refuse if part of a person's data would remain because that part lacks the subject field."""
 
-    def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
-        """Pass all subject values to `match`, some at a time, and return the names that it has chosen."""
+    def visit_subjects(self, stores: Stores, column: SubjectColumn, visit: Callable[[Subjects], None]) -> None:
+        """Pass all subject values to `visit`, some at a time."""
+
+    def find_equal_texts(
+        self, stores: Stores, column: SubjectColumn, names: Sequence[str], texts: Sequence[str]
+    ) -> list[tuple[int, str]]:
+        """List the texts that equal a name under the column's collation, each with that name's position."""
 
     def times_after(
-        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+        self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
         """Yield the times of the people's rows in these places that are dated after `until`."""
 
     def erase(
         self,
         stores: Stores,
-        dataset: Dataset,
+        column: SubjectColumn,
         places: Sequence[PersonRows],
         locator: RowLocator,
         erasures: RunningErasures,

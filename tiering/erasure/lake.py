@@ -27,6 +27,7 @@ from tiering.lifecycle.compliance import add_compliance_records
 from tiering.lifecycle.lake import FileRewrite, lake_key, open_lake_file, swap_cold, verify_new_file, write_lake_file
 from tiering.lifecycle.plan import ErasedObjects
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger import erasures as erasure_ledger
@@ -47,6 +48,9 @@ PARALLEL_ROWS_MAX = 1_000_000
 """Files with more rows are rewritten one at a time, because each needs the full memory of a sort."""
 UNITS_PER_SWAP = 50
 """Files swapped per transaction. Other publishers wait for that transaction."""
+
+UNREADABLE = (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive)
+"""What a first look at an object may ignore, because the search for the rows then refuses or reports it."""
 
 FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
@@ -82,7 +86,7 @@ def open_object(stores: Stores, objects: Bucket, key: str) -> Iterator[IO[bytes]
 
 
 def find_person_rows(
-    stores: Stores, dataset: Dataset, locator: RowLocator, skipped_keys: Collection[str] = ()
+    stores: Stores, column: SubjectColumn, locator: RowLocator, skipped_keys: Collection[str] = ()
 ) -> list[PersonRows]:
     """Find the objects of a dataset that contain the people's rows, including superseded and unknown ones.
 
@@ -91,18 +95,19 @@ def find_person_rows(
     Raises:
         CorruptCopy: another object is damaged.
     """
+    dataset = column.dataset
     keys = [key for key in object_keys(stores, dataset) if key not in skipped_keys]
     missing_keys = {stores.key(record.location) for record in _units_without_object(stores, dataset)} if keys else set()
     trash_locations = {item.location for item in stores.ledger.trash(dataset.name)} if keys else set()
 
-    matcher = SubjectMatcher(dataset, locator.people)
+    matcher = SubjectMatcher(column, locator.people)
 
     def count_rows(key: str) -> Counter[DataSubject]:
         location = stores.location(key)
         if key in missing_keys:
             return Counter()
-        if key in locator.lake_counts:
-            return locator.lake_counts[key]
+        if (key, column.name) in locator.lake_counts:
+            return locator.lake_counts[key, column.name]
 
         try:
             with open_object(stores, stores.objects, key) as file:
@@ -113,7 +118,7 @@ def find_person_rows(
             # superseded copy from which the object could be repaired.
             if counts and location not in trash_locations and _is_damaged(stores.objects, key):
                 raise errors.CorruptCopy("search", location, "it differs from what was written")
-            locator.lake_counts[key] = counts
+            locator.lake_counts[key, column.name] = counts
             return counts
         except errors.NotFound:  # swept meanwhile
             return Counter()
@@ -129,9 +134,8 @@ def find_person_rows(
         for key, counts in zip(keys, pool.map(count_rows, keys), strict=True):
             progress.advance(1)
             for person, count in counts.items():
-                places.append(
-                    PersonRows("lake", stores.location(key), dataset.name, {parse_unit_begin(key): count}, person)
-                )
+                unit_counts = {parse_unit_begin(key): count}
+                places.append(PersonRows("lake", stores.location(key), dataset.name, unit_counts, person, column.name))
     return places
 
 
@@ -143,10 +147,10 @@ def _is_damaged(objects: Bucket, key: str) -> bool:
 
 
 def times_after(
-    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+    stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
 ) -> Iterator[tuple[DataSubject, datetime]]:
     """Yield the times of the people's rows in these places that are dated after `until`."""
-    matcher = SubjectMatcher(dataset, locator.people)
+    matcher = SubjectMatcher(column, locator.people)
     for key in {stores.key(item.place) for item in places if item.store == "lake"}:
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
             yield from matcher.times_after(file, until)
@@ -179,16 +183,17 @@ def object_lock_end(objects: Bucket, key: str) -> datetime | None:
 
 def erase_from_lake(
     stores: Stores,
-    dataset: Dataset,
+    column: SubjectColumn,
     places: Sequence[PersonRows],
     erasures: RunningErasures,
     actor: str,
 ) -> None:
     """Rewrite the objects found without the people's rows, and purge the old objects."""
+    dataset = column.dataset
     cold_records = {record.location: record for record in stores.ledger.units(dataset.name) if record.tier is Tier.COLD}
     by_location = _group_by_location(places)
     records = [cold_records[location] for location in by_location if location in cold_records]
-    matcher = SubjectMatcher(dataset, list(erasures))
+    matcher = SubjectMatcher(column, list(erasures))
     for start in range(0, len(records), UNITS_PER_SWAP):
         batch = records[start : start + UNITS_PER_SWAP]
         has_large_file = any(record.row_count > PARALLEL_ROWS_MAX for record in batch)
@@ -207,13 +212,18 @@ def _group_by_location(places: Sequence[PersonRows]) -> dict[str, list[PersonRow
 
 def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, matcher: SubjectMatcher) -> RewrittenFile:
     with open_lake_file(stores, record) as old_file:
-        columns = erasure_lake.columns_of(old_file)
+        # The subject, the key and the order are known by their present names.
+        names = matcher.column.lake_names
+        columns = tuple(replace(c, name=names.get(c.field_id, c.name)) for c in erasure_lake.columns_of(old_file))
         description = read_footer(old_file)[0]
         rewrite = FileRewrite(stores, dataset, record, old_file, columns)
         rows = rewrite.unless_empty(rewrite.without_rows(lambda batch, _: matcher.mask(batch)))
         if rows is None:
             return RewrittenFile(record, None)
-        footer = description.footer if description else None
+        footer = None
+        if description:
+            renamed = tuple((number, names.get(number, name), kind) for number, name, kind in description.columns)
+            footer = replace(description, columns=renamed).footer
         with write_lake_file(stores, dataset, rows, columns, footer, record.row_count) as new_file:
             new_record = new_file.upload(record.unit, lake_key(record.unit, dataset.unit, new_file.receipt.sha256))
     fingerprint = verify_new_file(stores, dataset, new_record, columns, rewrite.expected)

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import cached_property
 
 from psycopg2 import sql
 
-from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject
+from tiering.erasure.plan import DataSubject
 from tiering.erasure.stores.heaps import ALL_ROWS, Result, read_heap
 from tiering.erasure.stores.mentions import MentionFinder
 from tiering.erasure.stores.pacing import ReadPacer
 from tiering.erasure.stores.postgres import PersonTable, bind_people, locate_rows
-from tiering.model import Dataset
+from tiering.lifecycle.schema import SubjectSurvey
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.progress import Progress
 
@@ -26,20 +27,24 @@ class RowLocator:
 
     Attributes:
         people: distinct. Several people must have the same `until` and `later`.
-        lake_counts: the key of each lake object that was searched → its rows of each person. Objects never change.
+        lake_counts: each lake object and column that was searched → its rows of each person. Objects never change.
     """
 
-    def __init__(self, people: Sequence[DataSubject], scan_rate: float = SCAN_MEGABYTES_PER_SECOND) -> None:
+    def __init__(self, people: Sequence[DataSubject], survey: SubjectSurvey, scan_rate: float) -> None:
         assert len({(person.until, person.later) for person in people}) == 1
         self.people = people
-        self.finder = MentionFinder(people)
+        self.survey = survey
+        self.scan_rate = scan_rate
         self.pacer = ReadPacer(scan_rate)
-        self.lake_counts: dict[str, Counter[DataSubject]] = {}
-        self._scopes: dict[tuple[str, str], list[sql.Composable]] = {}
+        self.lake_counts: dict[tuple[str, str], Counter[DataSubject]] = {}
+        self._scopes: dict[tuple[str, str], dict[str, list[sql.Composable]]] = {}
 
-    def query_rows(
-        self, database: Postgres, dataset: Dataset, table: PersonTable, query: Callable[..., list[Result]]
-    ) -> list[Result]:
+    @cached_property
+    def finder(self) -> MentionFinder:
+        """Finds the people's names in any data."""
+        return MentionFinder(self.people)
+
+    def query_rows(self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]) -> list[Result]:
         """Run `query(connection, scope=...)` for each scope with the people's names bound, and concatenate the results.
 
         Raises:
@@ -47,18 +52,18 @@ class RowLocator:
         """
         scopes = self._known_scopes(database, table)
         if scopes is None:
-            return self._scan_table(database, dataset, table, query)
+            return self._scan_table(database, table, query)
         results = []
         for scope in scopes:
             with read_heap(database, table.heap) as connection:
-                bind_people(connection, self.people)
+                bind_people(connection, table.column, self.people)
                 results += query(connection, scope=scope)
         return results
 
-    def list_scopes(self, database: Postgres, dataset: Dataset, table: PersonTable) -> Sequence[sql.Composable]:
+    def list_scopes(self, database: Postgres, table: PersonTable) -> Sequence[sql.Composable]:
         """List the scopes: conditions that together include the people's rows, and are each quick to read."""
         scopes = self._known_scopes(database, table)
-        return self._scan_table(database, dataset, table, lambda _, scope: [scope]) if scopes is None else scopes
+        return self._scan_table(database, table, lambda _, scope: [scope]) if scopes is None else scopes
 
     def forget_positions(self) -> None:
         """Make the next search scan the tables again, because rows have moved."""
@@ -69,19 +74,19 @@ class RowLocator:
         self._scopes.pop((database.name, table.heap.file_id), None)
 
     def _known_scopes(self, database: Postgres, table: PersonTable) -> Sequence[sql.Composable] | None:
-        return self._scopes.get((database.name, table.heap.file_id)) if table.needs_scan else [ALL_ROWS]
+        if not table.needs_scan:
+            return [ALL_ROWS]
+        return self._scopes.get((database.name, table.heap.file_id), {}).get(table.subject)
 
-    def _scan_table(
-        self, database: Postgres, dataset: Dataset, table: PersonTable, query: Callable[..., list[Result]]
-    ) -> list[Result]:
+    def _scan_table(self, database: Postgres, table: PersonTable, query: Callable[..., list[Result]]) -> list[Result]:
         results = []
         scopes = []
         ranges = table.heap.split()
         progress = Progress("find rows in", table.name, len(ranges), "piece")
         for blocks in ranges:
             with read_heap(database, table.heap) as connection:
-                bind_people(connection, self.people)
-                scope = locate_rows(connection, dataset, table, blocks)
+                bind_people(connection, table.column, self.people)
+                scope = locate_rows(connection, table, blocks)
                 if scope is not None:
                     scopes.append(scope)
                     results += query(connection, scope=scope)
@@ -90,5 +95,5 @@ class RowLocator:
 
         # A move may still be filling a stage table, so its positions are not cached.
         if table.schema != "tiering_stage":
-            self._scopes[database.name, table.heap.file_id] = scopes
+            self._scopes.setdefault((database.name, table.heap.file_id), {})[table.subject] = scopes
         return results

@@ -6,8 +6,8 @@ Anything that is stored identifies the person only by a keyed hash.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import chain
 from mmap import mmap
@@ -15,15 +15,28 @@ from typing import Any
 
 from tiering.errors import PermanentError
 from tiering.lifecycle.plan import ErasureRequest
+from tiering.model.subjects import (
+    COLLATED_PREFIX,
+    PARENT_KEY_PREFIX,
+    IdType,
+    TypedId,
+    derive_ids,
+    hex_bytes,
+)
 from tiering.model.text import one_line, plural
 
 SHORT_NAME_BYTES_MAX = 5
 """Names up to this length occur by chance: five bytes in a few gigabytes of compressed data, `12` in any JSON."""
 
+DISTINCT_BYTES_MIN = 6
+"""Binary IDs with fewer distinct bytes, such as the nil UUID, occur by chance in padding and in numbers."""
+
 PEOPLE_MAX = 1000
 """The most people in one run. Their names are sent with each transaction, and their plans are in memory."""
 
 SCAN_MEGABYTES_PER_SECOND = 200
+
+NOBODY_FOUND = "Nobody with this ID was found. Check the ID, unless the person has been erased before."
 
 OUT_OF_REACH = (
     "rows that were written, updated or moved after the erasure began: the stores are not read in one snapshot",
@@ -41,7 +54,9 @@ OUT_OF_REACH = (
 
 _UNIT_KEY = re.compile(r"/(\d{8})(?:t(\d\d))?-g\d+-[0-9a-f]+\.parquet$")
 
-Subjects = Iterable[tuple[str, datetime | None]]
+_HEX = re.compile(r"(?:[0-9a-fA-F]{2}){8,}")
+
+Subjects = Iterable[tuple[TypedId, datetime | None]]
 """Subject values, each with the earliest time of its rows."""
 
 SparedRanges = Sequence[tuple[datetime, datetime]]
@@ -53,11 +68,56 @@ class DataSubject:
     """The data subject of an erasure. `repr` omits the name.
 
     An erasure that is applied again covers only the rows that are dated up to `until` or at one of the times `later`.
+    If only some `known_ids` have been recognized and not the name, its keyed hash takes its place.
     """
 
     name: str = field(repr=False)
     until: datetime | None = None
     later: frozenset[datetime] = frozenset()
+    known_ids: frozenset[TypedId] | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def ids(self) -> frozenset[TypedId]:
+        """The IDs under which the person's rows are stored. By default, the name in each type that accepts it."""
+        return derive_ids(self.name) if self.known_ids is None else self.known_ids
+
+    def ids_in(self, *spaces: str) -> list[str]:
+        """List the texts of the IDs in some spaces."""
+        return sorted({text for space, text in self.ids if space in spaces})
+
+    def with_ids(self, space: str, texts: Iterable[str]) -> DataSubject:
+        """Return the same person with more IDs."""
+        return replace(self, known_ids=self.ids | {TypedId(space, text) for text in texts})
+
+    def within(self, spaces: Collection[str]) -> DataSubject:
+        """Return the same person with only the IDs in some spaces."""
+        return replace(self, known_ids=frozenset(typed_id for typed_id in self.ids if typed_id.space in spaces))
+
+    @property
+    def text_forms(self) -> list[str]:
+        """The spellings in which free text and keys can name the person."""
+        forms = {self.name}
+        for space, text in self.ids:
+            if space in (IdType.UUID, IdType.OBJECT_ID):
+                forms |= {text, text.upper(), text.replace("-", ""), text.replace("-", "").upper()}
+            elif space not in (IdType.BYTES, IdType.LEGACY_UUID) and not space.startswith(PARENT_KEY_PREFIX):
+                forms.add(text)
+        return sorted(forms - {""})
+
+    @property
+    def binary_forms(self) -> list[bytes]:
+        """The bytes in which binary data can name the person."""
+        texts = self.ids_in(IdType.UUID, IdType.LEGACY_UUID, IdType.OBJECT_ID, IdType.BYTES)
+        if _HEX.fullmatch(self.name) and not self.name.isdigit():
+            texts.append(self.name)
+        forms = set(map(hex_bytes, texts)) - {self.name.encode()}
+        return sorted(form for form in forms if len(set(form)) >= DISTINCT_BYTES_MIN)
+
+    @property
+    def ignores_case(self) -> bool:
+        """Whether a subject's collation takes the name in another letter case for the same."""
+        spellings = {text for space, text in self.ids if space.startswith(COLLATED_PREFIX)}
+        return self.name.swapcase() in spellings - {self.name}
 
     def covers(self, at: datetime | None) -> bool:
         """Return whether the person's row with this time is to be erased."""
@@ -80,6 +140,15 @@ class DataSubject:
         # The pattern begins with the name, because `re` finds a literal prefix 30 times as fast as a lookbehind.
         literal = re.escape(name)
         return re.search(literal + rb"(?<!\w" + literal + rb")(?!\w)", data) is not None
+
+
+KeyedRow = tuple[DataSubject, str, datetime | None]
+"""A row's person, the canonical text of its key, and its time."""
+
+
+def number_ids(people: Sequence[DataSubject], *spaces: str) -> dict[str, int]:
+    """Map the text of each ID in some spaces to the position of its person."""
+    return {text: number for number, person in enumerate(people) for text in person.ids_in(*spaces)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +175,7 @@ class PersonRows:
         store: "hot", "warm", "lake", "documents" or "redis".
         place: `schema.table`, `s3://bucket/key`, a collection or a key prefix.
         counts: the start of a unit → its number of rows. None is the key for rows outside any unit.
+        column: the name of the column by which they were found.
     """
 
     store: str
@@ -113,6 +183,7 @@ class PersonRows:
     dataset: str
     counts: Mapping[datetime | None, int]
     person: DataSubject
+    column: str = ""
 
     @property
     def row_count(self) -> int:
@@ -139,10 +210,10 @@ class ErasureObstacle:
 
 @dataclass(frozen=True, slots=True)
 class OutstandingPlace:
-    """A place that an erasure could not reach: a lake object that cannot be read, Redis, or another region.
+    """A place that an erasure could not reach: a dataset, a lake object that cannot be read, Redis, or another region.
 
     Attributes:
-        store: "lake", "redis" or "region".
+        store: "dataset", "lake", "redis" or "region".
         until: a date or a condition.
     """
 
@@ -195,6 +266,8 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         f"requested by: {certificate['asked_by']}",
         f"reason: {certificate['reason']}",
         f"from {certificate['opened_at']} to {certificate['closed_at']}",
+        *([] if certificate.get("complete", True) else ["The erasure is not complete."]),
+        *([] if certificate.get("found", True) else [NOBODY_FOUND]),
         "",
         *_format_section("Erased:", [place for place in certificate["places"] if place["state"] == "ERASED"]),
         "",
@@ -204,6 +277,7 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         f"Verification: {_describe_scan(proof)}; found in {plural(len(proof['hits']), 'place')}"
         + (", apart from what is outstanding." if outstanding else "."),
         *(f"  {hit['place']}: {hit['text']}" for hit in proof["hits"]),
+        *([f"Also queried: {', '.join(proof['queried'])}."] if proof.get("queried") else []),
         "",
         "Not covered:",
         *(f"  {text}" for text in proof.get("limits", ())),

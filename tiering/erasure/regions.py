@@ -8,7 +8,7 @@ the mirror lacks of their dataset has been copied. People are matched by hash, s
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,9 +18,11 @@ import pyarrow as pa
 from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
-from tiering.erasure.search import erased_names_in, subject_datasets
+from tiering.erasure.search import erased_names_in
 from tiering.lifecycle.plan import ErasureRegistry
+from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Tier
+from tiering.model.subjects import SubjectColumn
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
 
@@ -72,8 +74,13 @@ def purge_regions(
         try:
             if isinstance(bucket, errors.TieringError):
                 raise bucket
-            for dataset in [] if dry_run else subject_datasets(stores):
-                _MirroredDataset(stores, region, bucket, dataset, result).purge(registry, erased_keys)
+            if dry_run:
+                continue
+            survey = survey_subjects(stores)
+            for dataset in (column.dataset for column in survey.subjects.values()):
+                mirrored = _MirroredDataset(stores, region, bucket, dataset, survey.columns_of(dataset), result)
+                mirrored.purge(registry, erased_keys)
+            survey.require_searchable()
         except errors.TieringError as exc:
             until = "the region is reachable; `tiering mirror` or `tiering reconcile` then erases there"
             result.left.append((OutstandingPlace("region", region, exc.cause, until), None))
@@ -88,6 +95,7 @@ class _MirroredDataset:
     region: str
     bucket: Bucket
     dataset: Dataset
+    columns: Sequence[SubjectColumn]
     purged: PurgeResult
 
     def purge(self, registry: ErasureRegistry, erased_keys: Collection[str]) -> None:
@@ -128,10 +136,10 @@ class _MirroredDataset:
     def _people_in(self, key: str, registry: ErasureRegistry) -> set[str] | None:
         """Return the keyed hashes of the erased people in an object; None if it is unreadable and may contain any."""
         try:
-            names = erased_names_in(self.stores, self.bucket, self.dataset, key, registry)
+            names = erased_names_in(self.stores, self.bucket, self.columns, key, registry)
         except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException):
             return None
-        return {subject.first.subject_hash for subject in map(registry.find, names or ()) if subject}
+        return {subject.first.subject_hash for subject, _ in names or ()}
 
     def _deletable_keys(self, people: Mapping[str, set[str] | None], local_keys: Collection[str]) -> list[str]:
         """Choose the objects that no hold covers and that are not the last copy of a unit; note the others."""

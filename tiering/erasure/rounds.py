@@ -16,19 +16,19 @@ from itertools import chain
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tiering import errors
-from tiering.access.plan import all_user_keys
 from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
+from tiering.erasure.identities import locate_people
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows, RunningErasure, RunningErasures
 from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import invalidate_cache
-from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.integrity import advance_marks
 from tiering.lifecycle.planning import read_grid
 from tiering.model import Dataset, State
+from tiering.model.subjects import SubjectColumn
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.ledger import erasures as erasure_ledger
@@ -65,19 +65,16 @@ ErasurePlans = Mapping[DataSubject, ErasurePlan]
 
 def plan_erasure(stores: Stores, person: DataSubject) -> ErasurePlan:
     """Find a person's rows in every store, and every obstacle. Read-only."""
-    return plan_erasures(stores, RowLocator([person]))[person]
+    return plan_erasures(stores, locate_people(stores, [person]))[person]
 
 
 def plan_erasures(stores: Stores, locator: RowLocator, skipped_keys: Collection[str] = ()) -> ErasurePlans:
     """Like `plan_erasure` for several people, with one search. The lake objects `skipped_keys` are not read."""
-    for dataset in subject_datasets(stores):
-        require_definition(stores, dataset)
     places = defaultdict(list)
     obstacles = defaultdict(list)
     read_lock_end = cache(lambda location: lake.object_lock_end(stores.objects, stores.key(location)))
     for dataset in subject_datasets(stores):
-        dataset_places = effects_of(dataset).find(stores, dataset, locator)
-        dataset_places += lake.find_person_rows(stores, dataset, locator, skipped_keys)
+        dataset_places = _find_in_dataset(stores, dataset, locator, skipped_keys)
         holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
         for item in dataset_places:
             lock = read_lock_end(item.place) if item.store == "lake" else None
@@ -88,15 +85,27 @@ def plan_erasures(stores: Stores, locator: RowLocator, skipped_keys: Collection[
     return {person: ErasurePlan(tuple(places[person]), tuple(obstacles[person])) for person in locator.people}
 
 
+def _find_in_dataset(
+    stores: Stores, dataset: Dataset, locator: RowLocator, skipped_keys: Collection[str]
+) -> list[PersonRows]:
+    """Find the people's rows. Two columns can find the same ones, so a place's second column waits for a round."""
+    places: dict[tuple[DataSubject, str, str], PersonRows] = {}
+    for column in locator.survey.columns_of(dataset):
+        in_databases = effects_of(dataset).find(stores, column, locator)
+        for item in (*in_databases, *lake.find_person_rows(stores, column, locator, skipped_keys)):
+            places.setdefault((item.person, item.store, item.place), item)
+    return list(places.values())
+
+
 def all_places(plans: ErasurePlans) -> list[PersonRows]:
     """List the places of all people's rows."""
     return list(chain.from_iterable(plan.found for plan in plans.values()))
 
 
-def erasable_places(plans: ErasurePlans, dataset: Dataset) -> list[PersonRows]:
-    """List everybody's erasable rows in one dataset."""
+def erasable_places(plans: ErasurePlans, column: SubjectColumn) -> list[PersonRows]:
+    """List everybody's erasable rows that were found by one column."""
     places = chain.from_iterable(plan.erasable for plan in plans.values())
-    return [item for item in places if item.dataset == dataset.name]
+    return [item for item in places if item.dataset == column.dataset.name and item.column == column.name]
 
 
 def _find_obstacles(
@@ -129,7 +138,8 @@ def times_after(
 ) -> dict[DataSubject, set[datetime]]:
     """List the times of each person's rows that are dated after `until`."""
     times: dict[DataSubject, set[datetime]] = {person: set() for person in plans}
-    for dataset in subject_datasets(stores):
+    for column in locator.survey.columns:
+        dataset = column.dataset
         dataset_places = [item for item in all_places(plans) if item.dataset == dataset.name]
         current_begin = read_grid(stores, dataset).unit_at(on_clock(dataset, until))[0] if dataset_places else until
         places = []
@@ -137,8 +147,8 @@ def times_after(
             if any(begin is None or begin >= current_begin for begin in item.counts):
                 places.append(item)
         if places:
-            in_databases = effects_of(dataset).times_after(stores, dataset, places, locator, until)
-            for person, at in chain(in_databases, lake.times_after(stores, dataset, places, locator, until)):
+            in_databases = effects_of(dataset).times_after(stores, column, places, locator, until)
+            for person, at in chain(in_databases, lake.times_after(stores, column, places, locator, until)):
                 times[person].add(at)
     return times
 
@@ -215,8 +225,9 @@ def _run_round(
             if place["store"] == "lake" and place["state"] == "FOUND":
                 unpurged[place["dataset"]][person] = erasure
 
-    for dataset in subject_datasets(stores):
-        places = erasable_places(plans, dataset)
+    for column in locator.survey.columns:
+        dataset = column.dataset
+        places = erasable_places(plans, column)
         if places and dataset.is_tiered:
             lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
             _require_retired_sources(stores, dataset)
@@ -227,16 +238,16 @@ def _run_round(
                 by_blocked_units[plans[item.person].blocked_units(dataset)].append(item)
         for blocked_units, in_databases in by_blocked_units.items():
             spared_ranges = list(map(read_grid(stores, dataset).unit_at, blocked_units)) if blocked_units else []
-            effects_of(dataset).erase(stores, dataset, in_databases, locator, erasures, spared_ranges, actor)
+            effects_of(dataset).erase(stores, column, in_databases, locator, erasures, spared_ranges, actor)
 
         if in_lake := [item for item in places if item.store == "lake"]:
             lake.erase_from_lake(
-                stores, dataset, in_lake, {item.person: erasures[item.person] for item in in_lake}, actor
+                stores, column, in_lake, {item.person: erasures[item.person] for item in in_lake}, actor
             )
         elif dataset.name in unpurged:
             lake.purge_old_objects(stores, dataset, [], unpurged[dataset.name], actor)
 
-    keys = list(chain.from_iterable(all_user_keys(person.name) for person in erasures))
+    keys = list(chain.from_iterable(map(erasure_redis.own_keys, erasures)))
     erasure_redis.remove_keys(stores.heat, keys, locator.finder.find_people)
 
 

@@ -6,10 +6,12 @@ person. Redis has no times, so it carries a marker, and is searched only if it h
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import hashlib
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 
 import pyarrow as pa
 
@@ -20,12 +22,17 @@ from tiering.erasure.plan import OutstandingPlace, Subjects, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.lifecycle.lake import UNREADABLE_CLASS
-from tiering.lifecycle.plan import ErasureRegistry, nearest_class
-from tiering.model import Dataset
+from tiering.lifecycle.plan import ErasedSubject, ErasureRegistry, nearest_class
+from tiering.lifecycle.schema import SubjectSurvey
+from tiering.model import Dataset, Form
+from tiering.model.subjects import IdType, SubjectColumn, TypedId
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket
+
+Recognized = set[tuple[ErasedSubject, TypedId]]
+"""Erased people, each with an ID whose hash has matched."""
 
 
 @dataclass
@@ -36,29 +43,57 @@ class SubjectSearch:
         names: the erased people who may have rows again.
         skipped: the keys of lake objects that contain none of them, or cannot be read.
         clean: those of `skipped` that were read for the first time.
+        unread: those of `skipped` that cannot be read, or are too new to matter.
     """
 
-    names: set[str] = field(default_factory=set, repr=False)
+    names: Recognized = field(default_factory=set, repr=False)
     skipped: set[str] = field(default_factory=set)
     clean: set[str] = field(default_factory=set)
+    unread: set[str] = field(default_factory=set)
     unreadable: list[OutstandingPlace] = field(default_factory=list)
 
 
 def subject_datasets(stores: Stores) -> list[Dataset]:
-    """List the datasets that have a data subject column."""
-    return [dataset for dataset in stores.policies.datasets if dataset.subject]
+    """List the tables and collections that have a subject."""
+    return [dataset for dataset in stores.policies.datasets if dataset.subject and dataset.form is not Form.FILES]
 
 
-def search_stores(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> SubjectSearch:
+def list_unsearched(survey: SubjectSurvey) -> list[OutstandingPlace]:
+    """List the datasets that cannot be searched in full."""
+    places = [
+        OutstandingPlace("dataset", problem.dataset, problem.cause, f"that is resolved. {problem.remedy}")
+        for problem in survey.problems
+        if problem.effect.is_outstanding
+    ]
+    if not places and not survey.subjects:
+        until = "the policy names one; `tiering reconcile` then erases there"
+        places.append(OutstandingPlace("dataset", "(all)", "no table or collection has a `subject`", until))
+    return places
+
+
+def search_digest(registry: ErasureRegistry, survey: SubjectSurvey) -> str:
+    """Hash what a search of the lake looks for, and where. An object is clean only for the same digest."""
+    aliases = sorted({alias for request in registry.requests for alias in request.aliases})
+    columns = sorted((column.dataset.name, column.name, str(column.space)) for column in survey.columns)
+    return hashlib.sha256(repr((registry.digest, aliases, columns)).encode()).hexdigest()
+
+
+def search_stores(
+    stores: Stores, survey: SubjectSurvey, registry: ErasureRegistry, erased_keys: Collection[str]
+) -> SubjectSearch:
     """Search every store. Read-only."""
-    result = search_lake(stores, registry, erased_keys)
-    for dataset in subject_datasets(stores):
-        result.names |= effects_of(dataset).find_erased(stores, dataset, partial(_match_in_dataset, registry, dataset))
+    result = search_lake(stores, survey, registry, erased_keys)
+
+    def match(dataset: Dataset, subjects: Subjects) -> None:
+        result.names |= _match_in_dataset(registry, dataset, subjects)
+
+    for column in survey.columns:
+        effects_of(column.dataset).visit_subjects(stores, column, partial(match, column.dataset))
+    spaces = {IdType.TEXT, *chain.from_iterable(column.spaces for column in survey.subjects.values())}
     try:
         if erasure_redis.read_marker(stores.heat) != registry.digest:
-            result.names |= _match_erased_names(
-                registry, ((name, None) for name in erasure_redis.iter_subjects(stores.heat))
-            )
+            for name in erasure_redis.iter_subjects(stores.heat):
+                result.names |= _match_erased_names(registry, ((TypedId(space, name), None) for space in spaces))
     except errors.TransientError as exc:  # an unavailable cache must not keep the stores from being reconciled
         result.unreadable.append(
             OutstandingPlace("redis", "Redis", exc.cause, "the next `tiering reconcile` reaches it")
@@ -66,21 +101,23 @@ def search_stores(stores: Stores, registry: ErasureRegistry, erased_keys: Collec
     return result
 
 
-def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> SubjectSearch:
+def search_lake(
+    stores: Stores, survey: SubjectSurvey, registry: ErasureRegistry, erased_keys: Collection[str]
+) -> SubjectSearch:
     """Search the lake objects that have not been checked yet, whether or not the ledger knows them. Read-only.
 
     An object in deep archive is not read: it was checked when it was erased from, and a restore does not archive.
     """
-    result = SubjectSearch(skipped=erasure_ledger.checked_keys(stores.warm, registry.digest))
+    result = SubjectSearch(skipped=erasure_ledger.checked_keys(stores.warm, search_digest(registry, survey)))
     last_time = max(at for request in registry.requests for at in (request.until, *request.later))
 
     def search_object(dataset: Dataset, key: str) -> None:
         try:
-            names = erased_names_in(stores, stores.objects, dataset, key, registry)
+            names = erased_names_in(stores, stores.objects, survey.columns_of(dataset), key, registry)
         except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException) as exc:
             cause = "it is in deep archive" if isinstance(exc, errors.InDeepArchive) else "it is damaged"
             result.unreadable.append(OutstandingPlace("lake", stores.location(key), cause, "it can be read"))
-            result.skipped.add(key)
+            result.unread.add(key)
             return
         result.names.update(names or ())
 
@@ -88,37 +125,38 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
         if names == set():
             result.clean.add(key)
 
-    for dataset in subject_datasets(stores):
+    for dataset in (column.dataset for column in survey.subjects.values()):
         listing = stores.objects.list(f"lake/{dataset.name}/")
         archived_keys = {
             o.key for o in listing if nearest_class(o.storage_class) is UNREADABLE_CLASS and o.key not in erased_keys
         }
         keys = set(lake.object_keys(stores, dataset)) - result.skipped
-        result.skipped |= archived_keys
+        result.unread |= archived_keys
         for key in keys:
             # No erasure covers the rows of a unit that begins after the last erased time.
             begin = parse_unit_begin(key)
             if begin and begin > max(last_time, on_clock(dataset, last_time)):
-                result.skipped.add(key)
-        keys -= result.skipped
+                result.unread.add(key)
+        keys -= result.unread
         with ThreadPoolExecutor(lake.PARALLEL_READS, "erase-search") as pool:
             list(pool.map(search_object, [dataset] * len(keys), keys))
-    result.skipped |= result.clean
+    result.skipped |= result.clean | result.unread
     return result
 
 
 def erased_names_in(
-    stores: Stores, objects: Bucket, dataset: Dataset, key: str, registry: ErasureRegistry
-) -> set[str] | None:
+    stores: Stores, objects: Bucket, columns: Sequence[SubjectColumn], key: str, registry: ErasureRegistry
+) -> Recognized | None:
     """Return the erased people who may have rows in a lake object; None if the object is gone."""
     try:
         with lake.open_object(stores, objects, key) as file:
-            return _match_in_dataset(registry, dataset, erasure_lake.iter_subjects(file, dataset))
+            subjects = chain.from_iterable(erasure_lake.iter_subjects(file, column) for column in columns)
+            return _match_in_dataset(registry, columns[0].dataset, subjects)
     except errors.NotFound:
         return None
 
 
-def _match_in_dataset(registry: ErasureRegistry, dataset: Dataset, subjects: Subjects) -> set[str]:
+def _match_in_dataset(registry: ErasureRegistry, dataset: Dataset, subjects: Subjects) -> Recognized:
     """Return the erased people among a dataset's subject values.
 
     An erasure's `until` is an instant, but its `later` times are on the dataset's wall clock. Each row's time is read
@@ -127,5 +165,10 @@ def _match_in_dataset(registry: ErasureRegistry, dataset: Dataset, subjects: Sub
     return _match_erased_names(registry, ((name, at and min(at, off_clock(dataset, at))) for name, at in subjects))
 
 
-def _match_erased_names(registry: ErasureRegistry, subjects: Subjects) -> set[str]:
-    return {name for name, at in subjects if (subject := registry.find(name)) and (at is None or at <= subject.last)}
+def _match_erased_names(registry: ErasureRegistry, subjects: Subjects) -> Recognized:
+    names: Recognized = set()
+    for stored, at in subjects:
+        for subject, typed_id in registry.recognize(stored):
+            if at is None or at <= subject.last:
+                names.add((subject, typed_id))
+    return names

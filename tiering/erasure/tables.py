@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.erasure import warm_units
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, SparedRanges, Subjects
+from tiering.erasure.plan import DataSubject, KeyedRow, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import postgres as erasure_postgres
 from tiering.erasure.stores.heaps import ALL_ROWS, Result, pin_heap, read_heap, visit_tables
 from tiering.erasure.stores.postgres import (
@@ -32,72 +32,81 @@ from tiering.erasure.stores.postgres import (
 )
 from tiering.lifecycle.planning import read_grid
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.subjects import SubjectColumn
 from tiering.policy.spans import EPOCH, unit_bounds
+from tiering.query import RowFilter
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.read_copies import recount_rehydrated
 from tiering.stores.ledger.takeover import reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute
 
 
 class TableErasure:
     """Erases from the hot and warm tables of a dataset."""
 
-    def find(self, stores: Stores, dataset: Dataset, locator: RowLocator) -> list[PersonRows]:
+    def find(self, stores: Stores, column: SubjectColumn, locator: RowLocator) -> list[PersonRows]:
         """Find the tables that contain the people's rows, and count them per unit."""
+        dataset = column.dataset
         grid = read_grid(stores, dataset)
 
         def count_rows(database: Postgres, table: PersonTable) -> dict[DataSubject, Counter[datetime | None]]:
             counts: dict[DataSubject, Counter[datetime | None]] = defaultdict(Counter)
             query = partial(count_by_day, dataset=dataset, table=table, people=locator.people, edges=grid.odd_edges)
-            for person, instant, count in locator.query_rows(database, dataset, table, query):
+            for person, instant, count in locator.query_rows(database, table, query):
                 begin = grid.unit_at(instant)[0] if instant and not dataset.is_state_table else None
                 counts[person][begin] += count
             return counts
 
         places = []
-        for store, table, counts in _visit_person_tables(stores, dataset, count_rows):
-            places += [PersonRows(store, table.name, dataset.name, dict(counts[person]), person) for person in counts]
+        for store, table, counts in _visit_person_tables(stores, column, count_rows):
+            for person, unit_counts in counts.items():
+                places.append(PersonRows(store, table.name, dataset.name, dict(unit_counts), person, column.name))
         return places
 
-    def require_no_conflict(self, stores: Stores, dataset: Dataset, people: Sequence[DataSubject]) -> None:
+    def require_no_conflict(self, stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
         """Do nothing: unlike an upserted document, a late row always has the subject column."""
 
-    def find_erased(self, stores: Stores, dataset: Dataset, match: Callable[[Subjects], set[str]]) -> set[str]:
-        """Return the names that `match` chooses from the subject values of a dataset's tables."""
-        names: set[str] = set()
+    def visit_subjects(self, stores: Stores, column: SubjectColumn, visit: Callable[[Subjects], None]) -> None:
+        """Pass the subject values of a dataset's tables to `visit`, a block range at a time."""
 
         def search_table(database: Postgres, table: PersonTable) -> None:
             scopes = [blocks.condition for blocks in table.heap.split()]
             for scope in scopes if table.has_positions else [ALL_ROWS]:
                 with read_heap(database, table.heap) as connection:
-                    subjects = erasure_postgres.list_subjects(connection, dataset, table, scope)
-                names.update(match(subjects))
+                    subjects = erasure_postgres.list_subjects(connection, column.dataset, table, scope)
+                visit(subjects)
 
-        _visit_person_tables(stores, dataset, search_table)
-        return names
+        _visit_person_tables(stores, column, search_table)
+
+    def find_equal_texts(
+        self, stores: Stores, column: SubjectColumn, names: Sequence[str], texts: Sequence[str]
+    ) -> list[tuple[int, str]]:
+        """Compare in the hot database, which has the collation."""
+        with stores.hot.transaction("compare subjects of", column.dataset.name, read_only=True) as connection:
+            return erasure_postgres.find_equal_texts(connection, column.collation, names, texts)
 
     def times_after(
-        self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], locator: RowLocator, until: datetime
+        self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
         """Yield the times of the people's rows in these places that are dated after `until`."""
         table_names = {item.place for item in places}
 
         def read_times(database: Postgres, table: PersonTable) -> list[tuple[DataSubject, datetime]]:
             query = partial(
-                erasure_postgres.times_after, dataset=dataset, table=table, people=locator.people, until=until
+                erasure_postgres.times_after, dataset=column.dataset, table=table, people=locator.people, until=until
             )
-            return locator.query_rows(database, dataset, table, query) if table.name in table_names else []
+            return locator.query_rows(database, table, query) if table.name in table_names else []
 
-        for _, _, times in _visit_person_tables(stores, dataset, read_times):
+        for _, _, times in _visit_person_tables(stores, column, read_times):
             yield from times
 
     def erase(
         self,
         stores: Stores,
-        dataset: Dataset,
+        column: SubjectColumn,
         places: Sequence[PersonRows],
         locator: RowLocator,
         erasures: RunningErasures,
@@ -109,6 +118,7 @@ class TableErasure:
         Raises:
             LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
         """
+        dataset = column.dataset
         spared_begins = {begin for begin, _ in spared_ranges}
         for store, database in list_databases(stores):
             by_table = defaultdict(list)
@@ -116,7 +126,7 @@ class TableErasure:
                 if item.store == store and item.counts.keys() - spared_begins:
                     by_table[item.place].append(item)
             with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-                tables = [table for table in _list_person_tables(stores, dataset, connection) if table.name in by_table]
+                tables = [table for table in _list_person_tables(stores, column, connection) if table.name in by_table]
 
             warm = {r.location: r for r in stores.ledger.units(dataset.name) if r.tier is Tier.WARM}
             for table in tables:
@@ -130,7 +140,7 @@ class TableErasure:
                     _drop_table_copy(stores, database, dataset, table, list(counts), table_erasures)
                 else:
                     begins = [begin for begin in counts if begin not in spared_begins]
-                    scopes = locator.list_scopes(database, dataset, table)
+                    scopes = locator.list_scopes(database, table)
                     removed_count = _delete_rows(
                         stores, database, dataset, table, scopes, begins, table_erasures, spared_ranges
                     )
@@ -145,19 +155,49 @@ def list_databases(stores: Stores) -> list[tuple[str, Postgres]]:
     return [("hot", stores.hot), ("warm", stores.warm)]
 
 
-def _list_person_tables(stores: Stores, dataset: Dataset, connection: Connection) -> list[PersonTable]:
-    return person_tables(connection, dataset, [d.name for d in stores.policies.datasets])
+def _list_person_tables(stores: Stores, column: SubjectColumn, connection: Connection) -> list[PersonTable]:
+    return person_tables(connection, column, [d.name for d in stores.policies.datasets])
 
 
 def _visit_person_tables(
-    stores: Stores, dataset: Dataset, visit: Callable[[Postgres, PersonTable], Result]
+    stores: Stores, column: SubjectColumn, visit: Callable[[Postgres, PersonTable], Result]
 ) -> list[tuple[str, PersonTable, Result]]:
     results = []
-    list_tables = partial(_list_person_tables, stores, dataset)
+    list_tables = partial(_list_person_tables, stores, column)
     for store, database in list_databases(stores):
         for table, result in visit_tables(database, list_tables, partial(visit, database)):
             results.append((store, table, result))
     return results
+
+
+def read_keys(stores: Stores, column: SubjectColumn, key: SubjectColumn, locator: RowLocator) -> list[KeyedRow]:
+    """List the value of another column in each of the people's rows."""
+    keyed_tables: dict[tuple[str, str], PersonTable] = {}
+
+    def read_table(database: Postgres, table: PersonTable) -> list[KeyedRow]:
+        if (database.name, table.name) not in keyed_tables:
+            with read_heap(database, table.heap) as connection:
+                listed_tables = _list_person_tables(stores, key, connection)
+            keyed_tables.update({(database.name, listed.name): listed for listed in listed_tables})
+        if keyed := keyed_tables.get((database.name, table.name)):
+            query = partial(erasure_postgres.read_keys, table=table, keyed=keyed, people=locator.people)
+            return locator.query_rows(database, table, query)
+        return []
+
+    return [row for _, _, rows in _visit_person_tables(stores, column, read_table) for row in rows]
+
+
+def people_filter(stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> RowFilter:
+    """Return the filter with which a query fetches only the people's rows, and keeps their IDs out of its text."""
+    with stores.hot.transaction("describe", column.dataset.name, read_only=True) as connection:
+        hot_tables = [table for table in _list_person_tables(stores, column, connection) if table.is_hot]
+
+    def prepare(connection: Connection) -> None:
+        execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL max_parallel_workers_per_gather = 0")
+        bind_people(connection, column, people)
+
+    is_indexed = not any(table.needs_scan for table in hot_tables)
+    return RowFilter(erasure_postgres.native_condition(column), prepare, is_indexed)
 
 
 def refresh_statistics(stores: Stores, people: Sequence[DataSubject], places: Sequence[str]) -> None:
@@ -213,7 +253,7 @@ def _delete_rows(
                 # Lock before resetting the moves, so that any later reader sees the table without the people.
                 partitions.lock_table(connection, table.name, "ACCESS EXCLUSIVE")
             _reset_moves(ledger, dataset, begins)
-            bind_people(connection, people)
+            bind_people(connection, table.column, people)
             counts = remove_rows(connection, dataset, table, people, spared_ranges, scope)
             recount_rehydrated(ledger, table.name, counts.total())
             removed_counts += counts

@@ -1,7 +1,8 @@
 """Verify an erasure by scanning every object version, text column, document and Redis key for the people's names.
 
 The name matches as a word in text, and as a whole value in a lake file's subject; see `DataSubject.is_mentioned_in`.
-Short names occur by chance in raw bytes, so they are searched for only in decoded data.
+Short names occur by chance in raw bytes, so they are searched for only in decoded data. UUIDs and ObjectIds are also
+searched for as bytes. Afterwards, each subject is queried as a user would (witness.py).
 
 The stores are read in the order in which rows move. During an erasure, the ledger records each piece without a trace
 (a block range, a large collection or a lake file), and a rerun skips it. A piece with a trace is read again.
@@ -15,14 +16,17 @@ import tempfile
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from tiering import errors
 from tiering.erasure.documents import list_servers
+from tiering.erasure.identities import resolve_people
+from tiering.erasure.lake import list_missing_objects
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import DataSubject, PersonRows, RunningErasure
+from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, OutstandingPlace, PersonRows, RunningErasure
 from tiering.erasure.regions import other_regions
+from tiering.erasure.search import list_unsearched
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.stores import table_traces
@@ -31,7 +35,9 @@ from tiering.erasure.stores.heaps import read_heap, visit_tables
 from tiering.erasure.stores.postgres import statistics_mentions
 from tiering.erasure.stores.table_traces import TracedTable
 from tiering.erasure.tables import list_databases
-from tiering.model import Dataset
+from tiering.erasure.witness import query_people
+from tiering.lifecycle.schema import survey_subjects
+from tiering.model import Dataset, Form
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.mongo.documents import MongoDatabase
@@ -59,7 +65,8 @@ class SubjectMention:
 class ErasureProof:
     """How much was scanned, and every location that mentions the person. A complete erasure has no hits.
 
-    `limits` has a sentence for each thing that the scan could not check.
+    `limits` has a sentence for each thing that the scan could not check. `queried` names the datasets that answered
+    a query for the person. An erasure with `unsearched` datasets is not complete.
     """
 
     objects: int
@@ -69,6 +76,8 @@ class ErasureProof:
     hits: tuple[SubjectMention, ...]
     is_subjects_only: bool = False
     limits: tuple[str, ...] = ()
+    queried: tuple[str, ...] = ()
+    unsearched: tuple[OutstandingPlace, ...] = ()
 
     @classmethod
     def from_search(cls, places: Iterable[PersonRows]) -> ErasureProof:
@@ -80,7 +89,14 @@ class ErasureProof:
 
 def verify_erasure(stores: Stores, person: DataSubject) -> ErasureProof:
     """Scan every store and the other regions' lake buckets for a person. Read-only."""
-    return TraceSearch(stores, RowLocator([person])).run()[person]
+    return verify_erasures(stores, [person])[person]
+
+
+def verify_erasures(
+    stores: Stores, people: Sequence[DataSubject], scan_rate: float = SCAN_MEGABYTES_PER_SECOND
+) -> dict[DataSubject, ErasureProof]:
+    """Like `verify_erasure` for distinct people. A dataset that would refuse an erasure is listed as unsearched."""
+    return TraceSearch(stores, resolve_people(stores, survey_subjects(stores), people, scan_rate)).run()
 
 
 class TraceSearch:
@@ -88,15 +104,19 @@ class TraceSearch:
 
     Attributes:
         subject_tables: each person and table with a trace in the subject column.
+        queried_datasets: each person and dataset of which a query has returned rows.
     """
 
     def __init__(self, stores: Stores, locator: RowLocator, erasures: Collection[RunningErasure] = ()) -> None:
         self.subject_tables: set[tuple[DataSubject, str]] = set()
+        self.queried_datasets: set[tuple[DataSubject, str]] = set()
         self._stores = stores
+        self._survey = locator.survey
+        self._unsearched = list_unsearched(locator.survey)
         self._finder = locator.finder
         self._pacer = locator.pacer
         self._hits: dict[DataSubject, list[SubjectMention]] = {person: [] for person in locator.people}
-        self._limits: list[str] = []
+        self._limits = [f"{p.dataset}: {p.cause}" for p in locator.survey.problems if not p.effect.is_outstanding]
         self._is_resumable = bool(erasures)
 
         # A piece is clean only for these erasures, so their identity is part of every piece's hash.
@@ -117,10 +137,35 @@ class TraceSearch:
         for (person, kind), count in key_mentions.items():
             self._add_hit([person], f"redis {kind}", plural(count, "key"))
         counts = (object_count, table_count, collection_count, key_count)
-        return {
-            person: ErasureProof(*counts, tuple(hits), limits=tuple(self._limits))
-            for person, hits in self._hits.items()
-        }
+        queried = self._query_datasets()
+        proof = ErasureProof(*counts, (), False, tuple(self._limits), queried, tuple(self._unsearched))
+        return {person: replace(proof, hits=tuple(hits)) for person, hits in self._hits.items()}
+
+    def _query_datasets(self) -> tuple[str, ...]:
+        """Query each subject for the people, and return the datasets that answered."""
+        names = set()
+        people = self._finder.people
+        for column in self._survey.columns:
+            name = column.dataset.name
+            if column.dataset.form is Form.DOCUMENTS and not self._stores.hot_documents.is_configured:
+                continue  # the survey has reported it
+            try:
+                rows = query_people(self._stores, column, people)
+            except errors.TieringError as exc:
+                # A server's message can quote a value, and the certificate must not.
+                log.warning("cannot query dataset=%s cause=%s", name, exc.cause)
+                text = f"a query of it fails with {type(exc).__name__}"
+                failure = OutstandingPlace("dataset", name, text, "`tiering query` can read it")
+                self._unsearched += list_missing_objects(self._stores, [column.dataset]) or [failure]
+                continue
+            names.add(name)
+            for person, count in rows.by_person.items():
+                self._add_hit([person], name, f"a query by {column.name} returns {plural(count, 'row')}")
+                self.queried_datasets.add((person, name))
+            for kind, count in rows.unsupported.items():
+                text = f"{column.name} cannot be compared in {plural(count, 'document')}: its type is {kind}"
+                self._add_hit(people, name, text)
+        return tuple(sorted(names))
 
     def _add_hit(self, people: Iterable[DataSubject], place: str, text: str) -> None:
         for person in people:
@@ -136,7 +181,12 @@ class TraceSearch:
 
     def _scan_database(self, database: Postgres) -> int:
         datasets = self._stores.policies.datasets
-        list_tables = partial(table_traces.list_traced_tables, datasets=datasets, finder=self._finder)
+        list_tables = partial(
+            table_traces.list_traced_tables,
+            datasets=datasets,
+            subject_columns=self._survey.subjects.values(),
+            finder=self._finder,
+        )
         with database.transaction("scan", database.name, read_only=True) as connection:
             total_bytes = sum(table.heap.size_bytes for table in list_tables(connection))
         progress = Progress("search for traces in", database.name, total_bytes, "piece")
@@ -254,7 +304,8 @@ class TraceSearch:
                     return []
                 log.warning("scanning a damaged object: %s", exc)
             file.flush()
-            traces = list(find_traces(file, dataset, self._finder)) if file.tell() else []
+            subjects = self._survey.columns_of(dataset) if dataset else []
+            traces = list(find_traces(file, subjects, self._finder)) if file.tell() else []
         if not traces and version.key.endswith(".parquet"):
             self._record_clean(piece_hash)
         self._pacer.wait(version.size)

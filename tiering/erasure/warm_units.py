@@ -54,15 +54,13 @@ def erase_from_unit(
 ) -> None:
     """Erase some of the locator's people from a warm unit. A unit that loses all its rows is removed."""
     if table.has_positions and (table.heap.is_large or record.row_count > REBUILT_ROWS_MAX):
-        _erase_in_place(
-            stores, dataset, record, table, locator.list_scopes(stores.warm, dataset, table), erasures, actor
-        )
+        _erase_in_place(stores, dataset, record, table, locator.list_scopes(stores.warm, table), erasures, actor)
 
         # The rewritten segments have new positions, and may still have rows of the locator's other people.
         if table.is_compressed:
             locator.forget_table(stores.warm, table)
     else:
-        _rebuild_warm_unit(stores, dataset, record, erasures, actor)
+        _rebuild_warm_unit(stores, dataset, record, table, erasures, actor)
 
 
 def _take_unit(connection: Connection, record: UnitRecord) -> bool:
@@ -95,7 +93,7 @@ def _erase_in_place(
             if not _take_unit(connection, record):
                 return
 
-            bind_people(connection, people)
+            bind_people(connection, table.column, people)
             if table.is_compressed:
                 counts = _erase_from_segments(connection, dataset, table, people, scope)
             else:
@@ -125,9 +123,9 @@ def _erase_from_segments(
     """Rewrite the people's segments in a scope, and verify that exactly the other rows are left in them."""
     columns = warm_columns(connection, dataset.name)
     segments = Segments(table.name, dataset, columns)
-    condition = erasure_condition(dataset, table.time_type, people)
-    positions = erasure_postgres.locate_segments(connection, dataset, table, scope)
-    counts = erasure_postgres.count_by_person(connection, dataset, segments.restrict(positions), condition, people)
+    condition = erasure_condition(dataset, table, people)
+    positions = erasure_postgres.locate_segments(connection, table, scope)
+    counts = erasure_postgres.count_by_person(connection, table, segments.restrict(positions), condition, people)
     other_rows = _filtered_relation(segments.restrict(positions), sql.SQL("({}) IS NOT TRUE").format(condition))
     expected = postgres_fingerprint.fingerprint(connection, other_rows, columns, dataset.key)
     new_positions = erasure_postgres.filter_segments(connection, dataset, table, columns, condition, positions)
@@ -149,7 +147,7 @@ def _remove_unit(
 
 
 def _rebuild_warm_unit(
-    stores: Stores, dataset: Dataset, record: UnitRecord, erasures: RunningErasures, actor: str
+    stores: Stores, dataset: Dataset, record: UnitRecord, table: PersonTable, erasures: RunningErasures, actor: str
 ) -> None:
     """Rebuild a warm unit without the people, verify it, swap it in and drop the old table, in one transaction."""
     warm = stores.warm_tables
@@ -160,11 +158,10 @@ def _rebuild_warm_unit(
 
         parent = partitions.warm_parent(dataset.name)
         columns = warm_columns(connection, dataset.name)
-        types = {column.name: column.pg_type for column in columns}
         rows = warm.relation(connection, dataset, record, columns)
         people = list(erasures)
-        bind_people(connection, people)
-        condition = erasure_condition(dataset, types[dataset.time_column], people)
+        bind_people(connection, table.column, people)
+        condition = erasure_condition(dataset, table, people)
         before = postgres_fingerprint.fingerprint(
             connection, _filtered_relation(rows, sql.SQL("true")), columns, dataset.key
         )
@@ -173,7 +170,7 @@ def _rebuild_warm_unit(
         )
         counts = {people[0]: erased_part.row_count}
         if len(people) > 1:
-            counts = erasure_postgres.count_by_person(connection, dataset, rows, condition, people)
+            counts = erasure_postgres.count_by_person(connection, table, rows, condition, people)
 
         stage = partitions.stage_table(unit, "erased")
         partitions.drop(connection, stage)

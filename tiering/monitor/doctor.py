@@ -54,6 +54,7 @@ from tiering.monitor.replication import check_replication
 from tiering.monitor.restores import check_restores
 from tiering.monitor.schedules import check_schedules
 from tiering.monitor.stores.facts import mongo_facts, redis_facts
+from tiering.monitor.subjects import check_subjects
 from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_by_store
 from tiering.settings import Settings, load_settings, read_policies
@@ -115,6 +116,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
             )
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_check_definitions, stores))
+            yield from _run_check("policy", partial(check_subjects, stores))
         yield from (owner := _run_check("ledger", partial(check_owner, stores)))
         if not any(remark.topic == "owner" and remark.verdict is DoctorVerdict.PROBLEM for remark in owner):
             yield from _run_check("ledger", partial(_check_divergences, stores))

@@ -29,6 +29,7 @@ from tiering.onboarding.plan import candidates, time_columns
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate
 from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
 from tiering.onboarding.plan.names import Source, datasets_by_source, name_datasets
+from tiering.onboarding.plan.subjects import suggest_subject
 from tiering.onboarding.plan.time_columns import TimeColumn
 from tiering.onboarding.stores import sampling
 from tiering.onboarding.stores.reflection import DatabaseReflection, open_reflection
@@ -43,6 +44,7 @@ from tiering.stores.postgres.connection import Postgres, map_errors
 from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.rows.links import drop_constraints_hint
+from tiering.stores.postgres.subjects import read_comparison
 
 
 def inspect_databases(
@@ -191,6 +193,8 @@ class _Inspection:
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
         self._complete_entry(candidate, column)
         candidate.findings += _collection_findings(server, dataset, indexes)
+        paths = set[str]().union(*documents, *(index["key"] for index in indexes))
+        candidate.findings += suggest_subject(paths, is_collection=True)
         candidate.profile = DOCUMENT_COPIES
         with suppress(errors.PermanentError):
             candidate.sizes = size_documents(server, candidate.name, dataset)
@@ -283,6 +287,10 @@ def _table_findings(
         yield CandidateFinding("it has no key, so it is append-only: a row that is written again is kept twice", remedy)
     elif not dataset.parent and not dataset.table_key:
         yield CandidateFinding(f"a new row with the key ({', '.join(dataset.key)}) of a moved row replaces that row")
+    if not dataset.parent:
+        types = {column.pg_type for column in columns}
+        id_types = {pg_type: read_comparison(connection, (), "", pg_type)[0] for pg_type in types}
+        yield from suggest_subject((c.name for c in columns if id_types[c.pg_type]), is_collection=False)
     family_tables = {member.table for member in family}
     if parents := sorted({reference.parent for reference in structure.references} - family_tables):
         remedy = "If a referenced row is deleted, `tiering untier` applies the ON DELETE action or withholds the row."

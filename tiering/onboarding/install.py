@@ -18,6 +18,7 @@ from tiering.lifecycle.schema import (
     require_movable,
     require_own_stores,
     require_sources,
+    survey_subjects,
 )
 from tiering.onboarding.buckets import require_capable_buckets, used_buckets
 from tiering.settings import Settings
@@ -73,4 +74,7 @@ def install_policy(
             require_movable(stores, dataset)
         except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
             warn(f"The moves of {dataset.name} are paused: {exc.cause}. {exc.hint}")
+    for problem in survey_subjects(stores, datasets if data_class else None).problems:
+        if problem.effect.is_outstanding:
+            warn(f"An erasure cannot search {problem.dataset}: {problem.cause}. {problem.remedy}")
     return installed

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from tiering.model import Dataset, Policies
+from tiering.model import Dataset, Form, Policies
 from tiering.policy.coverage import find_mismatches
 from tiering.policy.deployments import check_schedules, derive_deployments
 from tiering.policy.kinds import row_datasets
@@ -93,6 +93,14 @@ def _lint_unused_classes(policy: PolicyFile) -> Iterator[LintFinding]:
         yield LintFinding(LintSeverity.WARNING, name, "unused_class", "no dataset has this class", remedy)
 
 
+def _lint_file_subjects(policy: PolicyFile) -> Iterator[LintFinding]:
+    for dataset in policy.policies.datasets:
+        if dataset.subject and dataset.form is Form.FILES:
+            text = "an erasure does not reach files, so each certificate names them and is incomplete"
+            remedy = "Delete a person's files yourself. If there are never any, remove `subject`."
+            yield LintFinding(LintSeverity.WARNING, f"datasets.{dataset.name}.subject", "file_subject", text, remedy)
+
+
 def _lint_schedules(policy: PolicyFile) -> Iterator[LintFinding]:
     deployments = derive_deployments(policy.text, policy.file, policy.policies)
     for name, error, is_mistake in check_schedules(policy.text, policy.file, deployments):
@@ -112,6 +120,7 @@ def _lint_backups(policy: PolicyFile) -> Iterator[LintFinding]:
 CHECKS: tuple[Check, ...] = (
     _lint_movement,
     _lint_unused_classes,
+    _lint_file_subjects,
     _lint_schedules,
     _lint_backups,
 )

@@ -278,8 +278,6 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
         raise (at / "schema").error("only tables have a schema file", "Remove the key.")
     if (dataset.hot == "s3") != bool(dataset.prefix):
         raise (at / "prefix").error("required for files datasets, not allowed for others", "For example files/charts/.")
-    if dataset.subject and dataset.hot == "s3":
-        raise (at / "subject").error("an erasure does not reach files", "Remove the key.")
     names = {field.name for field in dataset.fields}
     if dataset.hot == "mongodb" and dataset.subject and dataset.subject not in names:
         raise (at / "subject").error(f"{dataset.subject!r} is not among the declared fields", "Declare it as text.")

@@ -2,6 +2,7 @@ from .damage import explain_failure as explain_failure
 from .engine import KINDS_WITH_SPECIALS as KINDS_WITH_SPECIALS
 from .engine import BoundFilter as BoundFilter
 from .engine import DatasetScan as DatasetScan
+from .engine import RowFilter as RowFilter
 from .engine import exact_member as exact_member
 from .engine import open_engine as open_engine
 from .engine import quote_identifier as quote_identifier
@@ -37,3 +38,5 @@ from .stores.duck import hash_object as hash_object
 from .stores.duck import map_errors as map_errors
 from .stores.duck import map_stream_errors as map_stream_errors
 from .stores.streaming import stream_result as stream_result
+from .value_counts import StoredValue as StoredValue
+from .value_counts import count_values as count_values

@@ -13,6 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
 
 from tiering.hooks.registry import trading_names
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
@@ -74,6 +75,20 @@ class BoundFilter:
 
 
 @dataclass(frozen=True, slots=True)
+class RowFilter:
+    """A condition that only PostgreSQL applies, in a piecewise scan.
+
+    Attributes:
+        prepare: is called before each statement, to send the values that must not be in its text.
+        is_indexed: the hot table has an index for it, and needs no pieces.
+    """
+
+    condition: sql.Composable
+    prepare: Callable[[Connection], None]
+    is_indexed: bool
+
+
+@dataclass(frozen=True, slots=True)
 class DatasetScan(ABC):
     """The columns and rows to fetch from one dataset. kinds.py has a subclass for each kind of dataset.
 
@@ -95,6 +110,7 @@ class DatasetScan(ABC):
     value_bounds: tuple[BoundFilter, ...] = ()
     summary: AggregateSummary | None = None
     is_piecewise: bool = False
+    row_filter: RowFilter | None = None
 
     @staticmethod
     @abstractmethod

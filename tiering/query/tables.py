@@ -239,7 +239,11 @@ class _PlaceReader:
     ) -> Iterator[pa.RecordBatch]:
         """Read the rows that pass some tests; with `arrays`, from relations of segments."""
         column_names = [*(() if arrays is None else ["row_count"]), *(column.name for column in columns)]
-        if self.scan.is_piecewise and self.database:
+        is_indexed = False
+        if row_filter := self.scan.row_filter:
+            tests = [*tests, row_filter.condition]
+            is_indexed = row_filter.is_indexed and self.place in ("late", "hot")
+        if self.scan.is_piecewise and self.database and not is_indexed:
             unions = self._iter_pieces(self.database, relations, column_names, tests)
         else:
             unions = _union_relations(self.connection, relations, column_names, tests)
@@ -290,6 +294,8 @@ class _PlaceReader:
         for relation in relations:
             # Rolling back to the savepoint releases the table locks but keeps the transaction's snapshot.
             execute(self.connection, "SAVEPOINT before_group")
+            if self.scan.row_filter:
+                self.scan.row_filter.prepare(self.connection)
             yield from pgcopy.read_batches(self.connection, relation, columns, arrays=arrays, subject=subject)
             execute(self.connection, "ROLLBACK TO SAVEPOINT before_group")
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 
 from tiering import errors
 from tiering.deletion import read_tenant_due_test
@@ -13,9 +14,12 @@ from tiering.lifecycle import block_erasures, invalidate_cache
 from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.definitions import require_definition
 from tiering.lifecycle.integrity import require_reconciled
+from tiering.lifecycle.plan import ErasureRegistry
+from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
 from tiering.model.repair import ExampleRow, RepairReport, RepairRequest
+from tiering.model.subjects import SubjectColumn, TypedId, canonical_text
 from tiering.model.text import TimeStyle, format_time
 from tiering.repair.comparison import Comparison
 from tiering.repair.documents import DocumentComparison, list_stores_to_restore
@@ -133,10 +137,22 @@ def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterat
         yield Repair(comparison)
 
 
+def _is_erased(registry: ErasureRegistry, subjects: Iterable[SubjectColumn], text: str) -> bool:
+    """Return whether a stored value is an erased person's ID, in whatever spelling they were erased."""
+    for subject in subjects:
+        canonical = canonical_text(subject.id_type, text) or text
+        if any(registry.recognize(TypedId(space, canonical)) for space in subject.spaces):
+            return True
+    return registry.find(text) is not None
+
+
 def _exclude_rows(comparison: Comparison, now: datetime) -> None:
     """Give up the rows that must not return: those of erased people, and those that are past a retention."""
     registry = read_registry(comparison.stores)
-    comparison.exclude(registry.find)
+    # A table without a subject, such as that of the users, has the type of the subjects that refer to it.
+    own_datasets = [dataset for dataset in comparison.datasets if dataset.subject]
+    subjects = survey_subjects(comparison.stores, own_datasets or None).subjects if registry.requests else {}
+    comparison.exclude(partial(_is_erased, registry, subjects.values()))
     if any(erasure.opened_at >= comparison.restored_at for erasure in registry.requests):
         comparison.warnings.append(
             "Somebody was erased since. Their rows stay away only if a `subject` named them at that time, "

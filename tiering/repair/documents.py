@@ -21,6 +21,7 @@ from tiering.lifecycle.plan import subject_path
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.model.backup import StoreName
 from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, ExampleRow, RepairRequest, RowState, TableDifference
+from tiering.model.subjects import IdType
 from tiering.model.text import TimeStyle, format_time
 from tiering.policy.spans import merge_ranges
 from tiering.query import retry_after_moves
@@ -31,6 +32,7 @@ from tiering.repair.units import list_changed_units, list_expired_units, list_st
 from tiering.settings import load_settings
 from tiering.stores.bson.batches import RawBatch, document_keys, documents_by_key
 from tiering.stores.bson.edit import join_fields, split_fields
+from tiering.stores.bson.subjects import identify_value
 from tiering.stores.bson.text import format_id
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.audit import list_actions_since
@@ -225,10 +227,10 @@ class DocumentComparison(Comparison):
                     entry.state = RowState.EXPIRED
 
     def _read_texts(self, keys: Collection[bytes], path: str) -> Iterator[tuple[bytes, str]]:
-        """Yield the earlier values of a field as text, in which a whole number has no fraction."""
+        """Yield the earlier values of a field as their canonical texts."""
         if path:
             for key, value in mongo.read_values(self.side.hot_documents, self.request.name, list(keys), path):
-                yield key, value if isinstance(value, str) else str(value).removesuffix(".0")
+                yield from ((key, text) for _, text in identify_value(value, IdType.TEXT))
 
     @override
     def summarize(self) -> list[TableDifference]:

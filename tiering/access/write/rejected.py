@@ -44,10 +44,11 @@ def subject_names(dataset: Dataset, row: Mapping[str, Any]) -> set[str]:
     path = subject_path(dataset)
     names = set()
     for value in _values_at(row, [path] if path in row else path.split(".")):
-        # An erasure is matched by a hash of the ID's text, so 42.0 and a UUID need their canonical spelling.
+        # An erasure is matched by a hash of the ID's text, so 42.0 and a UUID need their usual spellings.
         names.add(value if isinstance(value, str) else str(value).removesuffix(".0"))
         with suppress(ValueError):
-            names.add(str(UUID(str(value))))
+            uuid = UUID(bytes=bytes(value)) if isinstance(value, bytes) else UUID(str(value))
+            names |= {str(uuid), str(uuid).upper(), uuid.hex, uuid.hex.upper()}
     return names
 
 

@@ -5,17 +5,18 @@ from __future__ import annotations
 import mmap
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import IO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from tiering import errors
-from tiering.erasure.plan import DataSubject
-from tiering.erasure.stores.lake import SubjectMatcher, column_chunks
+from tiering.erasure.plan import SHORT_NAME_BYTES_MAX, DataSubject
+from tiering.erasure.stores.lake import SubjectMatcher, column_chunks, plain_values
 from tiering.erasure.stores.mentions import MentionFinder
-from tiering.model import EXACT_COLUMN, Dataset
+from tiering.model import EXACT_COLUMN
+from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
 from tiering.stores.arrow.pages import iter_pages
 from tiering.stores.limits import STORED_BYTES_MAX, gunzip
@@ -32,14 +33,14 @@ _CONTIGUOUS_ENCODINGS = (0, 6)
 Traces = Iterator[tuple[DataSubject, str]]
 
 
-def find_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFinder) -> Traces:
+def find_traces(file: IO[bytes], subjects: Sequence[SubjectColumn], finder: MentionFinder) -> Traces:
     """Describe each person's traces in a file that is not empty. A damaged file counts as a trace of everybody."""
     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        people = finder.find_people(data)
-        yield from ((person, "raw bytes") for person in people if not person.has_short_name)
+        people = finder.find_people(data, skips_short=True)
+        yield from ((person, "raw bytes") for person in people)
         if data[:4] == b"PAR1":
             kind = "Parquet"
-            traces = _parquet_traces(file, dataset, finder)
+            traces = _parquet_traces(file, subjects, finder)
         elif data[:4] == _AVRO_MAGIC:
             kind = "Avro"
             traces = _avro_traces(data, finder)
@@ -47,7 +48,7 @@ def find_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFinder)
             kind = "compressed text"
             traces = _gzip_traces(data, finder)
         else:
-            yield from ((person, "text") for person in people if person.has_short_name)
+            yield from ((person, "text") for person in finder.find_people(data) - people)
             return
         try:
             yield from traces
@@ -55,16 +56,18 @@ def find_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFinder)
             yield from ((person, f"damaged {kind}, which cannot be scanned") for person in finder.people)
 
 
-def _parquet_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFinder) -> Traces:
+def _parquet_traces(file: IO[bytes], subjects: Sequence[SubjectColumn], finder: MentionFinder) -> Traces:
     """Count exact matches in the subject column, and word matches in other text and in the statistics."""
     counts: Counter[tuple[DataSubject, str]] = Counter()
     with pq.ParquetFile(file, pre_buffer=False) as parquet:
         schema = parquet.schema_arrow
         columns = [field.name for field in schema if field.type in (pa.string(), pa.binary())]
-        if dataset and {dataset.subject, EXACT_COLUMN} <= set(schema.names):
-            columns = [column for column in columns if column != dataset.subject]
-            for person, count in SubjectMatcher(dataset, finder.people).count_rows(file).items():
-                counts[person, dataset.subject] = count
+        if finder.binary_forms:
+            columns += [field.name for field in schema if field.type in (pa.uuid(), pa.binary(16))]
+        for subject in subjects if EXACT_COLUMN in schema.names else ():
+            columns = [column for column in columns if column != subject.name]
+            for person, count in SubjectMatcher(subject, finder.people).count_rows(file).items():
+                counts[person, subject.name] = count
         for number in range(parquet.num_row_groups):
             chunks = column_chunks(parquet, number)
             for column, chunk in chunks.items():
@@ -74,7 +77,7 @@ def _parquet_traces(file: IO[bytes], dataset: Dataset | None, finder: MentionFin
                 if not _may_have_name(file, chunks[column], finder):
                     continue
                 for batch in read_row_group(file, parquet, number, [column]):
-                    for person, count in finder.count_values(batch.column(column)).items():
+                    for person, count in finder.count_values(plain_values(batch, column).cast(pa.binary())).items():
                         counts[person, column] += count
     for (person, column), count in counts.items():
         yield person, f"{plural(count, 'value')} of column {column}"
@@ -112,11 +115,11 @@ def _gzip_traces(data: mmap.mmap, finder: MentionFinder) -> Traces:
 
 def _avro_traces(data: mmap.mmap, finder: MentionFinder) -> Traces:
     """Search an Avro file's blocks. A short name must be a whole value, so it follows its zigzag-encoded length."""
-    short_names = {person: person.name.encode() for person in finder.people if person.has_short_name}
+    short_forms = [form for form in finder.forms if len(form) <= SHORT_NAME_BYTES_MAX]
     people: set[DataSubject] = set()
-    for block in _avro_blocks(data):
-        people |= finder.find_people(block) - short_names.keys()
-        people.update(person for person, name in short_names.items() if bytes([2 * len(name)]) + name in block)
+    for block in map(finder.fold_case, _avro_blocks(data)):
+        people |= finder.find_people(block, skips_short=True)
+        people.update(*(finder.forms[form] for form in short_forms if bytes([2 * len(form)]) + form in block))
     for person in people:
         yield person, "Avro block"
 

@@ -1,26 +1,43 @@
-"""Find people's rows in Parquet files, by the subject column."""
+"""Find people's rows in Parquet files, by the subject column.
+
+A file has the column names of its time, so columns are found by their field ids. A document's subject is read from the
+document itself wherever its typed column is missing or null.
+"""
 
 from __future__ import annotations
 
 import json
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import IO, Any
-from uuid import UUID
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from tiering.erasure.plan import DataSubject
+from tiering.erasure.plan import DataSubject, KeyedRow, number_ids
 from tiering.errors import CorruptCopy, SchemaMismatch
-from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
+from tiering.lifecycle.plan import subject_path
+from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind
+from tiering.model.subjects import (
+    IdType,
+    SubjectColumn,
+    TypedId,
+    canonical_text,
+    format_binary,
+    format_uuid,
+    hex_bytes,
+)
 from tiering.model.table_time import on_clock, time_axis
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.sizes import decode_dictionary
+from tiering.stores.bson.batches import RawBatch, locate_values
+from tiering.stores.bson.columns import RAW_COLUMN
+from tiering.stores.bson.subjects import identify_value, values_at
+from tiering.stores.bson.text import decode_value
 from tiering.stores.parquet.row_groups import read_row_group
 
 _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
@@ -55,61 +72,64 @@ def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
         if kind is None:
             raise SchemaMismatch("read columns of", "lake file", f"column {field.name} is {field.type}")
         precision, scale = (field.type.precision, field.type.scale) if kind is Kind.DECIMAL else (0, 0)
-        number = int((field.metadata or {}).get(b"PARQUET:field_id", b"0"))
-        columns.append(Column(field.name, str(field.type), kind, precision, scale, number))
+        columns.append(Column(field.name, str(field.type), kind, precision, scale, _field_id(field)))
     return tuple(columns)
 
 
+def _field_id(field: pa.Field) -> int:
+    return int((field.metadata or {}).get(b"PARQUET:field_id", b"0"))
+
+
 class SubjectMatcher:
-    """Recognizes the rows of some people in one dataset's lake files. Thread-safe.
+    """Recognizes the rows of some people in one dataset's lake files. Thread-safe."""
 
-    A subject matches if its text is the name. Integers and UUIDs are compared in their own type, with the same result.
-    """
-
-    def __init__(self, dataset: Dataset, people: Sequence[DataSubject]) -> None:
-        self.dataset = dataset
+    def __init__(self, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
+        self.column = column
         self._people = people
-        names = [person.name for person in people]
-        integers = [_parse_integer(name) for name in names]
-        self._texts = pa.array(names, pa.string())
+        self._numbers_by_id = {typed_id: number for number, person in enumerate(people) for typed_id in person.ids}
+        numbers = number_ids(people, *_typed_spaces(column))
+        integers = list(map(_parse_int64, numbers))
+        uuids = [hex_bytes(text) if canonical_text(IdType.UUID, text) == text else None for text in numbers]
+        self._numbers = pa.array(numbers.values(), pa.int64())
+        self._texts = pa.array(list(numbers), pa.string())
         self._integers = pa.array(integers, pa.int64())
-        self._uuids = pa.array([_parse_uuid(name) for name in names], pa.binary(16))
-        self._sorted_values: dict[type, list[Any]] = {
-            str: sorted(names),
-            int: sorted(value for value in integers if value is not None),
-        }
+        self._uuids = pa.array(uuids, pa.binary(16))
+        self._sorted_values: dict[type, list[Any]] = {int: sorted(value for value in integers if value is not None)}
+        if column.id_type not in (IdType.PADDED, IdType.NUMERIC):
+            self._sorted_values[str] = sorted(numbers)
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        """Return a mask of the rows that are to be erased."""
-        is_match = self._person_numbers(batch).is_valid()
-        person = self._people[0]
-        if person.until is None:
-            return is_match
-        times = _row_times(batch, self.dataset)
-        is_earlier = pc.less_equal(times, pa.scalar(on_clock(self.dataset, person.until), _TIME))
-        is_covered = pc.or_(is_earlier, pc.is_in(times, pa.array(list(person.later), _TIME)))
-        return pc.and_(is_match, pc.fill_null(is_covered, True))
+        """Return a mask of the rows that are to be erased. The batch has the present column names."""
+        mask = np.zeros(batch.num_rows, np.bool_)
+        mask[[row for row, _ in self._find_erasable(batch)]] = True
+        return pa.array(mask)
 
     def count_rows(self, file: IO[bytes]) -> Counter[DataSubject]:
         """Count each person's rows that are to be erased. Raises CorruptCopy."""
         counts: Counter[DataSubject] = Counter()
-        has_time_limit = self._people[0].until is not None
-        for batch in _read_subject_columns(file, self.dataset, self._may_match, with_time=has_time_limit):
-            numbers = self._person_numbers(batch)
-            if numbers.null_count < len(numbers):
-                counts.update(self._people[number] for number in numbers.filter(self.mask(batch)).to_pylist())
+        times = [self.column.dataset.time_column] if self._people[0].until else []
+        for batch in _read_subject_columns(file, self.column, times, self._may_match):
+            counts.update(person for _, person in self._find_erasable(batch))
         return counts
 
     def times_after(self, file: IO[bytes], until: datetime) -> Iterator[tuple[DataSubject, datetime]]:
         """Yield the times of each person's rows that are dated after `until`."""
-        for batch in _read_subject_columns(file, self.dataset, self._may_match):
-            rows = pa.table({"number": self._person_numbers(batch), "at": _row_times(batch, self.dataset)})
-            for row in rows.drop_null().to_pylist():
-                if row["at"] > on_clock(self.dataset, until):
-                    yield self._people[row["number"]], row["at"].astimezone(UTC)
+        dataset = self.column.dataset
+        for batch in _read_subject_columns(file, self.column, [dataset.time_column], self._may_match):
+            for _, person, at in self._find_dated(batch):
+                if at and at > on_clock(dataset, until):
+                    yield person, at.astimezone(UTC)
+
+    def read_keys(self, file: IO[bytes], key: SubjectColumn) -> Iterator[KeyedRow]:
+        """Yield the value of another column in each of the people's rows."""
+        for batch in _read_subject_columns(file, self.column, [key.dataset.time_column, key.name], self._may_match):
+            for row, person, at in self._find_dated(batch) if key.name in batch.schema.names else ():
+                [text] = _canonical_texts(plain_values(batch.slice(row, 1), key.name), key.id_type).to_pylist()
+                if text is not None:
+                    yield person, text, at
 
     def _may_match(self, chunk: pq.ColumnChunkMetaData) -> bool:
-        """Return whether a chunk's statistics allow one of the names. The lake has none for UUIDs."""
+        """Return whether a chunk's statistics allow one of the IDs. The lake has none for UUIDs."""
         statistics = chunk.statistics
         if statistics is None or not statistics.has_min_max:
             return not has_only_nulls(chunk)
@@ -119,34 +139,38 @@ class SubjectMatcher:
         position = bisect_left(values, statistics.min)
         return position < len(values) and bool(values[position] <= statistics.max)
 
-    def _person_numbers(self, batch: pa.RecordBatch) -> pa.Array:
-        """Return the position of each row's person; null for anybody else's row."""
-        column = _subject_values(batch, self.dataset.subject)
-        if pa.types.is_integer(column.type):
-            names = self._integers
-        elif pa.types.is_fixed_size_binary(column.type):
-            names = self._uuids
+    def _find_erasable(self, batch: pa.RecordBatch) -> list[tuple[int, DataSubject]]:
+        until = self._people[0].until
+        if until is None:
+            return self._find_rows(batch)
+        until = on_clock(self.column.dataset, until)
+        rows = self._find_dated(batch)
+        return [(row, person) for row, person, at in rows if at is None or at <= until or at in person.later]
+
+    def _find_dated(self, batch: pa.RecordBatch) -> list[tuple[int, DataSubject, datetime | None]]:
+        times = _row_times(batch, self.column.dataset)
+        return [(row, person, times[row].as_py()) for row, person in self._find_rows(batch)]
+
+    def _find_rows(self, batch: pa.RecordBatch) -> list[tuple[int, DataSubject]]:
+        """List the positions of the people's rows. A document with an array can belong to several."""
+        values = _typed_subjects(batch, self.column)
+        if pa.types.is_integer(values.type):
+            positions = pc.index_in(values.cast(pa.int64()), self._integers, skip_nulls=True)
+        elif values.type == self._uuids.type:
+            positions = pc.index_in(values, self._uuids, skip_nulls=True)
         else:
-            names = self._texts
-        numbers = pc.index_in(column.cast(names.type), names, skip_nulls=True)
-        exact_names = _exact_subjects(batch, self.dataset.subject)
-        if not exact_names:
-            return numbers
-        return pc.coalesce(numbers, pc.index_in(pa.array(exact_names, pa.string()), self._texts))
+            positions = pc.index_in(_canonical_texts(values, self.column.id_type), self._texts)
+        rows = pc.indices_nonzero(positions.is_valid()).to_pylist()
+        matches = set(zip(rows, self._numbers.take(positions.drop_null()).to_pylist(), strict=True))
+        for row, typed_id in _untyped_subjects(batch, self.column, values):
+            if typed_id in self._numbers_by_id:
+                matches.add((row, self._numbers_by_id[typed_id]))
+        return [(row, self._people[number]) for row, number in matches]
 
 
-def _parse_integer(name: str) -> int | None:
-    with suppress(ValueError):
-        if str(int(name)) == name and -(1 << 63) <= int(name) < 1 << 63:
-            return int(name)
-    return None
-
-
-def _parse_uuid(name: str) -> bytes | None:
-    with suppress(ValueError):
-        if str(UUID(name)) == name:
-            return UUID(name).bytes
-    return None
+def _parse_int64(text: str) -> int | None:
+    is_integer = canonical_text(IdType.INTEGER, text) == text
+    return int(text) if is_integer and -(1 << 63) <= int(text) < 1 << 63 else None
 
 
 def has_only_nulls(chunk: pq.ColumnChunkMetaData) -> bool:
@@ -154,44 +178,44 @@ def has_only_nulls(chunk: pq.ColumnChunkMetaData) -> bool:
     return chunk.statistics is not None and bool(chunk.statistics.null_count == chunk.num_values)
 
 
-def iter_subjects(file: IO[bytes], dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
+def iter_subjects(file: IO[bytes], column: SubjectColumn) -> Iterator[tuple[TypedId, datetime | None]]:
     """Yield each subject value with the earliest time of its rows. A value may occur more than once."""
-    for batch in _read_subject_columns(file, dataset):
-        times = pc.fill_null(_row_times(batch, dataset), pa.scalar(_FIRST, _TIME))
-        rows = pa.table({"subject": _subject_values(batch, dataset.subject), "at": times}).drop_null()
+    for batch in _read_subject_columns(file, column, [column.dataset.time_column]):
+        times = pc.fill_null(_row_times(batch, column.dataset), pa.scalar(_FIRST, _TIME))
+        values = _typed_subjects(batch, column)
+        rows = pa.table({"subject": values, "at": times}).drop_null()
         earliest = rows.group_by("subject", use_threads=False).aggregate([("at", "min")])
-        yield from zip(_as_texts(earliest["subject"]), earliest["at_min"].to_pylist(), strict=True)
-        for row, name in enumerate(_exact_subjects(batch, dataset.subject)):
-            if name is not None:
-                yield name, times[row].as_py()
+        texts = _canonical_texts(earliest["subject"].combine_chunks(), column.id_type).to_pylist()
+        for space in _typed_spaces(column):
+            yield from zip((TypedId(space, text) for text in texts), earliest["at_min"].to_pylist(), strict=True)
+        for row, typed_id in _untyped_subjects(batch, column, values):
+            yield typed_id, times[row].as_py()
 
 
 def _read_subject_columns(
     file: IO[bytes],
-    dataset: Dataset,
+    column: SubjectColumn,
+    other_names: Sequence[str],
     may_match: Callable[[pq.ColumnChunkMetaData], bool] = lambda _: True,
-    *,
-    with_time: bool = True,
 ) -> Iterator[pa.RecordBatch]:
-    """Read the subject and the time of the row groups that may match, and `_exact` where it has values.
+    """Read the subject and some other columns of the row groups that may match, under their present names.
 
     Raises:
         CorruptCopy: the file cannot be decoded, or a page does not match its checksum.
     """
     try:
         with open_parquet(file) as parquet:
+            present = {f.name: column.lake_names.get(_field_id(f), f.name) for f in parquet.schema_arrow}
             for number in range(parquet.metadata.num_row_groups):
-                chunks = column_chunks(parquet, number)
-                subject_chunk = chunks.get(dataset.subject)
-                if subject_chunk is None:
-                    return
-                columns = [dataset.subject]
-                if with_time and dataset.time_column in chunks and dataset.time_column != dataset.subject:
-                    columns.append(dataset.time_column)
-                if EXACT_COLUMN in chunks and (with_time or not has_only_nulls(chunks[EXACT_COLUMN])):
-                    columns.append(EXACT_COLUMN)
-                if may_match(subject_chunk) or _may_have_exact_subject(subject_chunk, chunks.get(EXACT_COLUMN)):
-                    yield from read_row_group(file, parquet, number, columns)
+                chunks = {present.get(name, name): chunk for name, chunk in column_chunks(parquet, number).items()}
+                names = [column.name, *other_names]
+                if _may_have_untyped_subject(column, chunks):
+                    names.append(RAW_COLUMN if column.dataset.form is Form.DOCUMENTS else EXACT_COLUMN)
+                elif column.name not in chunks or not may_match(chunks[column.name]):
+                    continue
+                stored_names = [chunks[name].path_in_schema for name in dict.fromkeys(names) if name in chunks]
+                for batch in read_row_group(file, parquet, number, stored_names):
+                    yield batch.rename_columns([present[name] for name in batch.schema.names])
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc
 
@@ -211,38 +235,75 @@ def column_chunks(parquet: pq.ParquetFile, number: int) -> dict[str, pq.ColumnCh
     return {chunk.path_in_schema: chunk for chunk in map(group.column, range(group.num_columns))}
 
 
-def _may_have_exact_subject(subject: pq.ColumnChunkMetaData, exact: pq.ColumnChunkMetaData | None) -> bool:
-    """Return whether a null subject may stand for a value that only `_exact` holds."""
-    if exact is None or has_only_nulls(exact):
+def plain_values(batch: pa.RecordBatch, name: str) -> pa.Array:
+    """Return a column without a dictionary or an extension type."""
+    values = decode_dictionary(batch.column(name))
+    return values.storage if isinstance(values, pa.ExtensionArray) else values
+
+
+def _typed_spaces(column: SubjectColumn) -> tuple[str, ...]:
+    """Return the spaces of the typed column's values; none if that column does not tell the IDs apart."""
+    if column.dataset.form is not Form.DOCUMENTS:
+        return (column.space,)
+    spaces: dict[Kind, tuple[str, ...]] = {
+        Kind.TEXT: (column.space, IdType.OBJECT_ID),
+        Kind.INT8: (IdType.BSON_NUMBER,),
+        Kind.UUID: (IdType.UUID,),
+    }
+    return spaces.get(next(field.kind for field in column.dataset.fields if field.name == column.name), ())
+
+
+def _typed_subjects(batch: pa.RecordBatch, column: SubjectColumn) -> pa.Array:
+    if column.name in batch.schema.names and _typed_spaces(column):
+        return plain_values(batch, column.name)
+    return pa.nulls(batch.num_rows, pa.string())
+
+
+def _canonical_texts(values: pa.Array, id_type: IdType) -> pa.Array:
+    """Return the canonical text of each value. The lake has PostgreSQL's text for domains and other types."""
+    if id_type is IdType.PADDED:
+        return pc.utf8_rtrim(values.cast(pa.string()), " ")
+    if pa.types.is_integer(values.type) or (pa.types.is_string(values.type) and id_type is not IdType.NUMERIC):
+        return values.cast(pa.string())
+    encoded = values.dictionary_encode()
+    texts = []
+    for value in encoded.dictionary.to_pylist():
+        if isinstance(value, bytes):
+            texts.append(format_binary(value) if id_type is IdType.BYTES else format_uuid(value))
+        else:
+            texts.append(canonical_text(id_type, str(value)) or str(value))
+    return pa.array(texts, pa.string()).take(encoded.indices)
+
+
+def _may_have_untyped_subject(column: SubjectColumn, chunks: Mapping[str, pq.ColumnChunkMetaData]) -> bool:
+    """Return whether a row group may have a subject that its typed column does not hold."""
+    is_document = column.dataset.form is Form.DOCUMENTS
+    if column.name not in chunks or not _typed_spaces(column):
+        return is_document
+    statistics = chunks[column.name].statistics
+    if statistics is not None and statistics.null_count == 0:
         return False
-    return subject.statistics is None or bool(subject.statistics.null_count != 0)
+    if is_document and "." in subject_path(column.dataset):  # a path through an array leaves nothing in `_exact`
+        return True
+    return EXACT_COLUMN in chunks and not has_only_nulls(chunks[EXACT_COLUMN])
 
 
-def _subject_values(batch: pa.RecordBatch, subject: str) -> pa.Array:
-    column = decode_dictionary(batch.column(subject))
-    return column.storage if isinstance(column, pa.ExtensionArray) else column
+def _untyped_subjects(batch: pa.RecordBatch, column: SubjectColumn, typed: pa.Array) -> Iterator[tuple[int, TypedId]]:
+    """Yield the IDs of the rows whose typed subject is null, each with the row's position."""
+    source = RAW_COLUMN if column.dataset.form is Form.DOCUMENTS else EXACT_COLUMN
+    if not typed.null_count or source not in batch.schema.names:
+        return
+    rows = pc.indices_nonzero(pc.and_(typed.is_null(), batch.column(source).is_valid()))
+    contents = batch.column(source).take(rows).to_pylist()
+    if source == EXACT_COLUMN:
+        for row, exact in zip(rows.to_pylist(), contents, strict=True):
+            if text := json.loads(exact).get(column.name):
+                yield row, TypedId(column.space, text)
+        return
 
-
-def _as_texts(column: pa.ChunkedArray) -> list[str]:
-    if pa.types.is_fixed_size_binary(column.type):
-        return [str(UUID(bytes=value)) for value in column.to_pylist()]
-    return list(column.cast(pa.string()).to_pylist())
-
-
-def _exact_subjects(batch: pa.RecordBatch, subject: str) -> list[str | None]:
-    """Return each row's subject from `_exact`; an empty list if that column has no value."""
-    if EXACT_COLUMN not in batch.schema.names or batch.column(EXACT_COLUMN).null_count == batch.num_rows:
-        return []
-    return [text and _exact_value(text, subject) for text in batch.column(EXACT_COLUMN).to_pylist()]
-
-
-def _exact_value(exact: str, subject: str) -> str | None:
-    """Read the subject's value from `_exact`, which holds text or, for documents, canonical Extended JSON."""
-    value = json.loads(exact).get(subject)
-    if isinstance(value, str):
-        try:
-            json_value = json.loads(value)
-        except ValueError:
-            return value
-        value = next(iter(json_value.values())) if isinstance(json_value, dict) and len(json_value) == 1 else json_value
-    return None if value is None else str(value)
+    top_field, *inner_path = subject_path(column.dataset).split(".")
+    documents = RawBatch.from_documents(contents)
+    cells = locate_values(documents, [top_field])
+    for position in np.flatnonzero(cells.kinds[0]).tolist():
+        values = list(values_at(decode_value(cells.element(documents, 0, position)), inner_path))
+        yield from ((rows[position].as_py(), typed_id) for typed_id in identify_value(values, column.space))

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from tiering.erasure.plan import DataSubject
+from tiering.erasure.plan import SHORT_NAME_BYTES_MAX, DataSubject
 from tiering.erasure.stores.name_kernel import NameIndex
 
 WINDOW_BYTES = 1 << 20
@@ -33,25 +33,44 @@ class MatchRule(Enum):
 
 
 class MentionFinder:
-    """Finds the names of some people. Thread-safe."""
+    """Finds the text and binary forms of some people's names. Thread-safe.
+
+    Attributes:
+        forms: each form → the people who have it. They are in lower case if it `ignores_case`, as it does of ASCII.
+        binary_forms: those of them that count wherever they occur.
+    """
 
     def __init__(self, people: Sequence[DataSubject]) -> None:
         self.people = people
-        names = [person.name.encode() for person in people]
-        self._index = NameIndex(names)
-        self._lengths = np.array([len(name) for name in names])
-        self._overlap_bytes = max(map(len, names))
-        self._is_short = np.array([person.has_short_name for person in people])
+        self.ignores_case = any(person.ignores_case for person in people)
+        self.forms: dict[bytes, set[DataSubject]] = {}
+        self.binary_forms: set[bytes] = set()
+        for person in people:
+            self.binary_forms.update(map(self.fold_case, person.binary_forms))
+            for form in (*map(str.encode, person.text_forms), *person.binary_forms):
+                self.forms.setdefault(self.fold_case(form), set()).add(person)
+        self._owners = list(self.forms.values())
+        self._index = NameIndex(list(self.forms))
+        self._lengths = np.array([len(form) for form in self.forms])
+        self._overlap_bytes = max(map(len, self.forms))
+        self._is_short = self._lengths <= SHORT_NAME_BYTES_MAX
+        self._is_binary = np.array([form in self.binary_forms for form in self.forms])
+
+    def fold_case(self, data: bytes | pa.Buffer) -> bytes | pa.Buffer:
+        """Return data as it is compared with the forms."""
+        return bytes(data).lower() if self.ignores_case else data
 
     def has_any_name(self, data: bytes | pa.Buffer) -> bool:
         """Return whether a name occurs at all, whatever surrounds it."""
         return any(self._find_occurrences(data))
 
-    def find_people(self, value: bytes | mmap.mmap) -> set[DataSubject]:
-        """Return the people whom one value mentions."""
+    def find_people(self, value: bytes | mmap.mmap, *, skips_short: bool = False) -> set[DataSubject]:
+        """Return the people whom one value mentions. Compressed data `skips_short` forms, which it has by chance."""
         people: set[DataSubject] = set()
         for _, numbers in self._find_mentions(value, np.array([0, len(value)]), MatchRule.WORD):
-            people.update(self.people[number] for number in np.unique(numbers))
+            for number in np.unique(numbers):
+                if not (skips_short and self._is_short[number]):
+                    people |= self._owners[number]
         return people
 
     def count_values(self, column: pa.Array, rule: MatchRule = MatchRule.WORD) -> Counter[DataSubject]:
@@ -62,15 +81,16 @@ class MentionFinder:
         offsets = np.frombuffer(offset_buffer, np.int32, len(column) + 1, 4 * column.offset).astype(np.int64)
         if offsets[0] == offsets[-1]:
             return Counter()
-        mentions: set[tuple[int, int]] = set()
+        mentions: set[tuple[int, DataSubject]] = set()
         for rows, numbers in self._find_mentions(data[offsets[0] : offsets[-1]], offsets - offsets[0], rule):
-            mentions.update(zip(rows.tolist(), numbers.tolist(), strict=True))
-        return Counter(self.people[number] for _, number in mentions)
+            for row, number in zip(rows.tolist(), numbers.tolist(), strict=True):
+                mentions.update((row, person) for person in self._owners[number])
+        return Counter(person for _, person in mentions)
 
     def _find_mentions(
         self, data: bytes | mmap.mmap | pa.Buffer, offsets: Numbers, rule: MatchRule
     ) -> Iterator[tuple[Numbers, Numbers]]:
-        """Yield the positions of values, and of the people whom they mention. `offsets` divide the data into values."""
+        """Yield the positions of values, and of the forms that they contain. `offsets` divide the data into values."""
         for starts, numbers in self._find_occurrences(data):
             ends = starts + self._lengths[numbers]
             rows = np.searchsorted(offsets, starts, side="right") - 1
@@ -78,7 +98,7 @@ class MentionFinder:
             is_last = ends == offsets[rows + 1]
             before = np.where(is_first, 0, np.frombuffer(data, np.uint8).take(starts - 1, mode="clip"))
             after = np.where(is_last, 0, np.frombuffer(data, np.uint8).take(ends, mode="clip"))
-            is_mention = (is_first & is_last) | ((before == _QUOTE) & (after == _QUOTE))
+            is_mention = (is_first & is_last) | ((before == _QUOTE) & (after == _QUOTE)) | self._is_binary[numbers]
             if rule is MatchRule.WORD:
                 is_mention |= ~(self._is_short[numbers] | _IS_WORD_BYTE[before] | _IS_WORD_BYTE[after])
             elif rule is MatchRule.SUBSTRING:
@@ -87,10 +107,10 @@ class MentionFinder:
             yield rows[is_mention], numbers[is_mention]
 
     def _find_occurrences(self, data: bytes | mmap.mmap | pa.Buffer) -> Iterator[tuple[Numbers, Numbers]]:
-        """Yield the starts of names and the positions of their people. One near a window's end can come twice."""
+        """Yield the starts of forms and their positions among the forms. One near a window's end can come twice."""
         for begin in range(0, len(data), WINDOW_BYTES):
             window = data[begin : begin + WINDOW_BYTES + self._overlap_bytes]
-            matches = self._index.find(np.frombuffer(window, np.uint8))
+            matches = self._index.find(np.frombuffer(self.fold_case(window), np.uint8))
             if len(matches):
                 yield matches[:, 0] + begin, matches[:, 1]
             if isinstance(data, mmap.mmap):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
@@ -11,59 +12,66 @@ from typing import Any
 from bson.datetime_ms import DatetimeMS
 
 from tiering.erasure.plan import DataSubject, SparedRanges
+from tiering.lifecycle.plan import subject_path
 from tiering.model import TimeFormat
 from tiering.model.document_time import TimeField
+from tiering.model.subjects import SubjectColumn, TypedId
 from tiering.policy.spans import LATEST, merge_ranges
+from tiering.stores.bson.subjects import identify_value, stored_values
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
 
+_BYTEWISE = {"locale": "simple"}
 _LAST = DatetimeMS(LATEST)
-_DIGITS_MAX = 18
 
 
 def document_times(
-    documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField
+    documents: MongoDatabase, collection: str, column: SubjectColumn, person: DataSubject, time_field: TimeField
 ) -> list[datetime | None]:
     """Return the time of each of the person's documents; None for an undated one."""
-    return [time_field.instant(value) for value in _time_values(documents, collection, path, name, time_field)]
+    return [time_field.instant(value) for value in _time_values(documents, collection, column, person, time_field)]
 
 
-def _time_values(documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField) -> list[Any]:
+def _time_values(
+    documents: MongoDatabase, collection: str, column: SubjectColumn, person: DataSubject, time_field: TimeField
+) -> list[Any]:
     with map_errors("find a person in", collection):
-        cursor = documents._collection(collection).find(_person_filter(path, name), time_field.projection)
+        cursor = documents._collection(collection).find(_people_filter(column, [person]), time_field.projection)
         with closing(cursor):
             return [time_field.value_in(document) for document in cursor]
 
 
 def iter_subjects(
-    documents: MongoDatabase, collection: str, path: str, time_field: TimeField
-) -> Iterator[tuple[str, datetime | None]]:
-    """Yield each subject value as text, with the earliest time of its documents; None if one of them has no time.
+    documents: MongoDatabase, collection: str, column: SubjectColumn, time_field: TimeField
+) -> Iterator[tuple[TypedId, datetime | None]]:
+    """Yield each subject value with the earliest time of its documents; None if one of them has no time.
 
     A value can occur several times, because the server compares only BSON dates with each other.
     """
     time = f"${time_field.name}"
     is_date = {"$and": [{"$eq": [{"$type": time}, "date"]}, {"$lte": [time, _LAST]}]}
     other_time = "" if time_field.format is TimeFormat.DATE else time
-    key = {"subject": f"${path}", "is_date": is_date, "other": {"$cond": [is_date, "", other_time]}}
+    key = {
+        "subject": f"${subject_path(column.dataset)}",
+        "is_date": is_date,
+        "other": {"$cond": [is_date, "", other_time]},
+    }
     group = {"$group": {"_id": key, "at": {"$min": time}}}
     with (
         map_errors("list the subjects of", collection),
-        closing(documents._collection(collection).aggregate([group], allowDiskUse=True)) as cursor,
+        closing(documents._collection(collection).aggregate([group], allowDiskUse=True, collation=_BYTEWISE)) as cursor,
     ):
         for row in cursor:
             subject = row["_id"].get("subject")
             at = time_field.instant(row["at"])
-            for value in subject if isinstance(subject, list) else [subject]:
-                if isinstance(value, str | int | float):
-                    yield value if isinstance(value, str) else f"{value}".removesuffix(".0"), at
+            yield from ((typed_id, at) for typed_id in identify_value(subject, column.space))
 
 
 def remove_documents(
     documents: MongoDatabase,
     collection: str,
-    path: str,
+    column: SubjectColumn,
     person: DataSubject,
     time_field: TimeField,
     spared_ranges: SparedRanges,
@@ -71,14 +79,14 @@ def remove_documents(
     """Delete the person's documents, except in the spared `[begin, end)` ranges. Return their number."""
     keep_filters = [time_field.filter(begin, end) for begin, end in merge_ranges(spared_ranges)]
     if person.until:
-        values = _time_values(documents, collection, path, person.name, time_field) if person.later else []
+        values = _time_values(documents, collection, column, person, time_field) if person.later else []
         later_filter = {
             time_field.name: {"$nin": [value for value in values if time_field.instant(value) in person.later]}
         }
         keep_filters.append(
             {"$and": [time_field.filter(person.until + timedelta(microseconds=1), LATEST), later_filter]}
         )
-    person_filter = _person_filter(path, person.name)
+    person_filter = _people_filter(column, [person])
     filters = {"$and": [person_filter, {"$nor": keep_filters}]} if keep_filters else person_filter
     with map_errors("remove a person from", collection):
         return int(documents.writable_collection(collection, is_deletion=True).delete_many(filters).deleted_count)
@@ -94,24 +102,37 @@ def read_raw_batches(documents: MongoDatabase, collection: str) -> Iterator[byte
 
 
 def find_candidates(
-    documents: MongoDatabase, collection: str, path: str, people: Sequence[DataSubject]
+    documents: MongoDatabase, collection: str, column: SubjectColumn, people: Sequence[DataSubject]
 ) -> Sequence[DataSubject]:
     """Narrow several people down to those who may have documents in a collection, with one query."""
     if len(people) == 1:
         return people
-    wanted_values = list(chain.from_iterable(_stored_forms(person.name) for person in people))
     with map_errors("find a person in", collection):
-        values = documents._collection(collection).distinct(path, {path: {"$in": wanted_values}})
-    if any(value not in wanted_values for value in values):  # the server also equates decimals, and by collation
+        values = documents._collection(collection).distinct(
+            subject_path(column.dataset), _people_filter(column, people)
+        )
+    ids = set(identify_value(values, column.space))
+    if ids.difference(*(person.ids for person in people)):  # a collation has found a new spelling
         return people
-    return [person for person in people if not set(values).isdisjoint(_stored_forms(person.name))]
+    return [person for person in people if not ids.isdisjoint(person.ids)]
 
 
-def _person_filter(path: str, name: str) -> dict[str, Any]:
-    return {path: {"$in": _stored_forms(name)}}
+def find_equal_texts(
+    documents: MongoDatabase, collation: str, names: Sequence[str], texts: Sequence[str]
+) -> list[tuple[int, str]]:
+    """List the texts that equal one of the names under a collation, each with that name's position."""
+    entries = [*({"key": name, "name": n} for n, name in enumerate(names)), *({"key": t, "text": t} for t in texts)]
+    pipeline: list[dict[str, Any]] = [
+        {"$documents": {"$literal": entries}},
+        {"$group": {"_id": "$key", "name": {"$push": "$name"}, "text": {"$push": "$text"}}},
+        {"$unwind": "$name"},
+        {"$unwind": "$text"},
+    ]
+    with map_errors("compare", "subjects"):
+        pairs = documents.database.aggregate(pipeline, collation=json.loads(collation))
+        return [(pair["name"], pair["text"]) for pair in pairs]
 
 
-def _stored_forms(name: str) -> list[str | int]:
-    """Return the name as a string, and also as a number in case a writer stored it as one."""
-    is_number = name.isascii() and name.isdigit() and len(name) <= _DIGITS_MAX and str(int(name)) == name
-    return [name, int(name)] if is_number else [name]
+def _people_filter(column: SubjectColumn, people: Sequence[DataSubject]) -> dict[str, Any]:
+    ids = chain.from_iterable(person.within(column.spaces).ids for person in people)
+    return {subject_path(column.dataset): {"$in": list(chain.from_iterable(map(stored_values, ids)))}}

@@ -8,7 +8,7 @@ statement that does neither, and the others read them from a setting. They are n
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -17,9 +17,10 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.erasure.plan import DataSubject, SparedRanges
+from tiering.erasure.plan import DataSubject, KeyedRow, SparedRanges, number_ids
 from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Heap, describe_heap
 from tiering.model import Column, Dataset, Unit
+from tiering.model.subjects import CITEXT, IdType, SubjectColumn, TypedId
 from tiering.model.table_time import on_clock, time_axis
 from tiering.stores.postgres.connection import (
     Postgres,
@@ -47,6 +48,7 @@ MOVE_ORDER = """array_position('{hot,tiering_stage,warm,tier_trash}', n.nspname:
                 NOT c.relispartition, n.nspname, c.relname"""
 """Tables are read in the order in which rows move, so that a row which moves meanwhile is found at its destination."""
 NAMES = sql.SQL("(SELECT current_setting('tiering.people')::text[])::text[]")
+_TEXTS = sql.SQL("current_setting('tiering.texts')::text[]")
 # The name as a value of another type, or null if it is none. A failed cast would put the name into the server's log.
 _NAME_AS_INTEGER = """
     CASE WHEN name !~ '^-?[0-9]{1,19}$' THEN NULL
@@ -57,6 +59,7 @@ _NAME_BY_TYPE = {
     "bigint": _NAME_AS_INTEGER,
     "numeric": "CASE WHEN name ~ '^(NaN|-?Infinity|-?[0-9]+([.][0-9]+)?)$' THEN name::numeric END",
     "uuid": "CASE WHEN name ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$' THEN name::uuid END",
+    "bytea": "CASE WHEN name ~ '^.x([0-9a-f]{2})*$' THEN decode(substr(name, 3), 'hex') END",
     "text": "name",
     "character varying": "name",
     "character": "name::bpchar",
@@ -76,18 +79,23 @@ class PersonTable:
     """A table that has a subject column.
 
     Attributes:
+        subject: the column's name in this table. A table in the trash does not follow a rename.
         subject_type: the column's type, or a domain's base type; an array in a compressed table whose segments mix
             several people.
         is_compressed: its rows are compressed segments.
         has_index: an index on all rows with a subject begins with that column.
         time_type: the type of the dataset's time column; empty if the table lacks it.
+        is_hot: it is the table that applications write to, or a partition of it.
     """
 
     heap: Heap
+    column: SubjectColumn
+    subject: str
     subject_type: str
     is_compressed: bool
     has_index: bool
     time_type: str
+    is_hot: bool
 
     @property
     def name(self) -> str:
@@ -112,14 +120,15 @@ class PersonTable:
         return self.name.split(".", 1)[0]
 
 
-def person_tables(connection: Connection, dataset: Dataset, dataset_names: Sequence[str]) -> list[PersonTable]:
+def person_tables(connection: Connection, column: SubjectColumn, dataset_names: Sequence[str]) -> list[PersonTable]:
     """List a dataset's plain tables and partitions that have the subject column, in our schemas or the owner's.
 
     A table of ours belongs to the dataset in `dataset_names` whose name is the longest prefix of its own.
     """
+    dataset = column.dataset
     rows = fetch(
         connection,
-        f"""SELECT n.nspname, c.relname,
+        f"""SELECT n.nspname, c.relname, a.attname,
                   CASE WHEN t.typtype = 'd' AND t.typcategory <> 'A' THEN format_type(t.typbasetype, t.typtypmod)
                        ELSE format_type(a.atttypid, a.atttypmod) END,
                   EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'segment' AND NOT attisdropped)
@@ -131,74 +140,119 @@ def person_tables(connection: Connection, dataset: Dataset, dataset_names: Seque
                              OR pg_get_expr(indpred, indrelid) = '(' || quote_ident(a.attname) || ' IS NOT NULL)')),
                   coalesce((SELECT format_type(atttypid, atttypmod) FROM pg_attribute WHERE attrelid = c.oid
                             AND attname = %(time)s AND NOT attisdropped), ''), is_hot, {HEAP_COLUMNS}
-           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-           JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = %(subject)s AND NOT a.attisdropped
-           JOIN pg_type t ON t.oid = a.atttypid,
-           LATERAL (SELECT coalesce(pg_partition_root(c.oid), c.oid) = to_regclass(%(hot)s)) AS root (is_hot)
+           FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace,
+           LATERAL (SELECT coalesce(pg_partition_root(c.oid), c.oid) = to_regclass(%(hot)s)) AS root (is_hot),
+           LATERAL (SELECT * FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped
+                      AND (attname = %(subject)s OR (is_hot IS NOT TRUE AND attname = ANY(%(names)s::name[])))
+                    ORDER BY array_position(%(names)s::name[], attname) LIMIT 1) AS a
+           JOIN pg_type t ON t.oid = a.atttypid
            WHERE (is_hot OR n.nspname = ANY(%(schemas)s)) AND c.relkind = 'r'
              AND (is_hot OR starts_with(c.relname, %(dataset)s)) ORDER BY {MOVE_ORDER}""",
         {
             "dataset": dataset.name,
-            "subject": dataset.subject,
+            "subject": column.name,
+            "names": list(column.trash_names),
             "time": dataset.time_column,
             "schemas": list(SCHEMAS),
             "hot": regclass(dataset.hot_table),
         },
     )
     tables = []
-    for schema, table, kind, is_compressed, has_index, time_type, is_hot, *heap_fields in rows:
+    for schema, table, subject, kind, is_compressed, has_index, time_type, is_hot, *heap_fields in rows:
+        if is_hot and dataset.parent:  # these rows are deleted with their parents
+            continue
         owners = [name for name in dataset_names if table == name or table.startswith(f"{name}_")]
         is_hypertable = f"{schema}.{table}" == f"warm.{dataset.name}"  # its chunks are listed separately
         if is_hot or (schema != "tiering" and max(owners, key=len, default="") == dataset.name and not is_hypertable):
-            tables.append(PersonTable(Heap(*heap_fields), kind, is_compressed, has_index, time_type))
+            heap = Heap(*heap_fields)
+            tables.append(PersonTable(heap, column, subject, kind, is_compressed, has_index, time_type, bool(is_hot)))
     return tables
 
 
-def bind_people(connection: Connection, people: Sequence[DataSubject]) -> None:
-    """Make the names known to the transaction. The functions below require it, with the same people in this order."""
-    names = [person.name for person in people]
-    execute(connection, "SELECT FROM set_config('tiering.people', %s::text[]::text, true)", (names,))
+def bind_names(connection: Connection, names: Iterable[str], setting: str = "tiering.people") -> None:
+    """Make some texts known to the transaction, as `NAMES`."""
+    execute(connection, "SELECT FROM set_config(%s, %s::text[]::text, true)", (setting, list(names)))
 
 
-def erasure_condition(dataset: Dataset, time_type: str, people: Sequence[DataSubject]) -> sql.Composed:
+def bind_people(connection: Connection, column: SubjectColumn, people: Sequence[DataSubject]) -> None:
+    """Make the IDs known to the transaction. The functions below require it, with the same people."""
+    bind_names(connection, number_ids(people, column.space))
+
+
+def _owners(table: PersonTable, people: Sequence[DataSubject]) -> dict[str, DataSubject]:
+    return {text: people[number] for text, number in number_ids(people, table.column.space).items()}
+
+
+def find_equal_texts(
+    connection: Connection, collation: str, names: Sequence[str], texts: Sequence[str]
+) -> list[tuple[int, str]]:
+    """List the texts that equal one of the names under a collation, each with that name's position."""
+    bind_names(connection, names)
+    bind_names(connection, texts, "tiering.texts")
+    # Source: https://www.postgresql.org/docs/current/citext.html, "String Comparison Behavior"
+    is_equal = "lower(name) = lower(text)" if collation == CITEXT else f"name = text COLLATE {collation}"
+    template = "SELECT n - 1, text FROM unnest({}) WITH ORDINALITY AS names (name, n) JOIN unnest({}) AS text ON {}"
+    return fetch(connection, sql.SQL(template).format(NAMES, _TEXTS, sql.SQL(is_equal)))
+
+
+def native_condition(column: SubjectColumn) -> sql.Composed:
+    """Return the condition that a subject equals one of the IDs, by the operator and collation of its own type."""
+    value = sql.Identifier(column.name)
+    typed_name = _typed_name(column.pg_type)
+    return _is_typed_name(value, typed_name) if typed_name else _is_named(column, value)
+
+
+def erasure_condition(dataset: Dataset, table: PersonTable, people: Sequence[DataSubject]) -> sql.Composed:
     """Return the SQL condition that a row which is not compressed is to be erased."""
-    is_named = _is_named(sql.Identifier(dataset.subject))
-    if not time_axis(dataset).can_read(time_type):
+    is_named = _is_named(table.column, sql.Identifier(table.subject))
+    if not time_axis(dataset).can_read(table.time_type):
         return is_named
     at = _time_or_null(dataset, sql.Identifier(dataset.time_column))
     return sql.SQL("{} AND {}").format(is_named, _covered_condition(dataset, at, people[0]))
 
 
-def _is_named(value: sql.Composable) -> sql.Composed:
+def _canonical_text(column: SubjectColumn, value: sql.Composable) -> sql.Composed:
+    """Return `canonical_text` in SQL. The cast removes the padding of a `character(n)`."""
+    template = "trim_scale({}::numeric)" if column.id_type is IdType.NUMERIC else "{}"
+    return sql.SQL(f'({template}::text COLLATE "C")').format(value)
+
+
+def _is_named(column: SubjectColumn, value: sql.Composable) -> sql.Composed:
+    return _is_among_names(_canonical_text(column, value))
+
+
+def _is_among_names(text: sql.Composable) -> sql.Composed:
     # IS TRUE prevents a join, so that the names are always put into a hash table.
-    return sql.SQL("({}::text IN (SELECT unnest({}))) IS TRUE").format(value, NAMES)
+    return sql.SQL("({} IN (SELECT unnest({}))) IS TRUE").format(text, NAMES)
+
+
+def _is_typed_name(value: sql.Composable, typed_name: str) -> sql.Composed:
+    template = sql.SQL("{} = ANY(ARRAY(SELECT {} FROM unnest({}) AS names (name)))")
+    return template.format(value, sql.SQL(typed_name), NAMES)
 
 
 def _typed_name(subject_type: str) -> str | None:
     return None if subject_type.endswith("[]") else _NAME_BY_TYPE.get(subject_type.partition("(")[0])
 
 
-def _people_condition(dataset: Dataset, table: PersonTable, scope: sql.Composable) -> sql.Composed:
+def _people_condition(table: PersonTable, scope: sql.Composable) -> sql.Composed:
     """Return the SQL condition that a row in the scope, or any row of a segment there, belongs to one of the people."""
-    value = sql.Identifier(dataset.subject)
+    value = sql.Identifier(table.subject)
     if table.subject_type.endswith("[]"):
         template = sql.SQL("{} AND EXISTS (SELECT FROM unnest({}) AS elements (element) WHERE {})")
-        return template.format(scope, value, _is_named(sql.SQL("element")))
-    conditions = [scope, _is_named(value)]
+        return template.format(scope, value, _is_named(table.column, sql.SQL("element")))
+    conditions = [scope, _is_named(table.column, value)]
     typed_name = _typed_name(table.subject_type)
     if typed_name and not table.needs_scan:
-        # Only a comparison in the column's type can use its index. The text decides, as in the lake: `007` is not 7.
-        template = sql.SQL("{} = ANY(ARRAY(SELECT {} FROM unnest({}) AS names (name)))")
-        conditions.append(template.format(value, sql.SQL(typed_name), NAMES))
+        # Only a comparison in the column's type can use its index.
+        conditions.append(_is_typed_name(value, typed_name))
     return sql.SQL(" AND ").join(conditions)
 
 
-def locate_rows(
-    connection: Connection, dataset: Dataset, table: PersonTable, blocks: BlockRange
-) -> sql.Composable | None:
+def locate_rows(connection: Connection, table: PersonTable, blocks: BlockRange) -> sql.Composable | None:
     """Return a condition on `ctid` that includes the people's rows in some blocks; None if they have none."""
     statement = sql.SQL("SELECT ctid FROM {} WHERE {} LIMIT {}").format(
-        identifier(table.name), _people_condition(dataset, table, blocks.condition), sql.Literal(_POSITIONS_MAX)
+        identifier(table.name), _people_condition(table, blocks.condition), sql.Literal(_POSITIONS_MAX)
     )
     rows = fetch(connection, statement)
     if len(rows) == _POSITIONS_MAX:
@@ -226,11 +280,15 @@ def _covered_condition(dataset: Dataset, at: sql.Composable, person: DataSubject
     return sql.SQL("coalesce({0} <= {1} OR {0} = ANY({2}::timestamptz[]), true)").format(at, until, later)
 
 
-def _subject_relation(dataset: Dataset, table: PersonTable, where: sql.Composable) -> sql.Composed:
-    """Return a relation with the `subject` and the time `at` of each row. Compressed segments are expanded."""
-    subject: sql.Composable = sql.SQL("{}::text").format(sql.Identifier(dataset.subject))
-    if table.subject_type.endswith("[]"):
-        subject = sql.SQL("unnest({}[])").format(subject)
+def _expanded_text(table: PersonTable) -> sql.Composed:
+    value = sql.SQL("unnest({})" if table.subject_type.endswith("[]") else "{}").format(sql.Identifier(table.subject))
+    return _canonical_text(table.column, value)
+
+
+def _subject_relation(
+    dataset: Dataset, table: PersonTable, where: sql.Composable, key: sql.Composable = sql.NULL
+) -> sql.Composed:
+    """Return a relation with the `subject`, a `key` and the time `at` of each row. Compressed segments are expanded."""
     ts: sql.Composable = sql.Identifier(dataset.time_column)
     if table.time_type.endswith("[]"):
         ts = sql.SQL("unnest({})").format(ts)
@@ -239,15 +297,19 @@ def _subject_relation(dataset: Dataset, table: PersonTable, where: sql.Composabl
         if time_axis(dataset).can_read(table.time_type)
         else sql.SQL("NULL::timestamptz")
     )
-    template = "(SELECT subject, ts, {} AS at FROM (SELECT {} AS subject, {} AS ts FROM {} WHERE {}) AS plain) AS dated"
+    template = (
+        "(SELECT *, {} AS at FROM (SELECT {} AS subject, {} AS key, {} AS ts FROM {} WHERE {}) AS plain) AS dated"
+    )
     return sql.SQL(template).format(
-        at, subject, ts if table.time_type else sql.SQL("NULL"), identifier(table.name), where
+        at, _expanded_text(table), key, ts if table.time_type else sql.SQL("NULL"), identifier(table.name), where
     )
 
 
-def _peoples_rows(dataset: Dataset, table: PersonTable, scope: sql.Composable) -> sql.Composed:
-    rows = _subject_relation(dataset, table, _people_condition(dataset, table, scope))
-    return sql.SQL("{} WHERE {}").format(rows, _is_named(sql.SQL("subject")))
+def _peoples_rows(
+    dataset: Dataset, table: PersonTable, scope: sql.Composable, key: sql.Composable = sql.NULL
+) -> sql.Composed:
+    rows = _subject_relation(dataset, table, _people_condition(table, scope), key)
+    return sql.SQL("{} WHERE {}").format(rows, _is_among_names(sql.SQL("subject")))
 
 
 def count_by_day(
@@ -260,13 +322,14 @@ def count_by_day(
 ) -> list[tuple[DataSubject, datetime | None, int]]:
     """Count each person's rows by `period_start`. Rows without a timestamp within the calendar count under None."""
     statement = sql.SQL(
-        """SELECT array_position({}, subject), CASE WHEN at IS NOT NULL THEN {} END, count(*)
+        """SELECT subject, CASE WHEN at IS NOT NULL THEN {} END, count(*)
            FROM {} AND {} GROUP BY subject, 2"""
     )
     period = period_start(sql.SQL("ts" if time_axis(dataset).can_read(table.time_type) else "NULL"), dataset, edges)
     is_covered = _covered_condition(dataset, sql.SQL("at"), people[0])
-    rows = fetch(connection, statement.format(NAMES, period, _peoples_rows(dataset, table, scope), is_covered))
-    return [(people[number - 1], instant, count) for number, instant, count in rows]
+    rows = fetch(connection, statement.format(period, _peoples_rows(dataset, table, scope), is_covered))
+    owners = _owners(table, people)
+    return [(owners[text], instant, count) for text, instant, count in rows]
 
 
 def times_after(
@@ -278,46 +341,54 @@ def times_after(
     scope: sql.Composable = ALL_ROWS,
 ) -> list[tuple[DataSubject, datetime]]:
     """List the times of each person's rows that are dated after `until`."""
-    statement = sql.SQL("SELECT DISTINCT array_position({}, subject), at FROM {} AND at > {}").format(
-        NAMES, _peoples_rows(dataset, table, scope), sql.Literal(on_clock(dataset, until))
+    statement = sql.SQL("SELECT DISTINCT subject, at FROM {} AND at > {}").format(
+        _peoples_rows(dataset, table, scope), sql.Literal(on_clock(dataset, until))
     )
-    return [(people[number - 1], at) for number, at in fetch(connection, statement)]
+    owners = _owners(table, people)
+    return [(owners[text], at) for text, at in fetch(connection, statement)]
+
+
+def read_keys(
+    connection: Connection, table: PersonTable, keyed: PersonTable, people: Sequence[DataSubject], scope: sql.Composable
+) -> list[KeyedRow]:
+    """List the key of each of the people's rows. `keyed` describes the same table by the key's column."""
+    rows = _peoples_rows(table.column.dataset, table, scope, _expanded_text(keyed))
+    statement = sql.SQL("SELECT subject, key, at FROM {} AND key IS NOT NULL").format(rows)
+    owners = _owners(table, people)
+    return [(owners[text], key, at) for text, key, at in fetch(connection, statement)]
 
 
 def list_subjects(
     connection: Connection, dataset: Dataset, table: PersonTable, scope: sql.Composable
-) -> list[tuple[str, datetime | None]]:
+) -> list[tuple[TypedId, datetime | None]]:
     """List each subject value in a scope with the earliest time of its rows; None if one of them has no time."""
     statement = sql.SQL(
         "SELECT subject, CASE WHEN count(at) = count(*) THEN min(at) END FROM {} WHERE subject IS NOT NULL GROUP BY 1"
     )
-    return fetch(connection, statement.format(_subject_relation(dataset, table, scope)))
+    rows = fetch(connection, statement.format(_subject_relation(dataset, table, scope)))
+    return [(TypedId(table.column.space, text), at) for text, at in rows]
 
 
 def count_by_person(
     connection: Connection,
-    dataset: Dataset,
+    table: PersonTable,
     relation: sql.Composable,
     where: sql.Composable,
     people: Sequence[DataSubject],
 ) -> Counter[DataSubject]:
     """Count each person's rows that meet a condition, which must select nobody else's."""
-    return _count_subjects(
-        connection,
-        sql.SQL("SELECT {} FROM {} WHERE {}").format(sql.Identifier(dataset.subject), relation, where),
-        people,
-    )
+    query = sql.SQL("SELECT {} FROM {} WHERE {}").format(sql.Identifier(table.subject), relation, where)
+    return _count_subjects(connection, table, query, people)
 
 
 def _count_subjects(
-    connection: Connection, query: sql.Composable, people: Sequence[DataSubject]
+    connection: Connection, table: PersonTable, query: sql.Composable, people: Sequence[DataSubject]
 ) -> Counter[DataSubject]:
-    template = (
-        "WITH chosen (name) AS ({}) SELECT array_position({}, name::text), count(*) FROM chosen GROUP BY name::text"
-    )
+    template = sql.SQL("WITH chosen (name) AS ({}) SELECT {}, count(*) FROM chosen GROUP BY 1")
+    owners = _owners(table, people)
     counts: Counter[DataSubject] = Counter()
-    for number, count in fetch(connection, sql.SQL(template).format(query, NAMES)):
-        counts[people[number - 1]] += count
+    for text, count in fetch(connection, template.format(query, _canonical_text(table.column, sql.SQL("name")))):
+        counts[owners[text]] += count
     return counts
 
 
@@ -333,37 +404,33 @@ def remove_rows(
 
     A sealed table is locked exclusively, and its write-blocking trigger is disabled within the transaction.
     """
-    conditions = [_people_condition(dataset, table, scope)]
+    conditions = [_people_condition(table, scope)]
     if people[0].until and table.time_type.endswith("[]"):
         template = sql.SQL("EXISTS (SELECT FROM unnest({0}) AS dated ({0}) WHERE {1})")
         conditions.append(
-            template.format(sql.Identifier(dataset.time_column), erasure_condition(dataset, table.time_type, people))
+            template.format(sql.Identifier(dataset.time_column), erasure_condition(dataset, table, people))
         )
     elif people[0].until:
-        conditions.append(erasure_condition(dataset, table.time_type, people))
+        conditions.append(erasure_condition(dataset, table, people))
     time = "unit_begin" if table.is_compressed else dataset
     for bounds in spared_ranges:
         conditions.append(sql.SQL("({}) IS NOT TRUE").format(unit_condition(Unit(dataset.name, *bounds), time)))
     where = sql.SQL(" AND ").join(conditions)
     if dataset.children and table.name == dataset.table:
-        counts = count_by_person(connection, dataset, identifier(table.name), where, people)
+        counts = count_by_person(connection, table, identifier(table.name), where, people)
         delete_with_children(connection, dataset, where)
         return counts
     delete = sql.SQL("DELETE FROM {} WHERE {} RETURNING {}")
     bypass_guard(connection)
     with _unsealed(connection, table):
         return _count_subjects(
-            connection, delete.format(identifier(table.name), where, sql.Identifier(dataset.subject)), people
+            connection, table, delete.format(identifier(table.name), where, sql.Identifier(table.subject)), people
         )
 
 
-def locate_segments(
-    connection: Connection, dataset: Dataset, table: PersonTable, scope: sql.Composable
-) -> sql.Composable:
+def locate_segments(connection: Connection, table: PersonTable, scope: sql.Composable) -> sql.Composable:
     """Return the condition on `ctid` for exactly those segments in a scope that have rows of the people."""
-    statement = sql.SQL("SELECT ctid FROM {} WHERE {}").format(
-        identifier(table.name), _people_condition(dataset, table, scope)
-    )
+    statement = sql.SQL("SELECT ctid FROM {} WHERE {}").format(identifier(table.name), _people_condition(table, scope))
     return _position_condition(fetch(connection, statement))
 
 
@@ -380,7 +447,7 @@ def filter_segments(
     tested_values = [
         sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(name))
         for name in arrays
-        if name in (dataset.subject, dataset.time_column)
+        if name in (table.subject, dataset.time_column)
     ]
     # A segment that is older than a column has no array for it, which stands for the column's default.
     filtered_array = sql.SQL(
@@ -478,14 +545,15 @@ def statistics_mentions(
 ) -> dict[str, set[DataSubject]]:
     """Map each `schema.table.column` in scope whose planner statistics contain names to those people."""
     statement = sql.SQL(
-        """SELECT schemaname || '.' || tablename || '.' || attname, array_position({}, value)
+        """SELECT schemaname || '.' || tablename || '.' || attname, value
            FROM pg_stats, unnest(most_common_vals::text::text[] || histogram_bounds::text::text[]) AS value
            WHERE (schemaname, tablename) IN
                (SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {})
              AND {}"""
-    ).format(NAMES, sql.SQL(IN_SCOPE), _is_named(sql.SQL("value")))
-    bind_people(connection, people)
+    ).format(sql.SQL(IN_SCOPE), _is_among_names(sql.SQL("value")))
+    owners = {text: person for person in people for text in (*person.text_forms, *person.ids_in(IdType.BYTES))}
+    bind_names(connection, owners)
     mentions: dict[str, set[DataSubject]] = {}
-    for column, number in fetch(connection, statement, scope_parameters(datasets)):
-        mentions.setdefault(column, set()).add(people[number - 1])
+    for column, text in fetch(connection, statement, scope_parameters(datasets)):
+        mentions.setdefault(column, set()).add(owners[text])
     return mentions

@@ -65,6 +65,11 @@ def iter_subjects(redis: HeatCounters) -> Iterator[str]:
                 yield from {rest, rest.removeprefix("{").removesuffix("}"), unquote(rest.partition("}:")[2])}
 
 
+def own_keys(person: DataSubject) -> list[str]:
+    """List the per-user keys that a person can have."""
+    return [key for name in person.text_forms for key in all_user_keys(name)]
+
+
 def count_keys(redis: HeatCounters, finder: MentionFinder) -> Counter[tuple[DataSubject, str]]:
     """Count by prefix each person's own keys, and the cached results that mention them."""
     counts: Counter[tuple[DataSubject, str]] = Counter()
@@ -72,7 +77,7 @@ def count_keys(redis: HeatCounters, finder: MentionFinder) -> Counter[tuple[Data
         return counts
     with redis.client("find keys of", "the person") as client:
         for person in finder.people:
-            counts.update((person, key.partition(":")[0]) for key in all_user_keys(person.name) if client.exists(key))
+            counts.update((person, key.partition(":")[0]) for key in own_keys(person) if client.exists(key))
         for key in map(_to_bytes, client.scan_iter(count=1000)):
             if key.startswith(CACHE_PREFIXES):
                 counts.update(_find_mentions(client, key, finder))

@@ -4,32 +4,33 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.erasure.plan import DataSubject
+from tiering.erasure.plan import SHORT_NAME_BYTES_MAX, DataSubject
 from tiering.erasure.stores.heaps import HEAP_COLUMNS, BlockRange, Heap
 from tiering.erasure.stores.mentions import MatchRule, MentionFinder
 from tiering.erasure.stores.postgres import (
     IN_SCOPE,
     MOVE_ORDER,
     NAMES,
-    bind_people,
+    bind_names,
     person_tables,
     scope_parameters,
 )
 from tiering.model import Column, Dataset, Kind
+from tiering.model.subjects import SubjectColumn
 from tiering.stores.postgres.connection import fetch, identifier
 from tiering.stores.postgres.copy.read import read_batches
 
 FILTERED_NAMES_MAX = 8
-"""The server makes a pass over each value for each name. With more names, it is cheaper to send all text to us."""
+"""The server makes a pass over each value for each form of a name. With more, it is cheaper to send all text to us."""
 
 _TEXT_TYPES = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
-_UUID_PART = re.compile("[0-9a-f-]{8,36}")
+_UUID_PART = re.compile(b"[0-9a-f-]{8,36}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +52,14 @@ class TracedTable:
     subject: str
 
 
-def list_traced_tables(connection: Connection, datasets: Sequence[Dataset], finder: MentionFinder) -> list[TracedTable]:
+def list_traced_tables(
+    connection: Connection, datasets: Sequence[Dataset], subject_columns: Iterable[SubjectColumn], finder: MentionFinder
+) -> list[TracedTable]:
     """List our tables and the datasets' that have a column which can contain one of the names."""
     subjects: dict[str, str] = {}
     dataset_names = [dataset.name for dataset in datasets]
-    for dataset in datasets:
-        if dataset.subject:
-            subjects |= {table.name: dataset.subject for table in person_tables(connection, dataset, dataset_names)}
+    for column in subject_columns:
+        subjects |= {table.name: table.subject for table in person_tables(connection, column, dataset_names)}
     statement = f"""
         SELECT (SELECT json_agg(json_build_array(attname, t.typcategory = 'A', base.typname,
                                 ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = base.oid)) ORDER BY attnum)
@@ -69,7 +71,7 @@ def list_traced_tables(connection: Connection, datasets: Sequence[Dataset], find
         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE {IN_SCOPE} AND c.relkind IN ('r', 'm') ORDER BY {MOVE_ORDER}"""
     text_types = set(_TEXT_TYPES)
-    if not any(_UUID_PART.fullmatch(person.name) for person in finder.people):
+    if not any(map(_UUID_PART.fullmatch, finder.forms)):
         text_types.remove("uuid")
     tables = []
     for attributes, *heap_fields in fetch(connection, statement, scope_parameters(datasets)):
@@ -102,9 +104,9 @@ def count_mentions(
         blocks.condition,
     )
     where = None
-    if len(finder.people) <= FILTERED_NAMES_MAX:
-        bind_people(connection, finder.people)
-        where = sql.SQL(" OR ").join(_may_mention(alias, column, finder.people) for alias, column in aliases.items())
+    if len(finder.forms) <= FILTERED_NAMES_MAX:
+        bind_names(connection, (form.hex() for form in finder.forms))
+        where = sql.SQL(" OR ").join(_may_mention(alias, column, finder) for alias, column in aliases.items())
     wire_columns = [Column(alias, "bytea", Kind.BYTES) for alias in aliases]
     counts: Counter[tuple[DataSubject, str]] = Counter()
     for batch in read_batches(connection, relation, wire_columns, where=where, subject=table.heap.name):
@@ -127,15 +129,22 @@ def _text_of(column: TracedColumn) -> sql.Composed:
     return sql.SQL(template).format(sql.Identifier(column.name))
 
 
-def _may_mention(alias: str, column: TracedColumn, people: Sequence[DataSubject]) -> sql.Composed:
+def _may_mention(alias: str, column: TracedColumn, finder: MentionFinder) -> sql.Composed:
     """Return a cheap condition that every value with a mention meets."""
+    value: sql.Composable = sql.Identifier(alias)
+    if finder.ignores_case and column.is_binary:
+        return sql.SQL("{} IS NOT NULL").format(value)
+    if finder.ignores_case:
+        value = sql.SQL("lower({})").format(value)
     conditions = []
-    for number, person in enumerate(people, 1):
-        name = sql.SQL("convert_to(({})[{}], 'UTF8')" if column.is_binary else "({})[{}]")
+    for number, form in enumerate(finder.forms, 1):
+        name = sql.SQL("decode(({})[{}], 'hex')").format(NAMES, sql.Literal(number))
+        if not column.is_binary:
+            if form in finder.binary_forms:
+                continue
+            name = sql.SQL("""convert_from({}, 'UTF8') COLLATE "C" """).format(name)
         template = "position((SELECT {name}) IN {value}) > 0"
-        if person.has_short_name:
+        if len(form) <= SHORT_NAME_BYTES_MAX:
             template = """{value} = (SELECT {name}) OR position((SELECT '"' || {name} || '"') IN {value}) > 0"""
-        conditions.append(
-            sql.SQL(template).format(name=name.format(NAMES, sql.Literal(number)), value=sql.Identifier(alias))
-        )
+        conditions.append(sql.SQL(template).format(name=name, value=value))
     return sql.SQL(" OR ").join(conditions)

@@ -5,10 +5,12 @@ from .columns import is_compatible_type as is_compatible_type
 from .columns import plan_columns as plan_columns
 from .compliance import COMPLIANCE_PREFIX as COMPLIANCE_PREFIX
 from .compliance import ErasedObjects as ErasedObjects
+from .compliance import ErasedSubject as ErasedSubject
 from .compliance import ErasureCertificate as ErasureCertificate
 from .compliance import ErasureRegistry as ErasureRegistry
 from .compliance import ErasureRequest as ErasureRequest
 from .compliance import HoldChange as HoldChange
+from .compliance import hash_aliases as hash_aliases
 from .compliance import holds_in_force as holds_in_force
 from .compliance import keyed_hash as keyed_hash
 from .compliance import subject_path as subject_path

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any, ClassVar
 
 from tiering.model import Dataset
+from tiering.model.subjects import COLLATED_PREFIX, PARENT_KEY_PREFIX, IdType, TypedId, simpler_spellings
 
 COMPLIANCE_PREFIX = "compliance/"
 """The prefix of the records in every location. Nothing deletes them."""
@@ -53,6 +54,7 @@ class ErasureRequest:
         until: the erasure covers the person's rows that are dated up to this time.
         later: the times of the erased rows that were dated after `until`.
         backup_days: the longest retention of a backup; 0 if it is not known.
+        aliases: the keyed hashes of the person's other IDs; see `hash_aliases`.
     """
 
     KIND: ClassVar[str] = "erasures"
@@ -65,6 +67,7 @@ class ErasureRequest:
     until: datetime
     later: tuple[datetime, ...] = ()
     backup_days: int = 0
+    aliases: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +138,20 @@ def keyed_hash(salt: bytes, name: str) -> str:
     return hmac.digest(salt, name.encode("utf-8", "surrogatepass"), "sha256").hex()
 
 
+def hash_aliases(salt: bytes, name: str, ids: Iterable[TypedId]) -> tuple[str, ...]:
+    """Hash the IDs that the hash of a person's name does not identify, such as the integer 7 for the name `007`."""
+    aliases = (typed_id for typed_id in ids if typed_id.text != name or not _may_be_name(typed_id))
+    return tuple(sorted(_hash_alias(salt, typed_id) for typed_id in aliases))
+
+
+def _hash_alias(salt: bytes, typed_id: TypedId) -> str:
+    return keyed_hash(salt, f"{typed_id.space}\0{typed_id.text}")
+
+
+def _may_be_name(typed_id: TypedId) -> bool:
+    return typed_id.space != IdType.UNSUPPORTED and not typed_id.space.startswith(PARENT_KEY_PREFIX)
+
+
 @dataclass(frozen=True, slots=True)
 class ErasedSubject:
     """What all erasures of one person cover. `first` is the earliest of them."""
@@ -170,15 +187,35 @@ class ErasureRegistry:
     def __init__(self, requests: Iterable[ErasureRequest]) -> None:
         self.requests = sorted(requests, key=lambda request: (request.erasure_id, request.opened_at))
         self._by_hash: Mapping[str, list[ErasureRequest]] = defaultdict(list)
+        self._hashes_by_alias: Mapping[str, set[str]] = defaultdict(set)
         for request in self.requests:
             self._by_hash[request.subject_hash].append(request)
+            for alias in request.aliases:
+                self._hashes_by_alias[alias].add(request.subject_hash)
         distinct_salts = dict.fromkeys(request.salt for request in self.requests)
         self._salts = [bytes.fromhex(salt) for salt in distinct_salts]
         self.find = lru_cache(1 << 16)(self._find)
+        self.recognize = lru_cache(1 << 16)(self._recognize)
 
     def _find(self, name: str) -> ErasedSubject | None:
         requests = [request for salt in self._salts for request in self._by_hash.get(keyed_hash(salt, name), ())]
         return ErasedSubject.of(requests) if requests else None
+
+    def _recognize(self, stored: TypedId) -> list[tuple[ErasedSubject, TypedId]]:
+        """List the erased people whom a stored value may identify, each with the ID whose hash has matched.
+
+        That ID is certainly theirs, and is their name if it is `TEXT`. Under a collation it can be a simpler spelling,
+        and only the server knows whether the stored one equals it.
+        """
+        matches = []
+        for text in simpler_spellings(stored.text) if stored.space.startswith(COLLATED_PREFIX) else [stored.text]:
+            if _may_be_name(stored) and (subject := self.find(text)):
+                matches.append((subject, TypedId(IdType.TEXT, text)))
+            typed_id = TypedId(stored.space, text)
+            for salt in () if stored.space == IdType.TEXT else self._salts:
+                subject_hashes = self._hashes_by_alias.get(_hash_alias(salt, typed_id), ())
+                matches += [(ErasedSubject.of(self._by_hash[known]), typed_id) for known in subject_hashes]
+        return matches
 
     def covers(self, name: str, at: datetime | None) -> bool:
         """Return whether a row with this subject and time is erased."""

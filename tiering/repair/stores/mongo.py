@@ -15,6 +15,7 @@ from pymongo import ReplaceOne
 from tiering import errors
 from tiering.model.repair import RowState
 from tiering.stores.bson.batches import RawBatch, document_keys, documents_by_key
+from tiering.stores.bson.subjects import values_at
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import Replacement, binary_collation, same_document_filter
@@ -118,18 +119,8 @@ def read_values(side: MongoDatabase, collection: str, keys: Sequence[bytes], pat
     """Yield each document's key with each of its values at a path, which may lead through arrays."""
     for batch in side.find_batches(collection, keys, [path]):
         for key, document in documents_by_key(batch).items():
-            for value in _walk_path(bson.decode(document, side.database.codec_options), path.split(".")):
+            for value in values_at(bson.decode(document, side.database.codec_options), path.split(".")):
                 yield key, value
-
-
-def _walk_path(value: Any, names: Sequence[str]) -> Iterator[Any]:
-    if isinstance(value, list):
-        for item in value:
-            yield from _walk_path(item, names)
-    elif not names:
-        yield value
-    elif isinstance(value, dict) and names[0] in value:
-        yield from _walk_path(value[names[0]], names[1:])
 
 
 def create_collection(

@@ -62,6 +62,20 @@ def relaxed_text(element: bytes) -> str:
         return f'{_RAW_BSON_PREFIX}{element.hex()}"}}'
 
 
+def parse_json(text: str) -> Any:
+    """Parse the output of `canonical_text` or `relaxed_text`."""
+    with contextlib.suppress(ArithmeticError, ValueError):
+        return Decimal128(text)
+    return json_util.loads(text, json_options=_RELAXED)
+
+
+def decode_value(element: bytes) -> Any:
+    """Decode a type byte and value; None if drivers cannot."""
+    with contextlib.suppress(BSONError, UnicodeError, ValueError):
+        return _decode_element(element, _LENIENT)
+    return None
+
+
 def format_id(element: bytes) -> str:
     """Format an `_id` so that different `_id`s give different strings. `parse_id` is the inverse.
 

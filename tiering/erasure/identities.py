@@ -1,0 +1,182 @@
+"""Work out the IDs under which each person's rows are stored, before anything is searched or changed.
+
+Most follow from the name (model/subjects.py). Two kinds must be read from the stores: the spellings that a collation
+takes for equal, and the keys of the parent rows whose children moved before the family had a subject.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from itertools import chain, islice
+
+from tiering import errors
+from tiering.erasure import lake, tables
+from tiering.erasure.effects import effects_of
+from tiering.erasure.locator import RowLocator
+from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, KeyedRow, Subjects
+from tiering.erasure.stores import lake as erasure_lake
+from tiering.lifecycle.definitions import require_definition
+from tiering.lifecycle.schema import SubjectEffect, SubjectSurvey, list_moved_units, survey_subjects
+from tiering.model import Form
+from tiering.model.subjects import IdType, SubjectColumn, TypedId, canonical_text, simpler_spellings
+from tiering.stores.opening import Stores
+
+SPELLINGS_AT_ONCE = 5000
+_TRACED_SPACES = (IdType.TEXT, IdType.UUID, IdType.OBJECT_ID)
+"""The search for traces needs these forms, whatever types the subjects have."""
+
+
+def locate_people(
+    stores: Stores, people: Sequence[DataSubject], scan_rate: float = SCAN_MEGABYTES_PER_SECOND
+) -> RowLocator:
+    """Return the locator for erasing some distinct people. Read-only.
+
+    Raises:
+        PolicyError, SchemaMismatch: a subject cannot be searched.
+        BadArgument: two IDs are spellings of one.
+    """
+    require_definitions(stores)
+    survey = survey_subjects(stores)
+    survey.require_searchable()
+    locator = resolve_people(stores, survey, people, scan_rate)
+    locator.survey.require_searchable()
+    for column in survey.subjects.values():
+        _require_distinct(column, locator.people)
+    return locator
+
+
+def require_definitions(stores: Stores) -> None:
+    """Raise PolicyError if rows with a subject have moved under another definition of their dataset."""
+    for dataset in stores.policies.datasets:
+        if dataset.subject and dataset.form is not Form.FILES:
+            require_definition(stores, dataset)
+
+
+def resolve_people(
+    stores: Stores,
+    survey: SubjectSurvey,
+    people: Sequence[DataSubject],
+    scan_rate: float,
+    skipped_keys: Collection[str] = (),
+) -> RowLocator:
+    """Return a locator whose people have all their IDs, and whose survey has the problems that concern them."""
+    survey = replace(survey, problems=list(survey.problems))
+    spaces = set(chain(_TRACED_SPACES, *(column.spaces for column in survey.columns)))
+    people = [person.within(spaces) for person in people]
+    for column in survey.subjects.values():
+        if column.collation:
+            people = _add_spellings(stores, column, people, skipped_keys)
+    for column in survey.subjects.values():
+        if column.dataset.parent and column.unknown_until:
+            people = _add_parent_keys(stores, column, RowLocator(people, survey, scan_rate), skipped_keys)
+    return RowLocator(people, survey, scan_rate)
+
+
+def match_spellings(
+    stores: Stores, column: SubjectColumn, people: Sequence[DataSubject], texts: Iterable[str]
+) -> list[tuple[DataSubject, str]]:
+    """Have the server say which of some texts are whose, under a column's collation."""
+    people = [person for person in people if person.ids_in(column.space)]
+    names = [person.ids_in(column.space)[0] for person in people]
+    matches = []
+    pending_texts = iter(texts)
+    while names and (batch := list(islice(pending_texts, SPELLINGS_AT_ONCE))):
+        pairs = effects_of(column.dataset).find_equal_texts(stores, column, names, batch)
+        matches += [(people[position], text) for position, text in pairs]
+    return matches
+
+
+def _add_spellings(
+    stores: Stores, column: SubjectColumn, people: Sequence[DataSubject], skipped_keys: Collection[str]
+) -> list[DataSubject]:
+    """Add the equal spellings that are stored, and the common ones by which a restore's rows are recognized."""
+    named_people = []
+    candidates: set[str] = set()
+    for person in people:
+        names = [canonical_text(column.id_type, name) or name for name in person.ids_in(IdType.TEXT)]
+        named_people.append(person.with_ids(column.space, names))
+        for name in names:
+            candidates |= {name.swapcase(), *simpler_spellings(name)}
+    matches = set(match_spellings(stores, column, named_people, candidates))
+
+    def match_stored(subjects: Subjects) -> None:
+        texts = (typed_id.text for typed_id, _ in subjects if typed_id.space == column.space)
+        matches.update(match_spellings(stores, column, named_people, texts))
+
+    effects_of(column.dataset).visit_subjects(stores, column, match_stored)
+    for key in set(lake.object_keys(stores, column.dataset)).difference(skipped_keys):
+        with suppress(*lake.UNREADABLE), lake.open_object(stores, stores.objects, key) as file:
+            match_stored(erasure_lake.iter_subjects(file, column))
+    return _with_ids(named_people, column.space, matches)
+
+
+def _add_parent_keys(
+    stores: Stores, column: SubjectColumn, locator: RowLocator, skipped_keys: Collection[str]
+) -> Sequence[DataSubject]:
+    """Add the keys of the people's rows in a child's parent, or report why they do not identify the child's rows."""
+    child = column.dataset
+    survey = locator.survey
+    assert child.parent is not None
+    assert column.unknown_until is not None
+    parent_columns = survey.columns_of(child.parent)
+    if not parent_columns:  # the parent has a problem of its own
+        return locator.people
+    link = survey.links.get(child.name)
+    key_column = link.parent_key if link else parent_columns[0]
+    own_rows = _read_keys(stores, parent_columns[0], key_column, locator, skipped_keys)
+    keys = {(person, key) for person, key, at in own_rows if _may_lack_subject(person, at, column.unknown_until)}
+    if not keys:
+        return locator.people
+
+    if link:
+        # The hot table does not keep a moved row's key from being used again, perhaps by another person.
+        key_owners = _with_ids([person.within(()) for person in locator.people], key_column.space, keys)
+        key_locator = RowLocator(key_owners, survey, locator.scan_rate)
+        keyed_rows = _read_keys(stores, key_column, key_column, key_locator, skipped_keys)
+        # Rows with the same whole key and time are versions of one row.
+        is_unique = keyed_rows <= own_rows if link.is_composite else keyed_rows.keys() <= own_rows.keys()
+        if is_unique:
+            return _with_ids(locator.people, link.foreign_key.space, keys)
+    if list_moved_units(stores, child) or stores.ledger.trash(child.name):
+        cause = "rows moved before `subject` was declared, and their foreign key does not identify the person's"
+        remedy = f"Run `tiering untier {child.root.name}`, and erase when its trash has been swept."
+        survey.report(child, SubjectEffect.REFUSED, cause, remedy)
+    return locator.people
+
+
+def _may_lack_subject(person: DataSubject, at: datetime | None, unknown_until: datetime) -> bool:
+    return at is None or (at < unknown_until and person.covers(at))
+
+
+def _read_keys(
+    stores: Stores, column: SubjectColumn, key_column: SubjectColumn, locator: RowLocator, skipped_keys: Collection[str]
+) -> Counter[KeyedRow]:
+    """Read the key of each of the people's rows, in every tier and in the trash."""
+    rows = Counter(tables.read_keys(stores, column, key_column, locator))
+    matcher = erasure_lake.SubjectMatcher(column, locator.people)
+    for key in set(lake.object_keys(stores, column.dataset)).difference(skipped_keys):
+        with suppress(*lake.UNREADABLE), lake.open_object(stores, stores.objects, key) as file:
+            rows.update(matcher.read_keys(file, key_column))
+    return rows
+
+
+def _with_ids(people: Sequence[DataSubject], space: str, texts: Iterable[tuple[DataSubject, str]]) -> list[DataSubject]:
+    by_person: dict[DataSubject, list[str]] = {person: [] for person in people}
+    for person, text in texts:
+        by_person[person].append(text)
+    return [person.with_ids(space, own_texts) for person, own_texts in by_person.items()]
+
+
+def _require_distinct(column: SubjectColumn, people: Sequence[DataSubject]) -> None:
+    """Refuse two spellings of one ID, because the second one's certificate would say that nobody was found."""
+    numbers: dict[TypedId, int] = {}
+    for number, person in enumerate(people, 1):
+        # The legacy byte orders of different UUIDs can coincide.
+        for typed_id in person.within(set(column.spaces) - {IdType.LEGACY_UUID}).ids:
+            if numbers.setdefault(typed_id, number) != number:
+                cause = f"the distinct IDs number {numbers[typed_id]} and {number} are equal in {column.name}"
+                raise errors.BadArgument("erase from", column.dataset.name, cause, "Erase them in separate runs.")

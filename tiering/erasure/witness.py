@@ -1,0 +1,77 @@
+"""Count what `tiering query` still returns of some people.
+
+The deletion lists tables and objects by their names, and compares canonical texts. A query follows the ledger, reads
+files with DuckDB, and lets PostgreSQL compare in the column's type. A mistake in one route does not hide in the other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from tiering.erasure.identities import match_spellings
+from tiering.erasure.plan import DataSubject
+from tiering.erasure.tables import people_filter
+from tiering.model import Form, Kind
+from tiering.model.subjects import IdType, SubjectColumn, TypedId, canonical_text
+from tiering.query import StoredValue, count_values
+from tiering.stores.bson.subjects import identify_value
+from tiering.stores.bson.text import parse_json
+from tiering.stores.opening import Stores
+
+_ONE_SPELLING = (IdType.TEXT, IdType.INTEGER, IdType.UUID, IdType.BYTES)
+"""Types whose values a query returns as their canonical text."""
+
+
+@dataclass
+class QueriedRows:
+    """The number of rows of each person, and of the documents with each type of subject that cannot be compared."""
+
+    by_person: Counter[DataSubject] = field(default_factory=Counter)
+    unsupported: Counter[str] = field(default_factory=Counter)
+
+
+def query_people(stores: Stores, column: SubjectColumn, people: Sequence[DataSubject]) -> QueriedRows:
+    """Query one column in all tiers. Raises as `tiering.query.api.query`."""
+    result = QueriedRows()
+    row_filter = None
+    texts = None
+    if column.dataset.form is Form.TABLE:
+        row_filter = people_filter(stores, column, people)
+        if column.id_type in _ONE_SPELLING and not column.collation:
+            texts = [text for person in people for text in person.ids_in(column.space)]
+
+    for values in count_values(stores, column.dataset, column.name, row_filter, texts):
+        counts: Counter[TypedId] = Counter()
+        for value in values:
+            counts.update(dict.fromkeys(_identify(column, value), value.row_count))
+        result.unsupported.update({text: n for (space, text), n in counts.items() if space == IdType.UNSUPPORTED})
+
+        # An ObjectId's text is also a string, and must count once.
+        matches = {(person, typed_id.text): counts[typed_id] for person, typed_id in _find_ids(people, counts)}
+        if column.collation:
+            spellings = [text for space, text in counts if space == column.space]
+            for person, text in match_spellings(stores, column, people, spellings):
+                matches[person, text] = counts[TypedId(column.space, text)]
+        for (person, _), count in matches.items():
+            result.by_person[person] += count
+    return result
+
+
+def _find_ids(people: Sequence[DataSubject], counts: Counter[TypedId]) -> Iterator[tuple[DataSubject, TypedId]]:
+    for person in people:
+        yield from ((person, typed_id) for typed_id in person.ids if typed_id in counts)
+
+
+def _identify(column: SubjectColumn, value: StoredValue) -> Iterator[TypedId]:
+    if column.dataset.form is Form.TABLE:
+        yield TypedId(column.space, canonical_text(column.id_type, value.text) or value.text)
+    elif value.kind is Kind.UUID:
+        yield TypedId(IdType.UUID, value.text)
+    elif value.kind is Kind.FLOAT8:
+        yield from identify_value(float(value.text), column.space)
+    elif value.kind is Kind.TEXT:
+        yield from identify_value(value.text, column.space)
+    else:
+        yield from identify_value(parse_json(value.text), column.space)

@@ -1,0 +1,205 @@
+"""How a person's ID is compared with a dataset's `subject`: in the subject's own type.
+
+Each type gives equal values one canonical text, so that every tier and the keyed hashes can compare texts. A collation
+has no such text. There, the server says which of the stored spellings are equal (erasure/identities.py).
+
+The accepted spellings are those of https://www.postgresql.org/docs/current/datatype.html.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from enum import StrEnum
+from typing import NamedTuple
+
+from tiering.model import Dataset, Form
+
+_SPACES = " \t\n\r\v\f"
+_DIGITS = "[0-9](_?[0-9])*"
+_DECIMAL_INTEGER = re.compile(f"[+-]?{_DIGITS}")
+_PREFIXED_INTEGER = re.compile("[+-]?0[xob][0-9a-f_]+")
+_NUMERIC = re.compile(rf"nan|[+-]?(inf|infinity|({_DIGITS}(\.({_DIGITS})?)?|\.{_DIGITS})(e[+-]?{_DIGITS})?)")
+_PRINTED_NUMBER = re.compile(r"NaN|-?(Infinity|(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-][0-9]+)?)")
+_UUID = re.compile(r"(\{)?((?:[0-9a-f]{4}-?){7}[0-9a-f]{4})(?(1)\})")
+_OBJECT_ID = re.compile("[0-9a-f]{24}")
+_BYTE_ESCAPE = re.compile(rb"\\(\\|[0-3][0-7]{2})")
+_WHOLE_DIGITS_MAX = 131_072
+_FRACTION_DIGITS_MAX = 16_383
+
+
+class IdType(StrEnum):
+    """The types with a canonical text. Their values are hashed into the compliance records, and must not change."""
+
+    TEXT = "text"
+    PADDED = "padded"
+    INTEGER = "integer"
+    NUMERIC = "numeric"
+    UUID = "uuid"
+    BYTES = "bytes"
+    OBJECT_ID = "objectid"
+    BSON_NUMBER = "bson number"
+    LEGACY_UUID = "legacy uuid"
+    UNSUPPORTED = "unsupported"
+    """A BSON value that no ID can be compared with. Its text is the name of its type."""
+
+
+BSON_TYPES = (IdType.OBJECT_ID, IdType.BSON_NUMBER, IdType.UUID, IdType.LEGACY_UUID, IdType.BYTES)
+CITEXT = "citext"
+COLLATED_PREFIX = "collation "
+PARENT_KEY_PREFIX = "parent of "
+
+
+class TypedId(NamedTuple):
+    """A canonical text, and the `space` in which it identifies somebody: an `IdType`, a collation or a parent's key."""
+
+    space: str
+    text: str
+
+    def __repr__(self) -> str:
+        return f"TypedId({self.space})"
+
+
+@dataclass(frozen=True, slots=True)
+class SubjectColumn:
+    """A column or field by which a person's rows are found.
+
+    Attributes:
+        id_type: for documents, that of their strings. Each other value has its own type.
+        pg_type: the column's type, or a domain's base type.
+        collation: `CITEXT`, the quoted name of a nondeterministic collation, or a collection's collation as JSON.
+        trash_names: the names that it may have in a table from before a migration, the most certain first.
+        lake_names: field id → present name, of all of the dataset's columns.
+        unknown_until: rows before this time may have moved without a value.
+        is_foreign_key: it is a child's foreign key, and a person's IDs are the keys of their parent rows.
+    """
+
+    dataset: Dataset = field(compare=False)
+    name: str
+    id_type: IdType = IdType.TEXT
+    pg_type: str = "text"
+    collation: str = ""
+    trash_names: tuple[str, ...] = ()
+    lake_names: Mapping[int, str] = field(default_factory=dict, compare=False)
+    unknown_until: datetime | None = None
+    is_foreign_key: bool = False
+
+    @property
+    def space(self) -> str:
+        """The space of its IDs."""
+        if self.is_foreign_key:
+            return PARENT_KEY_PREFIX + self.dataset.name
+        return COLLATED_PREFIX + self.collation if self.collation else self.id_type
+
+    @property
+    def spaces(self) -> tuple[str, ...]:
+        """The spaces of all values that it can have."""
+        return (self.space, *BSON_TYPES) if self.dataset.form is Form.DOCUMENTS else (self.space,)
+
+
+def canonical_text(id_type: IdType, text: str) -> str | None:
+    """Return the one text of all values of a type that equal this one; None if it is no value of that type."""
+    with suppress(ValueError, ArithmeticError):
+        return _PARSERS[id_type](text)
+    return None
+
+
+def derive_ids(name: str) -> frozenset[TypedId]:
+    """Read an ID as each type that accepts it."""
+    texts = {id_type: canonical_text(id_type, name) for id_type in _PARSERS}
+    ids = {TypedId(id_type, text) for id_type, text in texts.items() if text is not None}
+    if uuid := texts[IdType.UUID]:
+        ids.update(TypedId(IdType.LEGACY_UUID, format_uuid(data)) for data in _legacy_byte_orders(hex_bytes(uuid)))
+    # A large double is printed with fewer digits than its value has.
+    if texts[IdType.BSON_NUMBER] and repr(float(name)) == name:
+        ids.add(TypedId(IdType.BSON_NUMBER, format_number(float(name))))
+    return frozenset(ids)
+
+
+def simpler_spellings(text: str) -> set[str]:
+    """Return a text, and the same without the differences that collations commonly ignore."""
+    decomposed = unicodedata.normalize("NFKD", text.casefold())
+    unaccented = "".join(character for character in decomposed if not unicodedata.combining(character))
+    return {text, text.lower(), decomposed, unaccented, "".join(filter(str.isalnum, unaccented))}
+
+
+def format_number(number: int | float | Decimal) -> str:
+    """Write a number without an exponent or trailing zeros, as PostgreSQL's `trim_scale` does."""
+    is_fraction = isinstance(number, float) and not number.is_integer()
+    text = format(Decimal(repr(number) if is_fraction else number), "f")
+    if "." in text:
+        text = text.rstrip("0").removesuffix(".")
+    return "0" if text == "-0" else text
+
+
+def format_uuid(data: bytes) -> str:
+    """Write 16 bytes as a UUID."""
+    return "-".join(part.hex() for part in (data[:4], data[4:6], data[6:8], data[8:10], data[10:]))
+
+
+def format_binary(data: bytes) -> str:
+    """Write bytes as PostgreSQL does."""
+    return f"\\x{data.hex()}"
+
+
+def hex_bytes(text: str) -> bytes:
+    """Return the bytes of a canonical UUID, ObjectId or binary string."""
+    return bytes.fromhex(text.removeprefix("\\x").replace("-", ""))
+
+
+def _legacy_byte_orders(data: bytes) -> tuple[bytes, ...]:
+    """Return a UUID as MongoDB's drivers for Python, Java and C# store it with the binary subtype 3."""
+    return data, data[7::-1] + data[:7:-1], data[3::-1] + data[5:3:-1] + data[7:5:-1] + data[8:]
+
+
+def _parse_integer(text: str) -> str | None:
+    text = text.strip(_SPACES).lower()
+    if _PREFIXED_INTEGER.fullmatch(text):
+        return str(int(text, 0))
+    return str(int(text)) if _DECIMAL_INTEGER.fullmatch(text) else None
+
+
+def _parse_numeric(text: str) -> str | None:
+    text = text.strip(_SPACES).lower()
+    if not _NUMERIC.fullmatch(text):
+        return _parse_integer(text)
+    number = Decimal(text)
+    if not -_FRACTION_DIGITS_MAX <= number.adjusted() < _WHOLE_DIGITS_MAX:
+        return None
+    canonical = format_number(number)
+    return canonical if len(canonical.partition(".")[2]) <= _FRACTION_DIGITS_MAX else None
+
+
+def _parse_bson_number(text: str) -> str | None:
+    """Accept a number only as it is printed. One field can have `007` and `12e3` as other people's strings."""
+    return _parse_numeric(text) if _PRINTED_NUMBER.fullmatch(text) else None
+
+
+def _parse_uuid(text: str) -> str | None:
+    match = _UUID.fullmatch(text.lower())
+    return format_uuid(hex_bytes(match[2])) if match else None
+
+
+def _parse_bytes(text: str) -> str | None:
+    if text.startswith("\\x"):
+        return format_binary(bytes.fromhex(text[2:]))
+    if b"\\" in _BYTE_ESCAPE.sub(b"", text.encode()):
+        return None
+    return format_binary(text.encode().decode("unicode_escape").encode("latin-1"))
+
+
+_PARSERS: dict[IdType, Callable[[str], str | None]] = {
+    IdType.TEXT: lambda text: text,
+    IdType.PADDED: lambda text: text.rstrip(" "),
+    IdType.INTEGER: _parse_integer,
+    IdType.NUMERIC: _parse_numeric,
+    IdType.UUID: _parse_uuid,
+    IdType.BYTES: _parse_bytes,
+    IdType.OBJECT_ID: lambda text: text.lower() if _OBJECT_ID.fullmatch(text.lower()) else None,
+    IdType.BSON_NUMBER: _parse_bson_number,
+}

@@ -1,0 +1,55 @@
+"""Count the rows of each value of one column in all tiers, for the verification of an erasure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from tiering.model import Dataset, Form, Kind
+from tiering.query.api import open_stored_view
+from tiering.query.engine import RowFilter, exact_member, quote_identifier
+from tiering.query.kinds import DocumentScan, scan_class_of
+from tiering.query.stores.streaming import stream_result
+from tiering.stores.opening import Stores
+
+MEMORY_LIMIT = "256MB"
+
+
+class StoredValue(NamedTuple):
+    """A value as text. Its kind is the column's, or `EXACT_TEXT` if only `_exact` holds it."""
+
+    text: str
+    kind: Kind
+    row_count: int
+
+
+def count_values(
+    stores: Stores, dataset: Dataset, name: str, row_filter: RowFilter | None, texts: Sequence[str] | None
+) -> Iterator[list[StoredValue]]:
+    """Yield a column's distinct values, or those among `texts`, in batches. Raises like `query`.
+
+    Tables are read piecewise, so the older versions of a row count too. It is not recorded as an access.
+    """
+    scan_class = DocumentScan if dataset.form is Form.DOCUMENTS else scan_class_of(dataset)
+    names = {name, dataset.time_column, *dataset.key}
+    columns = {column.name: column for column in scan_class.read_columns(stores, dataset, {}) if column.name in names}
+    scan = scan_class(
+        dataset,
+        tuple(columns.values()),
+        (),
+        wants_exact=True,
+        warn=lambda _: None,
+        is_piecewise=True,
+        row_filter=row_filter,
+    )
+    kind = columns[name].kind
+    value = quote_identifier(name)
+    typed_text = f"'\\x' || lower(hex({value}))" if kind is Kind.BYTES else f"{value}::VARCHAR"
+    rows = f"SELECT coalesce({typed_text}, {exact_member(name)}), {value} IS NULL FROM {quote_identifier(dataset.name)}"
+    condition = "IS NOT NULL" if texts is None else "IN (SELECT unnest($1::VARCHAR[]))"
+    select = f"SELECT *, count(*) FROM ({rows}) AS stored (text, is_exact) WHERE text {condition} GROUP BY 1, 2"
+    parameters = [] if texts is None else [list(texts)]
+    with open_stored_view(stores, scan, memory_limit=MEMORY_LIMIT, may_use_replica=False) as engine:
+        for batch in stream_result(engine, select, parameters, ("VARCHAR", "BOOLEAN", "BIGINT")):
+            counts = zip(*(column.to_pylist() for column in batch.columns), strict=True)
+            yield [StoredValue(text, Kind.EXACT_TEXT if is_exact else kind, n) for text, is_exact, n in counts]

@@ -1,0 +1,18 @@
+"""Inspect the values of a subject field."""
+
+from __future__ import annotations
+
+from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.errors import map_errors
+
+SAMPLE_SIZE = 500
+
+
+def sample_field(server: MongoDatabase, collection: str, path: str) -> list[dict[str, object]]:
+    """Read a collection's first and last documents, with only the top-level field of a path."""
+    projection = {path.partition(".")[0]: 1}
+    documents: list[dict[str, object]] = []
+    with map_errors("sample", collection):
+        for direction in (1, -1):
+            documents += server.database[collection].find({}, projection, sort=[("_id", direction)], limit=SAMPLE_SIZE)
+    return documents
