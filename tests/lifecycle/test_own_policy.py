@@ -115,7 +115,9 @@ def test_install_creates_missing_buckets_so_that_the_monitor_hears_from_s3(site)
     write(site, {"policies.yaml": WITH_SCHEMA, "sql/readings.sql": TABLE})
     for bucket in ("lake_bucket", "files_bucket", "backup_bucket"):
         site.s3().delete_bucket(Bucket=site.setting(bucket))
-    assert list(site.tiering("health", "--json").json["silent"]) == ["s3"]
+    health = site.tiering("health", "--json")
+    assert list(health.json["silent"]) == ["s3"]
+    assert health.code == 3
     site.ok("install")
     assert site.tiering("health", "--json").json["silent"] == {}
     site.ok("doctor")  # a policy without backups needs no backup bucket

@@ -50,6 +50,7 @@ def test_failing_servers_are_reported_and_the_others_are_still_checked(fresh_set
     found = remarks(settings)
     assert found["redis/main", "answer"].verdict is DoctorVerdict.PROBLEM
     assert found["s3/not-there", "lake"].text == "there is no such bucket"
+    assert found["ledger", "restores"].verdict == "not checked"
     assert "hot.index_bars_own" in found["hot.index_bars", "table"].text
     assert found["hot.market_bars", "table"].verdict is DoctorVerdict.OK
 

@@ -1,21 +1,16 @@
 """Which existing collections are refused, and that the others give their twin's answers."""
 
-import signal
-from contextlib import ExitStack
 from urllib.parse import urlsplit
 
 import pytest
 from bson import ObjectId
 from gridfs import GridFS
 from pydantic import SecretStr
-from pymongo import MongoClient
 
+from tests.support.servers.sharded_mongo import sharded_cluster
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.leads import TIMES, LeadsApplication
 from tiering.access import open_sync_access
-from tiering.embedded.binaries import find_mongod
-from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 
 pytestmark = pytest.mark.usefixtures("shared_connections")
 slow = pytest.mark.slow
@@ -79,25 +74,8 @@ def test_a_change_stream_needs_an_acknowledgement(site):
 
 @pytest.fixture
 def router_url(tmp_path):
-    """Start a sharded cluster whose config server is its only shard."""
-    mongod = find_mongod()
-    port = choose_port(set())
-    if not (mongos := mongod.with_name("mongos")).exists():
-        pytest.skip("needs mongos")
-    router_port = choose_port({port})
-    with ExitStack() as servers:
-
-        def start(program, port, *options):
-            words = [str(program), f"--port={port}", "--bind_ip=127.0.0.1", "--nounixsocket", *options]
-            command = ServerCommand(program.name, words, tmp_path / f"{port}.log", bare_environment(tmp_path), tmp_path)
-            servers.callback(stop_process, spawn(command), signal.SIGKILL, 30)
-            client = MongoClient("127.0.0.1", port, directConnection=True, serverSelectionTimeoutMS=120_000)
-            return servers.enter_context(client).admin
-
-        config = start(mongod, port, "--configsvr", "--replSet=config", f"--dbpath={tmp_path}")
-        config.command("replSetInitiate")
-        start(mongos, router_port, f"--configdb=config/127.0.0.1:{port}").command("transitionFromDedicatedConfigServer")
-        yield SecretStr(f"mongodb://127.0.0.1:{router_port}/crm")
+    with sharded_cluster(tmp_path) as url:
+        yield url
 
 
 @slow

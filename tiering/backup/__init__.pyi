@@ -55,6 +55,7 @@ from .postgres.wal.slot import DROP as DROP
 from .postgres.wal.stream import SLOT as SLOT
 from .postgres.wal.stream import WalReceiver as WalReceiver
 from .postgres.wal.stream import push_wal_file as push_wal_file
+from .preconditions import require_preconditions as require_preconditions
 from .primary import confirm_primary as confirm_primary
 from .redis.take import take_redis_backup as take_redis_backup
 from .retention import RetentionResult as RetentionResult

@@ -58,6 +58,7 @@ class MongoFacts:
         oplog: why we cannot read its oplog; empty if we can.
         user: our user's name and authentication database.
         roles: what backups need and the user lacks, each a role and its database.
+        unwritable: the configured databases on which the user lacks the rights of `readWrite`.
     """
 
     version: str
@@ -66,6 +67,9 @@ class MongoFacts:
     time_series: tuple[str, ...] = ()
     user: tuple[str, str] = ("", "")
     roles: tuple[tuple[str, str], ...] = ()
+    is_router: bool = False
+    is_primary: bool = True
+    unwritable: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

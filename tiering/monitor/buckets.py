@@ -24,7 +24,7 @@ def check_capabilities(settings: Settings, stores: Stores, unreachable: Collecti
             continue
         except (errors.AccessDenied, errors.ObjectLocked) as exc:  # these may be a reader's credentials
             text = f"not completed, because `{exc.operation}` failed: {exc.cause}"
-            yield DoctorRemark(server, "probe", DoctorVerdict.LIMIT, text, exc.hint)
+            yield DoctorRemark(server, "probe", DoctorVerdict.NOT_CHECKED, text, exc.hint)
         except errors.TieringError as exc:
             yield DoctorRemark(server, "probe", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
 
@@ -36,7 +36,7 @@ def _probe(server: str, name: str, bucket: Bucket) -> Iterator[DoctorRemark]:
         yield DoctorRemark(server, "lifecycle", verdict, expiry, EXPIRY_HINT)
     if not probe_store(name, bucket):
         text = "not probed, because Object Lock would retain the test object"
-        yield DoctorRemark(server, "probe", DoctorVerdict.LIMIT, text, "Run `tiering install`.")
+        yield DoctorRemark(server, "probe", DoctorVerdict.NOT_CHECKED, text, "Run `tiering install`.")
     elif bucket.has_create_only():
         yield DoctorRemark(server, "probe", DoctorVerdict.OK, "passed")
     else:

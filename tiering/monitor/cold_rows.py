@@ -46,7 +46,9 @@ def _check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:
     remark = partial(DoctorRemark, view, "cold rows")
     with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
         if not become_role(connection, owner := read_owner(connection, view)):
-            return remark(DoctorVerdict.LIMIT, "the lake service was not checked", f"Connect as the role {owner}.")
+            return remark(
+                DoctorVerdict.NOT_CHECKED, "the lake service was not checked", f"Connect as the role {owner}."
+            )
         if not slices.are_slices_current(connection, dataset.name):
             return remark(DoctorVerdict.PROBLEM, "its foreign tables differ from the ledger", "Run `tiering install`.")
         options = read_server_options(connection) or {}
@@ -60,5 +62,6 @@ def _check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:
             is_reached = slices.probe_service(connection, dataset.name)
     except errors.TieringError as exc:
         return remark(DoctorVerdict.PROBLEM, f"PostgreSQL cannot use the lake service: {exc.cause}", _SERVICE_REMEDY)
-    text = "PostgreSQL reaches the lake service" if is_reached else "no row needs the lake service yet"
-    return remark(DoctorVerdict.OK, text)
+    if not is_reached:
+        return remark(DoctorVerdict.NOT_CHECKED, "no row needs the lake service yet")
+    return remark(DoctorVerdict.OK, "PostgreSQL reaches the lake service")

@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.access import find_bypass_cause
 from tiering.access.plan import UNAVAILABLE, bypass_reason, describe_bypass
-from tiering.backup import SHARED_DISK_HINT, shared_disk_warning, sources_to_back_up
+from tiering.backup import MAIN, SHARED_DISK_HINT, database_of, shared_disk_warning, sources_to_back_up
 from tiering.backup.api import backed_up_stores
 from tiering.context import lint_policies, load_policies, suite_files
 from tiering.embedded import StackError, find_mongod, find_postgres_bin, find_redis_server
@@ -36,14 +36,16 @@ from tiering.lifecycle.schema import (
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
+from tiering.monitor.backup_trial import with_backup_trial
 from tiering.monitor.buckets import check_capabilities
 from tiering.monitor.orchestration import SECRETS, examine_prefect
-from tiering.monitor.ownership import check_only_copy, check_owner
+from tiering.monitor.ownership import check_only_copy, check_owner, describe_uncompared
 from tiering.monitor.plan.doctor import (
     DoctorRemark,
     DoctorVerdict,
     check_bucket,
     check_mongo,
+    check_mongo_version,
     check_redis,
     summarize_faults,
 )
@@ -87,7 +89,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
     yield from _run_check("policy", partial(_check_policy, settings))
     kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[DoctorRemark]], Callable[[], object]], ...] = (
         (StoreName.POSTGRESQL, partial(check_postgres_server, settings), find_postgres_bin),
-        (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
+        (StoreName.MONGODB, partial(_check_mongo_server, settings), find_mongod),
         (StoreName.REDIS, check_redis_server, find_redis_server),
     )
     backed_up = backed_up_stores(settings)
@@ -96,6 +98,8 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
             name = f"{store}/{source}"
             check_server = partial(_check_platform_server if source == PLATFORM else check, name, url)
             remarks = [*_run_check(name, check_server), *_missing_program(name, find_program)]
+            if store in backed_up:
+                remarks = with_backup_trial(remarks, settings, store, source, url)
             yield from (
                 remark for remark in remarks if store in backed_up or remark.topic not in ("backups", "programs")
             )
@@ -117,12 +121,17 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_check_definitions, stores))
             yield from _run_check("policy", partial(check_subjects, stores))
+        else:
+            text = "definitions, subjects and live views cannot be compared without the ledger and the hot tables"
+            yield DoctorRemark("policy", "datasets", DoctorVerdict.NOT_CHECKED, text)
         yield from (owner := _run_check("ledger", partial(check_owner, stores)))
         if not any(remark.topic == "owner" and remark.verdict is DoctorVerdict.PROBLEM for remark in owner):
             yield from _run_check("ledger", partial(_check_divergences, stores))
-        if all(remark.verdict is DoctorVerdict.OK for remark in owner):
+        if all(remark.verdict is not DoctorVerdict.PROBLEM for remark in owner):
             unreachable = {remark.server for remark in buckets if remark.topic == "answer"}
             yield from _run_check("s3", partial(check_capabilities, settings, stores, unreachable))
+        else:
+            yield DoctorRemark("s3", "probe", DoctorVerdict.NOT_CHECKED, "only the owner of the buckets writes to them")
         yield from _run_check(str(stack_dir), partial(check_only_copy, settings, stores, stack_dir))
         is_installed = all(remark.verdict is DoctorVerdict.OK for remark in ledger)
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
@@ -162,10 +171,19 @@ def _check_policy(settings: Settings) -> Iterator[DoctorRemark]:
             yield DoctorRemark(store, "settings", DoctorVerdict.LIMIT, text, remedy)
 
 
+def _check_mongo_server(settings: Settings, server: str, url: SecretStr) -> Iterator[DoctorRemark]:
+    facts = mongo_facts(url, server, [database_of(url)])
+    warm_url = settings.warm_mongo_url
+    if server.endswith(f"/{MAIN}") and warm_url and warm_url != url:
+        warm_facts = mongo_facts(warm_url, server, [database_of(warm_url)])
+        facts = replace(facts, unwritable=facts.unwritable + warm_facts.unwritable)
+    return check_mongo(server, facts)
+
+
 def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
     """Check the server of TradingAgents-CN, which is only read, and backed up without its oplog."""
     facts = mongo_facts(url, server)
-    yield DoctorRemark(server, "version", DoctorVerdict.OK, f"MongoDB {facts.version}")
+    yield check_mongo_version(server, facts)
     if facts.time_series:
         text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Store the series in ordinary collections.")
@@ -239,7 +257,9 @@ def _check_ledger_version(url: SecretStr) -> Iterable[DoctorRemark]:
 
 
 def _check_divergences(stores: Stores) -> Iterable[DoctorRemark]:
-    faults = ((divergence.text, DIVERGENCE_REMEDY) for divergence in find_divergences(stores))
+    faults = [(divergence.text, DIVERGENCE_REMEDY) for divergence in find_divergences(stores)]
+    if not faults and (reason := describe_uncompared(stores, stores.ownership.survey(stores.ownership.holders))):
+        return [DoctorRemark("ledger", "restores", DoctorVerdict.NOT_CHECKED, reason)]
     return summarize_faults(
         "ledger", "restores", DoctorVerdict.PROBLEM, faults, "no store shows an unreconciled restore or failover"
     )
@@ -294,7 +314,7 @@ def _check_table(connection: Connection, dataset: Dataset, columns: tuple[Column
     for obstacle in layout.find_obstacles(connection) if remarks else layout.take_inventory(connection):
         verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking and not obstacle.partition else DoctorVerdict.LIMIT
         remarks.append(remark(verdict, obstacle.cause, obstacle.remedy))
-    return remarks or [remark(DoctorVerdict.OK, "its units can move")]
+    return remarks or [remark(DoctorVerdict.OK, "its columns, keys and partitions allow moves")]
 
 
 def _check_suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[DoctorRemark]:

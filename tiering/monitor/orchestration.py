@@ -58,11 +58,14 @@ def check_deployed_server(server: PrefectServer, version: str, pools: Collection
 
 
 def check_version(version: str) -> Iterator[DoctorRemark]:
-    """Report a supported server that is older than the client, which Prefect advises against."""
+    """Report a supported server that is older than the client, which Prefect advises against, or of a later series."""
     our_version = client_version()
     if () < parse_version(version) < parse_version(our_version):
         text = f"the Prefect server has version {version}, older than the client's {our_version}"
         yield DoctorRemark(PREFECT, "version", DoctorVerdict.LIMIT, text, f"Upgrade it to {our_version} or later.")
+    elif parse_version(version)[:2] > parse_version(our_version)[:2]:
+        text = f"Prefect {version}: this version is untested, and newer than the client's {our_version}"
+        yield DoctorRemark(PREFECT, "version", DoctorVerdict.LIMIT, text)
     else:
         yield DoctorRemark(PREFECT, "version", DoctorVerdict.OK, f"Prefect {version}")
 
@@ -91,7 +94,9 @@ def check_workers(
         if pool and pool["is_paused"]:
             remedy = f"Run `prefect work-pool resume {name}`."
             yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{subject} is paused", remedy)
-        elif workers or (pool and pool["type"].endswith((":push", ":managed"))):
+        elif pool and pool["type"].endswith((":push", ":managed")):
+            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.NOT_CHECKED, f"{subject} starts runs without a worker")
+        elif workers:
             yield DoctorRemark(
                 PREFECT, "workers", DoctorVerdict.OK, f"{subject} has {plural(len(workers), 'online worker')}"
             )

@@ -23,7 +23,8 @@ from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.owner.plan import GUIDE, RefusalKind
+from tiering.stores.owner.guard import OwnerSurvey
+from tiering.stores.owner.plan import GUIDE, LAKE, RefusalKind
 
 _KEEP_FOLDER_HINT = f"Do not delete that folder. Bring the rows back with `tiering untier`, or move the lake ({GUIDE})."
 
@@ -36,10 +37,24 @@ def check_owner(stores: Stores) -> Iterator[DoctorRemark]:
         yield DoctorRemark(
             "ledger", "owner", DoctorVerdict.OK if is_expected else DoctorVerdict.PROBLEM, refusal.cause, refusal.hint
         )
+    elif survey.claim and (reason := describe_uncompared(stores, survey)):
+        yield DoctorRemark("ledger", "owner", DoctorVerdict.NOT_CHECKED, reason)
     elif survey.claim:
         yield DoctorRemark(
             "ledger", "owner", DoctorVerdict.OK, f"installation {survey.claim.installation_id} owns its stores"
         )
+
+
+def describe_uncompared(stores: Stores, survey: OwnerSurvey) -> str:
+    """Return why some stores cannot be compared with the ledger; "" if all can."""
+    if survey.refusal and survey.refusal.kind is RefusalKind.STANDBY:
+        return "the stores of a standby lag by different amounts"
+    unread = stores.ownership.holders.keys() - {store.name for store in survey.stores}
+    try:
+        stores.objects.require_bucket()  # the survey takes a missing bucket for an empty one
+    except errors.TieringError:
+        unread.add(LAKE)
+    return f"these stores could not be read: {', '.join(sorted(unread))}" if unread else ""
 
 
 def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:

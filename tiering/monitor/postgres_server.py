@@ -42,6 +42,8 @@ from tiering.stores.postgres.connection import Postgres, fetch_value
 def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iterator[DoctorRemark]:
     """Check the server of the source `postgresql/<source>`. Read-only."""
     facts = postgres_facts(url, name, SLOT)
+    for database_url in database_urls(settings, name.partition("/")[2])[1:]:  # the warm database, on the same server
+        facts = replace(facts, may_create=facts.may_create and postgres_facts(database_url, name).may_create)
     major = facts.version // 10_000
     bin_dir = None
     rules = None
@@ -65,7 +67,9 @@ def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iter
 
 
 def _check_logical_backups(settings: Settings, name: str, major: int) -> Iterator[DoctorRemark]:
-    find_dump_tools(major)
+    tools = find_dump_tools(major)
+    for program in ("pg_restore", "psql"):  # for the test restore
+        tools.program(program)
     tables = [dataset.hot_table for dataset in tiered_datasets(settings)]
     for url in database_urls(settings, name.partition("/")[2]):
         with closing(Postgres(url, name)) as database, database.snapshot("inspect", name) as connection:

@@ -55,10 +55,12 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
                         DoctorRemark(name, "probes", DoctorVerdict.LIMIT if is_minor else verdict, text, error.hint)
                     )
                 probe_count += 1
-        if probe_count:
-            yield from remarks or [
-                DoctorRemark(name, "probes", DoctorVerdict.OK, f"queries accepted: {probe_count} of {len(probes)}")
-            ]
+        yield from remarks
+        if probe_count < len(probes):
+            text = f"queries without an answer: {len(probes) - probe_count} of {len(probes)}"
+            yield DoctorRemark(name, "probes", DoctorVerdict.NOT_CHECKED, text)
+        elif probes and not remarks:
+            yield DoctorRemark(name, "probes", DoctorVerdict.OK, f"queries accepted: {probe_count} of {len(probes)}")
 
 
 def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProbe | None:

@@ -19,6 +19,14 @@ HEALTHY = (
 )
 UNHEALTHY = {
     "PostgreSQL 13": (check_postgres("pg", PostgresFacts(130014)), DoctorVerdict.PROBLEM, "version 14 or later"),
+    "PostgreSQL 19": (check_postgres("pg", PostgresFacts(190000, programs=19)), DoctorVerdict.LIMIT, "version is 18"),
+    "MongoDB 8.2": (check_mongo("mongo", MongoFacts("8.2.1")), DoctorVerdict.LIMIT, "version is 8.0"),
+    "Redis 9": (check_redis("redis", RedisFacts("Redis 9.0.0")), DoctorVerdict.LIMIT, "version is 8"),
+    "hidden eviction": (
+        check_redis("redis", RedisFacts("Redis 7.1.0", eviction="")),
+        DoctorVerdict.NOT_CHECKED,
+        "allkeys",
+    ),
     "RDS": (
         check_postgres("pg", PostgresFacts(170002, provider="Amazon RDS", may_replicate=False, programs=17)),
         DoctorVerdict.LIMIT,

@@ -20,6 +20,9 @@ POSTGRES_MIN = 14
 POSTGRES_INCREMENTAL_MIN = 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
+NEWEST_TESTED = {"PostgreSQL": (18,), "MongoDB": (8, 0), "Redis": (8,), "Valkey": (9,)}
+"""The newest release series of each server in docs/reference/servers.md."""
+
 WAL_SENDERS_MIN = 3
 """One each for the archiver, a base backup, and that backup's WAL."""
 
@@ -28,9 +31,13 @@ LOGICAL_REMEDY = "In backup_strategy.postgresql, write `method: logical`, and re
 
 
 class DoctorVerdict(StrEnum):
-    """The severity of a finding. A problem must be fixed first; a limit only restricts a feature."""
+    """The severity of a finding. A problem must be fixed first; a limit only restricts a feature.
+
+    OK is only for what was tried, and its text says what that was.
+    """
 
     OK = "ok"
+    NOT_CHECKED = "not checked"
     LIMIT = "limit"
     PROBLEM = "problem"
 
@@ -61,6 +68,14 @@ def summarize_faults(
     ]
 
 
+def _check_tested(server: str, product: str, version: tuple[int, ...], text: str) -> DoctorRemark:
+    newest = NEWEST_TESTED[product]
+    if version[: len(newest)] <= newest:
+        return DoctorRemark(server, "version", DoctorVerdict.OK, text)
+    remedy = f"The newest tested version is {'.'.join(map(str, newest))}. Upgrade Tiering, or try it on a copy first."
+    return DoctorRemark(server, "version", DoctorVerdict.LIMIT, f"{text}: this version is untested", remedy)
+
+
 def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | None = None) -> Iterator[DoctorRemark]:
     """Check a PostgreSQL server's version, and whether it supports moves and backups."""
     major = facts.version // 10_000
@@ -70,8 +85,9 @@ def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | Non
             server, "version", DoctorVerdict.PROBLEM, name, f"Upgrade to version {POSTGRES_MIN} or later."
         )
         return
-    yield DoctorRemark(server, "version", DoctorVerdict.OK, name)
-    yield from summarize_faults(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), "units can move")
+    yield _check_tested(server, "PostgreSQL", (major,), name)
+    ok_text = "it is a primary, keeps our session settings, and lets our role create schemas"
+    yield from summarize_faults(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), ok_text)
     if facts.encoding != "UTF8":
         text = f"the database's encoding is {facts.encoding}, so it rejects characters outside that encoding"
         if facts.encoding == "SQL_ASCII":
@@ -91,7 +107,11 @@ def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | Non
         remedy = f"For PITR, see the next remedy. To do without: {LOGICAL_REMEDY}"
         yield DoctorRemark(server, "backup method", DoctorVerdict.LIMIT, text, remedy)
     yield from summarize_faults(
-        server, "backups", DoctorVerdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR"
+        server,
+        "backups",
+        DoctorVerdict.LIMIT,
+        _backup_limits(facts, major),
+        "ready for full and incremental backups and PITR",
     )
 
 
@@ -167,16 +187,30 @@ def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
         yield "no replication slot is free for WAL archiving", "Raise max_replication_slots, and restart the server."
 
 
+def check_mongo_version(server: str, facts: MongoFacts) -> DoctorRemark:
+    """Report a MongoDB version that is older or newer than the tested ones."""
+    name = f"MongoDB {facts.version}"
+    version = tuple(int(part) for part in facts.version.split(".")[:2])
+    if version[0] < MONGO_MIN:
+        return DoctorRemark(server, "version", DoctorVerdict.LIMIT, name, f"The oldest tested version is {MONGO_MIN}.")
+    return _check_tested(server, "MongoDB", version, name)
+
+
 def check_mongo(server: str, facts: MongoFacts) -> Iterator[DoctorRemark]:
     """Check a MongoDB server's version, and whether it supports moves and backups."""
-    name = f"MongoDB {facts.version}"
-    major = int(facts.version.split(".")[0])
-    if major < MONGO_MIN:
-        yield DoctorRemark(server, "version", DoctorVerdict.LIMIT, name, f"The oldest tested version is {MONGO_MIN}.")
-    else:
-        yield DoctorRemark(server, "version", DoctorVerdict.OK, name)
-    yield DoctorRemark(server, "moves", DoctorVerdict.OK, "documents can move")
-    yield from summarize_faults(server, "backups", DoctorVerdict.LIMIT, _mongo_backup_limits(facts), "full and PITR")
+    yield check_mongo_version(server, facts)
+    ok_text = "it accepts writes, and our user may write to its databases"
+    yield from summarize_faults(server, "moves", DoctorVerdict.LIMIT, _mongo_move_limits(facts), ok_text)
+    if not facts.is_router:  # which the backup's own preconditions refuse
+        ok_text = "ready for full backups and PITR"
+        yield from summarize_faults(server, "backups", DoctorVerdict.LIMIT, _mongo_backup_limits(facts), ok_text)
+
+
+def _mongo_move_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:
+    if not facts.is_primary:
+        yield "no documents can move: it is not the primary", "Name the replica set in the URL."
+    for database in facts.unwritable:
+        yield f"our user lacks rights that moves need on {database}", "Grant it the role `readWrite` there."
 
 
 def _mongo_backup_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:
@@ -203,13 +237,17 @@ def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
         remedy = f"Upgrade to version {'.'.join(map(str, REDIS_MIN))} or later."
         yield DoctorRemark(server, "version", DoctorVerdict.PROBLEM, facts.version, remedy)
         return
-    yield DoctorRemark(server, "version", DoctorVerdict.OK, facts.version + (", a cluster" if facts.is_cluster else ""))
-    if facts.eviction.startswith("allkeys") and facts.bytes_max:
+    name = facts.version + (", a cluster" if facts.is_cluster else "")
+    yield _check_tested(server, facts.version.split()[0], version, name)
+    if not facts.eviction:
+        remedy = "Check with the provider that maxmemory-policy does not begin with allkeys."
+        yield DoctorRemark(server, "sessions", DoctorVerdict.NOT_CHECKED, "it hides its eviction policy", remedy)
+    elif facts.eviction.startswith("allkeys") and facts.bytes_max:
         remedy = "Set maxmemory-policy to volatile-lru, which evicts only keys that have a TTL."
         text = f"when it is full, it evicts sessions as well as cached values ({facts.eviction})"
         yield DoctorRemark(server, "sessions", DoctorVerdict.LIMIT, text, remedy)
     else:
-        yield DoctorRemark(server, "sessions", DoctorVerdict.OK, "kept until they expire")
+        yield DoctorRemark(server, "sessions", DoctorVerdict.OK, "its eviction policy keeps them until they expire")
     if "psync" in facts.missing:
         remedy = "Use the provider's snapshots, and remove `redis` from the policy file's backup strategy."
         yield DoctorRemark(
@@ -224,7 +262,7 @@ def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
         remedy = "Expire these hashes as a whole (EXPIRE), or use the server's own snapshots."
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, remedy)
     else:
-        yield DoctorRemark(server, "backups", DoctorVerdict.OK, "snapshots")
+        yield DoctorRemark(server, "backups", DoctorVerdict.OK, "every master lets our user request a snapshot")
 
 
 def check_bucket(

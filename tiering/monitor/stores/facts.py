@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 from pydantic import SecretStr
@@ -13,15 +15,16 @@ from redis.exceptions import NoPermissionError, ResponseError
 from tiering import errors
 from tiering.model.servers import MongoFacts, RedisFacts
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, ROUTER_MESSAGE, MongoServer
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.snapshot import count_field_expiry
 
 _COMMANDS = ("psync", "config", "migrate")
+_MOVE_ACTIONS = {"find", "insert", "update", "remove", "createCollection", "createIndex", "dropCollection"}
 
 
-def mongo_facts(url: SecretStr, name: str) -> MongoFacts:
-    """Inspect a MongoDB server."""
+def mongo_facts(url: SecretStr, name: str, databases: Sequence[str] = ()) -> MongoFacts:
+    """Inspect a MongoDB server, and our rights on the `databases` in which documents move."""
     with MongoServer(url, name) as server:
         info = server.read_server_info()
         refusal = ""
@@ -40,21 +43,35 @@ def mongo_facts(url: SecretStr, name: str) -> MongoFacts:
                 ]
         with map_errors("inspect", name):
             login = server.client.admin.command("connectionStatus", showPrivileges=True)["authInfo"]
+            hello = server.client.admin.command("hello")
+            if not login["authenticatedUsers"]:
+                server.databases()  # fails if the server requires a login
+    privileges = login.get("authenticatedUserPrivileges", [])
     user = next(((account["user"], account["db"]) for account in login["authenticatedUsers"]), ("", ""))
-    roles = _missing_roles(login.get("authenticatedUserPrivileges", []), bool(refusal)) if user[0] else ()
+    roles = _missing_roles(privileges, bool(refusal)) if user[0] else ()
     roles = (
         roles if info["replica_set"] else tuple(role for role in roles if role[1] != RECOVERY_DATABASE)
     )  # it is only read
-    return MongoFacts(str(info["version"]), str(info["replica_set"]), refusal, tuple(series), user, roles)
+    unwritable = tuple(database for database in databases if user[0] and not _may_move(privileges, database))
+    return MongoFacts(
+        str(info["version"]), str(info["replica_set"]), refusal, tuple(series), user, roles,
+        is_router=hello.get("msg") == ROUTER_MESSAGE, is_primary=hello["isWritablePrimary"], unwritable=unwritable,
+    )  # fmt: skip
+
+
+def _granted_actions(privileges: list[dict[str, Any]], *databases: str) -> set[str]:
+    resources = [{"anyResource": True}, {"cluster": True}, *({"db": name, "collection": ""} for name in databases)]
+    return {action for grant in privileges if grant["resource"] in resources for action in grant["actions"]}
+
+
+def _may_move(privileges: list[dict[str, Any]], database: str) -> bool:
+    actions = _granted_actions(privileges, "", database)
+    return "anyAction" in actions or actions >= _MOVE_ACTIONS
 
 
 def _missing_roles(privileges: list[dict[str, Any]], is_oplog_refused: bool) -> tuple[tuple[str, str], ...]:
     """A user who may not list every database would back up only some, without an error."""
-
-    def actions_on(*databases: str) -> set[str]:
-        resources = [{"anyResource": True}, {"cluster": True}, *({"db": name, "collection": ""} for name in databases)]
-        return {action for grant in privileges if grant["resource"] in resources for action in grant["actions"]}
-
+    actions_on = partial(_granted_actions, privileges)
     may_read = actions_on("") >= {"listDatabases", "listCollections", "listIndexes", "find"} and "find" in actions_on(
         "config"
     )

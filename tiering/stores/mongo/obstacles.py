@@ -69,6 +69,7 @@ def _sharding_obstacles(server: MongoDatabase, name: str, is_installed: bool) ->
     if is_sharded:
         cause = f"{name} is sharded, so two of its documents can have the same _id, and a move would keep only one"
         remedy = f"If every _id is unique across the shards, add `acknowledge: [{SHARDING}]` to the dataset."
+        remedy += " The warm and trash collections are not sharded, so one shard needs the disk space for them."
         yield Obstacle(cause, remedy, not is_installed, SHARDING)
 
 

@@ -72,9 +72,29 @@ def open_snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, i
                 raise
             yield info, io.BufferedReader(stream, BLOCK)
     except OSError as exc:
-        raise errors.StoreUnavailable(
-            "copy", subject, str(exc) or type(exc).__name__, "Check that Redis is up."
-        ) from exc
+        raise _connection_error(subject, exc) from exc
+
+
+def require_replication(url: SecretStr, subject: str) -> None:
+    """Send a snapshot's commands with an invalid offset, at which Redis 7 or later stops before it forks.
+
+    Raises as `open_snapshot`.
+    """
+    parts = parse_redis_url(url)
+    try:
+        with _connect(url) as sock, sock.makefile("rb") as file:
+            _log_in(sock, file, parts.username, parts.password, subject)
+            _send_command(sock, file, subject, b"REPLCONF", b"capa", b"eof")
+            _send_command(sock, file, subject, b"PSYNC", b"?", b"none")
+    except errors.StoreUnavailable as exc:
+        if "not an integer" not in exc.cause:
+            raise
+    except OSError as exc:
+        raise _connection_error(subject, exc) from exc
+
+
+def _connection_error(subject: str, error: OSError) -> errors.StoreUnavailable:
+    return errors.StoreUnavailable("copy", subject, str(error) or type(error).__name__, "Check that Redis is up.")
 
 
 def _connect(url: SecretStr) -> socket.socket:

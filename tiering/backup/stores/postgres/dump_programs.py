@@ -31,6 +31,9 @@ _POLL_SECONDS = 5.0
 _MESSAGE_BYTES_MAX = 1 << 20
 _SERVER_ERROR = re.compile(r"^(?:psql:\S* )?[^\s:]+: +(?!00|01)([0-9A-Z]{5}): (.*)", re.MULTILINE)
 """The SQLSTATE and the message. The lines after it may quote a row, or a user mapping with its password."""
+_DENIED = re.compile("permission denied|row-level security")
+_TRIAL_OPTIONS = ("--schema-only", "--lock-wait-timeout=5s", f"--file={os.devnull}", "--no-sync")
+_READ_LARGE_OBJECTS = "SELECT lo_get(min(oid), 0, 0) FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text"
 _IS_WORKING = """SELECT FROM pg_stat_activity WHERE application_name = %s AND state = 'active'
                  AND coalesce(wait_event_type, '') NOT IN ('Lock', 'Client')"""
 
@@ -50,7 +53,9 @@ class _Child:
 
 
 @contextmanager
-def open_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: DumpedDatabase) -> Iterator[IO[bytes]]:
+def open_dump(
+    tools: PgTools, url: SecretStr, snapshot: Connection, dumped: DumpedDatabase, extra_options: Sequence[str] = ()
+) -> Iterator[IO[bytes]]:
     """Yield the archive of a database, in the snapshot of a connection to it. Read it to its end.
 
     Raises:
@@ -67,13 +72,20 @@ def open_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: Dump
     elif dumped.has_timescale:
         options.append("--rows-per-insert=100")
     login, environment = _login_options(url, "tiering backup", startup_options)
-    with _start([tools.program("pg_dump"), *options, *login], environment) as pg_dump:
+    with _start([tools.program("pg_dump"), *options, *extra_options, *login], environment) as pg_dump:
         yield pg_dump.stdout
         code, messages = pg_dump.finish()
     if code:
-        family = errors.AccessDenied if "permission denied" in messages else errors.StoreUnavailable
+        family = errors.AccessDenied if _DENIED.search(messages) else errors.StoreUnavailable
         hint = "No backup was published. Remove the cause that pg_dump names, and repeat it."
         raise family("dump", snapshot.info.dbname, _summarize(code, messages), hint)
+
+
+def try_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: DumpedDatabase) -> None:
+    """Run a backup's pg_dump without the rows, and open one large object of each set of privileges. Raises likewise."""
+    with open_dump(tools, url, snapshot, dumped, _TRIAL_OPTIONS) as output:
+        output.read()
+    fetch(snapshot, _READ_LARGE_OBJECTS)
 
 
 def dump_definitions(tools: PgTools, url: SecretStr, tables: Sequence[str], *, has_owners: bool) -> str:

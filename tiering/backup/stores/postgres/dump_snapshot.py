@@ -38,6 +38,12 @@ _RELATIONS = f"""
                OR has_table_privilege(c.oid, 'SELECT') AND NOT (c.relkind = 'r' AND row_security_active(c.oid)))
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relkind IN ('r', 'p', 'S', 'v', 'm', 'f') AND {_IS_USER_RELATION} ORDER BY c.oid"""
+# pg_dump also reads the rows of the tables and sequences that an extension has marked as its configuration.
+_UNREADABLE_CONFIGURATION = """
+    SELECT c.oid, format('%I.%I', n.nspname, c.relname), n.nspname = '_timescaledb_catalog'
+    FROM pg_extension e JOIN pg_class c ON c.oid = ANY (e.extconfig) JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relkind IN ('r', 'S') AND (row_security_active(c.oid)
+          OR NOT (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'))) ORDER BY 2"""
 # The partitions, owned sequences and views of these relations, and the tables whose defaults use them.
 _WITH_DEPENDENTS = """
     WITH RECURSIVE omitted (oid) AS (
@@ -143,10 +149,12 @@ def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict
     """Return the OID and name of each relation that the connection's role cannot dump.
 
     Raises:
-        AccessDenied: a tiered table or one of Tiering's own tables is among them.
+        AccessDenied: a tiered table, one of Tiering's own or TimescaleDB's catalog is among them.
     """
     unreadable = {relation.oid: relation.name for relation in list_relations(connection) if not relation.is_readable}
     rows = fetch(connection, _WITH_DEPENDENTS, (list(unreadable), list(_OWN_SCHEMAS), list(tiered_tables)))
+    # What depends on these stays, because CREATE EXTENSION creates them again. Only their rows are missing.
+    rows += fetch(connection, _UNREADABLE_CONFIGURATION)
     if needed := [name for _, name, is_needed in rows if is_needed]:
         cause = f"our role cannot read every row of {needed[0]}, or a sequence that it uses"
         hint = "Grant the role SELECT on them, or pg_read_all_data; under row-level security, also BYPASSRLS."

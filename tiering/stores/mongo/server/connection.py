@@ -32,6 +32,9 @@ RECOVERY_DATABASE = "tiering_recovery"
 """The database that records the server's incarnation. It is never backed up."""
 UNSAVED_DATABASES = ("local", "config", RECOVERY_DATABASE)
 
+ROUTER_MESSAGE = "isdbgrid"
+"""How a `mongos` identifies itself in its reply to `hello`."""
+
 FUNCTIONS = "system.js"
 STAGING_PREFIX = "tiering_restore."
 _STAGING_NAME = re.compile(re.escape(STAGING_PREFIX) + r"[0-9a-f]{16}\.(new|old)\.\d+")
@@ -153,10 +156,27 @@ class MongoServer:
         return {"version": build_info["version"], "replica_set": str(hello.get("setName", ""))}
 
     def is_standalone(self) -> bool:
-        """Return whether the server is a `mongod` that runs without a replica set, and so has no oplog."""
+        """Return whether the server is a `mongod` that runs without a replica set, and so has no oplog.
+
+        Raises:
+            PermanentError: it is a `mongos`, which neither method of backup supports.
+        """
+        hello = self._greet_mongod()
+        return not ("setName" in hello or hello.get("isreplicaset"))
+
+    def _greet_mongod(self) -> Mapping[str, Any]:
         with map_errors("query", self.name):
             hello = self.client.admin.command("hello")
-        return not ("setName" in hello or hello.get("isreplicaset") or hello.get("msg") == "isdbgrid")
+        if hello.get("msg") == ROUTER_MESSAGE:
+            cause = (
+                "it is the mongos of a sharded cluster, which has neither an oplog nor a consistent dump of its shards"
+            )
+            hint = (
+                "Back it up with Percona Backup for MongoDB, Ops Manager or Atlas, and remove `mongodb` from "
+                "backup_strategy and from the recovery tiers."
+            )
+            raise PermanentError("back up", self.name, cause, hint)
+        return hello
 
     def clock(self) -> datetime:
         """Return the time by the server's clock."""
@@ -171,8 +191,7 @@ class MongoServer:
             PermanentError: the server is not in a replica set, and so has no oplog.
             StoreUnavailable: it has just started, and has no majority commit point yet.
         """
-        with map_errors("query", self.name):
-            hello = self.client.admin.command("hello")
+        hello = self._greet_mongod()
         newest = hello.get("lastWrite", {}).get("majorityOpTime", {}).get("ts")
         if newest is None and ("setName" in hello or hello.get("isreplicaset")):
             raise StoreUnavailable("query", self.name, "the replica set has no majority-committed entry yet")

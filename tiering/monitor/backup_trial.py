@@ -1,0 +1,44 @@
+"""The check of `tiering doctor` that a server's backup would begin, by the backup's own code."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup import open_catalogue, require_preconditions
+from tiering.model.backup import StoreName
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.settings import Settings
+
+
+def with_backup_trial(
+    remarks: Sequence[DoctorRemark], settings: Settings, store: StoreName, source: str, url: SecretStr
+) -> list[DoctorRemark]:
+    """Return a server's remarks, in which backups stay "ok" only if their preconditions were tried and hold."""
+    without_ok = [remark for remark in remarks if (remark.topic, remark.verdict) != ("backups", DoctorVerdict.OK)]
+    failed_topics = {remark.topic for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM}
+    if failed_topics & {"answer", "version", "backups"}:
+        return without_ok
+    if failure := _try_backup(settings, store, source, url):
+        return [*without_ok, failure]
+    return list(remarks)
+
+
+def _try_backup(settings: Settings, store: StoreName, source: str, url: SecretStr) -> DoctorRemark | None:
+    remark = partial(DoctorRemark, f"{store}/{source}", "backups")
+    try:
+        catalogue = open_catalogue(settings)
+        catalogue.list_backups(store, source)
+    except errors.TieringError as exc:
+        # A machine that only moves or reads data needs no key. The backup location has a check of its own.
+        return remark(DoctorVerdict.NOT_CHECKED, f"none can be taken from here: {exc.subject}: {exc.cause}", exc.hint)
+    try:
+        require_preconditions(settings, catalogue.vault, store, source, url)
+    except errors.TransientError as exc:
+        return remark(DoctorVerdict.NOT_CHECKED, f"none could begin now: {exc.cause}", exc.hint)
+    except errors.TieringError as exc:
+        return remark(DoctorVerdict.PROBLEM, exc.cause, exc.hint)
+    return None
