@@ -85,8 +85,9 @@ def test_documents_are_erased_by_the_type_of_their_value(collection, field_type,
     collection.declare_field(field_type)
     collection.fill([value, "somebody"])
     collection.spread()
-    assert collection.tiering("erase", f"--user={name}", "--verify", "--json").out.count("returns 4 rows") == 1
+    proof_before = collection.tiering("erase", f"--user={name}", "--verify", "--json").json
     assert_erased(collection, name, value)
+    assert {"place": "orders", "text": "a query by person returns 4 rows"} in proof_before["hits"]
 
 
 @slow
@@ -117,7 +118,7 @@ def test_children_are_not_erased_by_a_key_that_two_people_have_used(open_table):
 
 @slow
 def test_a_renamed_subject_is_refused_until_the_policy_follows(open_table):
-    site = open_table(subject="person", sort=["person"])
+    site = open_table("numeric(9, 2)", (ANN, BOB, "NaN"), subject="person", sort=["person"])
     site.spread()
     site.sql("ALTER TABLE orders RENAME person TO customer")
     assert_refused(site, ANN, "person is no column")
@@ -126,6 +127,7 @@ def test_a_renamed_subject_is_refused_until_the_policy_follows(open_table):
     assert_refused(site, ANN, "still called person")
     site.ok("install")
     assert_erased(site, ANN)
+    assert_erased(site, "NaN")
     assert subject_verdicts(site) == {"orders": "ok"}
     site.ok("fsck", "--deep", "--at", time_of(COLD + 2))
 

@@ -231,6 +231,18 @@ def test_a_condition_is_one_expression_that_only_reads(shop):
 
 
 @pytest.mark.slow
+def test_a_person_who_was_erased_in_another_spelling_does_not_return(shop):
+    shop.both("UPDATE events SET n = 7000000 + id")
+    shop.add_key("events", "subject: n")
+    before = shop.back_up()
+    shop.own("DELETE FROM events WHERE id < 10")
+    shop.erase("+07000003")
+    shop.twin("DELETE FROM events WHERE n = '+07000003'")
+    shop.repair("events", before)
+    shop.assert_all_in_place("events")
+
+
+@pytest.mark.slow
 def test_an_erased_person_does_not_return_to_the_table_that_a_subject_refers_to(shop):
     shop.both(
         """CREATE TABLE users (id varchar(20) PRIMARY KEY); INSERT INTO users SELECT DISTINCT buyer FROM orders;

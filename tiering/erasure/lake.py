@@ -212,22 +212,38 @@ def _group_by_location(places: Sequence[PersonRows]) -> dict[str, list[PersonRow
 
 def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, matcher: SubjectMatcher) -> RewrittenFile:
     with open_lake_file(stores, record) as old_file:
-        # The subject, the key and the order are known by their present names.
-        names = matcher.column.lake_names
-        columns = tuple(replace(c, name=names.get(c.field_id, c.name)) for c in erasure_lake.columns_of(old_file))
+        # The new file keeps the old one's column names, which the Iceberg table is known to accept.
+        columns = erasure_lake.columns_of(old_file)
+        present_names = {c.name: matcher.column.lake_names.get(c.field_id, c.name) for c in columns}
+        dataset = _with_file_names(dataset, present_names)
         description = read_footer(old_file)[0]
         rewrite = FileRewrite(stores, dataset, record, old_file, columns)
-        rows = rewrite.unless_empty(rewrite.without_rows(lambda batch, _: matcher.mask(batch)))
+        other_rows = rewrite.without_rows(lambda batch, _: matcher.mask(batch, present_names))
+        rows = rewrite.unless_empty(other_rows)
         if rows is None:
             return RewrittenFile(record, None)
-        footer = None
-        if description:
-            renamed = tuple((number, names.get(number, name), kind) for number, name, kind in description.columns)
-            footer = replace(description, columns=renamed).footer
+        footer = description.footer if description else None
         with write_lake_file(stores, dataset, rows, columns, footer, record.row_count) as new_file:
             new_record = new_file.upload(record.unit, lake_key(record.unit, dataset.unit, new_file.receipt.sha256))
     fingerprint = verify_new_file(stores, dataset, new_record, columns, rewrite.expected)
     return RewrittenFile(record, replace(new_record, fingerprint=fingerprint))
+
+
+def _with_file_names(dataset: Dataset, present_names: Mapping[str, str]) -> Dataset:
+    """Return a dataset that calls its columns as a file does. `present_names` maps the file's names to today's."""
+    file_names = {present: name for name, present in present_names.items()}
+
+    def rename(names: Sequence[str]) -> tuple[str, ...]:
+        return tuple(file_names.get(name, name) for name in names)
+
+    return replace(
+        dataset,
+        time_column=file_names.get(dataset.time_column, dataset.time_column),
+        key=rename(dataset.key),
+        table_key=rename(dataset.table_key),
+        sort=rename(dataset.sort),
+        fingerprint=rename(dataset.fingerprint),
+    )
 
 
 def _swap_files(

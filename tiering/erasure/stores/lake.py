@@ -98,8 +98,10 @@ class SubjectMatcher:
         if column.id_type not in (IdType.PADDED, IdType.NUMERIC):
             self._sorted_values[str] = sorted(numbers)
 
-    def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        """Return a mask of the rows that are to be erased. The batch has the present column names."""
+    def mask(self, batch: pa.RecordBatch, present_names: Mapping[str, str] | None = None) -> pa.Array:
+        """Return a mask of the rows that are to be erased. A batch of an older file needs `present_names`."""
+        if present_names:
+            batch = _rename_columns(batch, present_names)
         mask = np.zeros(batch.num_rows, np.bool_)
         mask[[row for row, _ in self._find_erasable(batch)]] = True
         return pa.array(mask)
@@ -215,9 +217,25 @@ def _read_subject_columns(
                     continue
                 stored_names = [chunks[name].path_in_schema for name in dict.fromkeys(names) if name in chunks]
                 for batch in read_row_group(file, parquet, number, stored_names):
-                    yield batch.rename_columns([present[name] for name in batch.schema.names])
+                    yield _rename_columns(batch, present)
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc
+
+
+def _rename_columns(batch: pa.RecordBatch, present_names: Mapping[str, str]) -> pa.RecordBatch:
+    """Give the columns their present names, also in the keys of `_exact`."""
+    names = [present_names.get(name, name) for name in batch.schema.names]
+    if names == batch.schema.names:
+        return batch
+
+    def rename_keys(exact: str) -> str:
+        return json.dumps({present_names.get(name, name): text for name, text in json.loads(exact).items()})
+
+    arrays = dict(zip(names, batch.columns, strict=True))
+    if EXACT_COLUMN in arrays:
+        cells = arrays[EXACT_COLUMN].to_pylist()
+        arrays[EXACT_COLUMN] = pa.array([cell and rename_keys(cell) for cell in cells], pa.string())
+    return pa.record_batch(arrays)
 
 
 def _row_times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
@@ -265,6 +283,8 @@ def _canonical_texts(values: pa.Array, id_type: IdType) -> pa.Array:
         return pc.utf8_rtrim(values.cast(pa.string()), " ")
     if pa.types.is_integer(values.type) or (pa.types.is_string(values.type) and id_type is not IdType.NUMERIC):
         return values.cast(pa.string())
+    if pa.types.is_decimal(values.type):  # Arrow has no dictionaries of its narrow decimals
+        values = values.cast(pa.string())
     encoded = values.dictionary_encode()
     texts = []
     for value in encoded.dictionary.to_pylist():
