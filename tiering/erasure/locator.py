@@ -28,6 +28,7 @@ class RowLocator:
     Attributes:
         people: distinct. Several people must have the same `until` and `later`.
         lake_counts: each lake object and column that was searched → its rows of each person. Objects never change.
+        clean_queries: each dataset and column in which the verifying query has found nothing.
     """
 
     def __init__(self, people: Sequence[DataSubject], survey: SubjectSurvey, scan_rate: float) -> None:
@@ -37,6 +38,7 @@ class RowLocator:
         self.scan_rate = scan_rate
         self.pacer = ReadPacer(scan_rate)
         self.lake_counts: dict[tuple[str, str], Counter[DataSubject]] = {}
+        self.clean_queries: set[tuple[str, str]] = set()
         self._scopes: dict[tuple[str, str], dict[str, list[sql.Composable]]] = {}
 
     @cached_property
@@ -68,6 +70,7 @@ class RowLocator:
     def forget_positions(self) -> None:
         """Make the next search scan the tables again, because rows have moved."""
         self._scopes.clear()
+        self.clean_queries.clear()
 
     def forget_table(self, database: Postgres, table: PersonTable) -> None:
         """Like `forget_positions` for one table."""

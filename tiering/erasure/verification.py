@@ -114,6 +114,7 @@ class TraceSearch:
         self._survey = locator.survey
         self._unsearched = list_unsearched(locator.survey)
         self._finder = locator.finder
+        self._clean_queries = locator.clean_queries
         self._pacer = locator.pacer
         self._hits: dict[DataSubject, list[SubjectMention]] = {person: [] for person in locator.people}
         self._limits = [f"{p.dataset}: {p.cause}" for p in locator.survey.problems if not p.effect.is_outstanding]
@@ -143,12 +144,14 @@ class TraceSearch:
 
     def _query_datasets(self) -> tuple[str, ...]:
         """Query each subject for the people, and return the datasets that answered."""
-        names = set()
+        names = {name for name, _ in self._clean_queries}
         people = self._finder.people
         for column in self._survey.columns:
             name = column.dataset.name
             if column.dataset.form is Form.DOCUMENTS and not self._stores.hot_documents.is_configured:
                 continue  # the survey has reported it
+            if (name, column.name) in self._clean_queries:
+                continue
             try:
                 rows = query_people(self._stores, column, people)
             except errors.TieringError as exc:
@@ -159,6 +162,8 @@ class TraceSearch:
                 self._unsearched += list_missing_objects(self._stores, [column.dataset]) or [failure]
                 continue
             names.add(name)
+            if not rows.by_person and not rows.unsupported:
+                self._clean_queries.add((name, column.name))
             for person, count in rows.by_person.items():
                 self._add_hit([person], name, f"a query by {column.name} returns {plural(count, 'row')}")
                 self.queried_datasets.add((person, name))
