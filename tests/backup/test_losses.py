@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.setups.installation import Installation, days_ago
-from tiering.backup import api
+from tiering.backup import BackupSteps, api
 from tiering.embedded import Stack
 from tiering.model.backup import BackupKind, StoreName
 from tiering.monitor import backups as monitor
@@ -100,6 +100,31 @@ def test_a_first_tiering_run_is_no_loss_of_documents_but_a_drop_is(own_site):
         assert not alerts_after_backup(own_site, "mongodb")
         database.orders.drop()
     assert alerts_after_backup(own_site, "mongodb") == [("SourceShrank", "mongodb/main")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("own_site", "store", "dataset"), [
+    (("postgres", "pg"), StoreName.POSTGRESQL, "market_bars"),
+    (("mongo", "mongo"), StoreName.MONGODB, "news"),
+], indirect=["own_site"])  # fmt: skip
+def test_moves_and_a_sweep_during_a_backup_do_not_fail_it(own_site, store, dataset):
+    add_rows = own_site.add_bars if store is StoreName.POSTGRESQL else own_site.add_articles
+    add_rows(days_ago(2200 if store is StoreName.POSTGRESQL else 800), 500)
+    add_rows(days_ago(1), 10)
+    is_moved = []
+
+    def move_once(*_):
+        if not is_moved:
+            is_moved.append(True)
+            own_site.move(dataset, "hot-to-warm", "warm-to-cold")
+            own_site.sweep_at_once()
+
+    with own_site.entered():
+        steps = BackupSteps(*api.open_configured_catalogue())
+        backup = steps.take(store, BackupKind.FULL, "main", move_once)
+        steps.prove(backup)
+    assert own_site.lake_keys()
+    assert steps.catalogue.entry(backup.backup_id).state == "PROVEN"
 
 
 @pytest.mark.slow

@@ -68,6 +68,15 @@ def test_a_base_backup_without_a_tables_rows_fails(world, kind):
 
 
 @pytest.mark.slow
+def test_verify_fails_a_base_backup_that_has_lost_a_part(world):
+    backup = world.backup()
+    world.catalogue.vault.discard([backup.objects[-1].name])
+    with pytest.raises((errors.NotFound, errors.CorruptCopy)):
+        world.backups.verify(backup, now())
+    assert world.catalogue.entry(backup.backup_id).state is BackupState.FAILED
+
+
+@pytest.mark.slow
 def test_migrations_locks_and_closed_databases_do_not_fail_a_base_backup(world):
     for table in ("truncated", "dropped", "vacuumed", "swapped", "locked", '"名 %s"'):
         world.execute(f"CREATE TABLE {table} AS SELECT generate_series(1, 5000) n")
@@ -85,7 +94,7 @@ def test_migrations_locks_and_closed_databases_do_not_fail_a_base_backup(world):
     with closing(psycopg2.connect(world.url.get_secret_value())) as migration:
         migration.cursor().execute("LOCK locked")
         backup = take_postgres_backup(world.catalogue, world.url, SOURCE, BackupKind.FULL, now(), migrate)
-    assert world.backups.prove(backup, now())["compared"] >= 5
+    assert world.backups.prove(backup, now())["compared"] >= 4
     locked, closed = world.catalogue.entry(backup.backup_id).not_compared
     assert "public.locked" in locked
     assert "(closed)" in closed

@@ -50,6 +50,15 @@ def test_a_killed_cursor_is_not_excused_by_the_drop_of_another_collection(catalo
 
 
 @pytest.mark.slow
+def test_verify_fails_a_dump_that_has_lost_a_part(catalogue, target_url, shop):
+    backup = take(catalogue, target_url)
+    catalogue.vault.discard([part.name for part in backup.objects if "/queue." in part.name])
+    with pytest.raises((errors.NotFound, errors.CorruptCopy)):
+        MongoBackups(catalogue).verify(backup, datetime.now(UTC))
+    assert catalogue.entry(backup.backup_id).state == "FAILED"
+
+
+@pytest.mark.slow
 def test_a_database_that_is_dropped_during_its_dump_passes(catalogue, target_url, shop):
     backup = take(catalogue, target_url, accounts=lambda: shop.client.drop_database("shop"))
     assert MongoBackups(catalogue).prove(backup, datetime.now(UTC))["documents"] == 0

@@ -198,9 +198,6 @@ def _inspect_database(connections: list[Any], name: str, piece_blocks: int, find
     for (gid,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
         execute(connection, "ROLLBACK PREPARED %s", (gid,))  # nobody else would release its locks
 
-    with findings.record_errors(name):
-        findings.table_bytes |= measure_tables(connection, name)
-
     # The indexes come first, because their checks cannot be split.
     checks: list[_Check] = []
     if fetch(connection, "SELECT FROM pg_available_extensions WHERE name = 'amcheck'"):
@@ -218,6 +215,8 @@ def _inspect_database(connections: list[Any], name: str, piece_blocks: int, find
             checks.append(partial(_read_blocks, name, relation, columns if kind in "rm" else None, blocks))
     _run_checks(connections, checks, findings)
 
+    with findings.record_errors(name):
+        findings.table_bytes |= measure_tables(connection, name)
     for schema, table in fetch(connection, _LEDGER_TABLES):
         with findings.record_errors(f"{name}: {schema}.{table}"):
             count_query = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, table))

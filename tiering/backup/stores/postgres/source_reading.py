@@ -23,6 +23,8 @@ _NAME = """convert_to(format('%I.%I', n.nspname, c.relname),
                       CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)"""
 _TABLES = """pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relkind IN ('r', 'm') AND c.relpersistence = 'p' AND n.nspname !~ '^(pg_|information_schema$)'"""
+# Opening a table of another access method needs its extension's library, which the test restore's machine may lack.
+_SIZE = "CASE c.relam WHEN (SELECT oid FROM pg_am WHERE amname = 'heap') THEN pg_relation_size(c.oid) ELSE 0 END"
 _DUMPED = f"""
     SELECT {_NAME},
            c.relkind = 'r' AND NOT EXISTS (SELECT FROM pg_depend
@@ -36,7 +38,7 @@ _READING = f"""
            concat_ws(' ', (SELECT xmin FROM pg_database WHERE datname = current_database()), n.xmin, c.oid, c.xmin,
                      pg_stat_get_vacuum_count(c.oid) + pg_stat_get_autovacuum_count(c.oid)),
            CASE WHEN c.oid NOT IN (SELECT relation FROM pg_locks WHERE mode = 'AccessExclusiveLock'
-                                   AND locktype = 'relation') THEN pg_relation_size(c.oid) END,
+                                   AND locktype = 'relation') THEN {_SIZE} END,
            c.relpages * current_setting('block_size')::bigint, c.reltuples::bigint,
            pg_stat_get_live_tuples(c.oid), pg_stat_get_dead_tuples(c.oid)
     FROM {_TABLES}"""
@@ -70,13 +72,15 @@ def _read_database(connection: Connection, database: str, reading: SourceReading
     locked_names = []
     for raw_name, version, size_bytes, *counters in fetch(connection, _READING):
         table = _decode(raw_name)
-        reading.items[f"{database}.{table}"] = SourceItem(size_bytes or 0, version)
+        # A locked table's DROP may be in the WAL already, while its commit waits for a synchronous standby.
         if size_bytes is None:
             locked_names.append(f"{database}.{table}")
+        else:
+            reading.items[f"{database}.{table}"] = SourceItem(size_bytes, version)
         if is_content_table(table):
             statistics.append(TableStatistics(size_bytes, *counters))
     reading.content[database] = _without_read_copies(connection, *estimate_rows(statistics))
-    reading.unread += describe_names("the sizes of locked tables", locked_names)
+    reading.unread += describe_names("tables that were locked", locked_names)
 
 
 def read_snapshots(snapshots: Sequence[Connection], manifest: Sequence[DumpedDatabase]) -> SourceReading:
@@ -108,7 +112,7 @@ def list_databases(connection: Connection) -> list[str]:
 def measure_tables(connection: Connection, database: str) -> dict[str, int]:
     """Return the size of each table of a restored database, under the name that it has in a reading of `database`."""
     execute(connection, "SET quote_all_identifiers = off")
-    rows = fetch(connection, f"SELECT {_NAME}, pg_relation_size(c.oid) FROM {_TABLES}")
+    rows = fetch(connection, f"SELECT {_NAME}, {_SIZE} FROM {_TABLES}")
     return {f"{database}.{_decode(raw_name)}": size_bytes for raw_name, size_bytes in rows}
 
 
