@@ -19,7 +19,7 @@ from flows.runs import add_outcome_to_name, completed, failed, inherits_paramete
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.backup import StoreName
-from tiering.model.recovery import DrillPlan, DrillReport, Incident, RecoveryOutcome, RecoveryPoint
+from tiering.model.recovery import DrillPlan, DrillReport, Incident, RecoveryOutcome, RecoveryPoint, round_up_to_second
 
 APPROVAL_SECONDS = 4 * 3600
 
@@ -40,18 +40,20 @@ def dr_drill(
         tier: a recovery tier of the policy file.
         incident: the incident to simulate.
         seed: seeds the random recovery point and the choice of what fails; default: derived from the date.
-        at: the time of the simulated incident, with time zone, from which the RTO counts. Default: when the run was
-            scheduled, so that the wait for a worker is included; for a retry, when that starts.
+        at: the time of the simulated incident, with time zone, from which RTO and RPO count. Nothing stored later
+            is used. Default: when the run was scheduled, so that the wait for a worker is included; for a retry, when
+            that starts.
         check: for data corruption, a SELECT that returns rows only if the data is wrong; default: assume that
             corruption started at a random second.
         quick: restore only the latest recovery point, not also a random one and the oldest.
     """
     if reason := tasks.drill.why_outdated(tier):
         return completed(None, reason, "Skipped")
-    now = attempt_began_at(at)
+    # A person can start a run before its scheduled time.
+    incident_at = run_now(at) if at else round_up_to_second(min(attempt_began_at(None), datetime.now(UTC)))
     with resource_scope():
         choice = reraise_task_error(
-            tasks.drill.choose_points(tier, incident, seed, now, check, quick, return_state=True)
+            tasks.drill.choose_points(tier, incident, seed, incident_at, check, quick, return_state=True)
         )
         if result_of(choice).needs_search:
             choice = reraise_task_error(tasks.drill.search_corruption(wait_for=after_stages(choice), return_state=True))

@@ -115,6 +115,7 @@ EXCEPTIONS = {
     ("ledger_sql", "tiering/stores/postgres/locks.py", "block_unit_changes"): "for DDL in a folder below the ledger",
     ("pure", "tiering/lifecycle/plan/undo.py", ""): "the ledger's rows as values, without the ledger",
     ("destroys", "tiering/backup/postgres/wal/keeper.py", "finish"): "the WAL that it staged, once that is archived",
+    ("destroys", "tiering/backup/past/vault.py", "measure_clock_offset"): "the empty probe that it has just written",
     ("destroys", "tiering/regions/drill.py", "discard"): "forwards the call to the wrapped records",
     ("destroys", "tiering/regions/preflight.py", "_check_files_writable"): "the empty probe that it has just written",
     ("destroys", "tiering/regions/drill.py", "_fail_over"): "its own lease and notes, after the drill",

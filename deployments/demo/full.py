@@ -15,6 +15,7 @@ from deployments.demo.terminal import say, step
 from tiering.lifecycle import accept_expiries
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.compliance import lift_hold, place_hold
+from tiering.model.recovery import round_up_to_second
 from tiering.model.text import plural
 
 LATE_ROWS = 25
@@ -131,7 +132,7 @@ def _run_recovery_scenes(demo: Demo) -> None:
         recovery.corrupt_and_restore(archive)
         step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
         archive.await_archived()
-        demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat()}})
+        demo.run({"dr-drill/tier-1": {"at": round_up_to_second(datetime.now(UTC)).isoformat()}})
         recovery.show_drill(archive.catalogue, demo.settings)
 
 

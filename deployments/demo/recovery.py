@@ -62,7 +62,10 @@ def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]
     keys = ("rto", "rto_objective", "rpo", "rpo_objective")
     rows = []
     for entry in components:
-        rows.append([entry["component"], *(f"{entry[key]:.0f} s" for key in keys)])
+        name = entry["component"]
+        if entry["rpo_borrowed_from"]:
+            name += f" (RPO of {entry['rpo_borrowed_from']})"
+        rows.append([name, *(f"{entry[key]:.0f} s" for key in keys)])
     terminal.table(("component", "RTO", "objective", "RPO", "objective"), rows)
     say("The report's signature is valid. The RTO includes the policy's time for detecting an outage.")
     return components

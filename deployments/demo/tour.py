@@ -18,6 +18,7 @@ from deployments.demo.terminal import say, step
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Tier
 from tiering.model.backup import BackupState, StoreName
+from tiering.model.recovery import round_up_to_second
 from tiering.model.text import format_bytes
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
@@ -148,7 +149,7 @@ def _restore(demo: Demo, archive: recovery.ArchivingPlatform, new_bars: Sequence
 def _run_drill(demo: Demo, archive: recovery.ArchivingPlatform, new_bars: Sequence[DailyBar]) -> None:
     step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
     archive.await_archived()
-    demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat(), "quick": True}})
+    demo.run({"dr-drill/tier-1": {"at": round_up_to_second(datetime.now(UTC)).isoformat(), "quick": True}})
     components = recovery.show_drill(archive.catalogue, demo.settings)
     answer = f"{len(new_bars)} bars of {bars.SP500}, last close {new_bars[-1].close}"
     if not any(answer in entry["text"] for entry in components):

@@ -128,18 +128,24 @@ def test_a_drill_is_a_graph_of_stores_and_stages(world: DrillPlatform, kit_in_en
     assert list(scratch.iterdir()) == []
 
 
-def test_a_retry_counts_its_rto_from_its_own_start(kit_in_environment: None) -> None:
-    """The first attempt has waited for a worker for an hour, which counts."""
+def test_a_retry_counts_its_rto_from_its_own_start(world: DrillPlatform, kit_in_environment: None) -> None:
+    """The first attempt has waited for a worker, which counts."""
+    scheduled_at = datetime.now(UTC).replace(microsecond=0)
+    world.beat_on(3)
+    waited = datetime.now(UTC) - scheduled_at
     with get_client(sync_client=True) as client:
-        scheduled = Scheduled(scheduled_time=datetime.now(UTC) - timedelta(hours=1))
+        scheduled = Scheduled(scheduled_time=scheduled_at)
         run = client.create_flow_run(dr_drill, state=scheduled)
         parameters = {"tier": 1, "incident": Incident.PERFORMANCE_DEGRADATION, "quick": True}
         first = run_flow(dr_drill, run, parameters, return_type="state")
-        assert "RTO missed" in first.message
+        report = first.result()
+        assert report.incident_at == scheduled_at
+        restored_after = max(phase.ended_after_s for phase in report.phases if phase.name == "verify")
+        assert report.measured[0].rto > waited + world.kit().objectives.detection + timedelta(seconds=restored_after)
         client.set_flow_run_state(run.id, AwaitingRetry(scheduled_time=run.expected_start_time), force=True)
         run_flow(dr_drill, client.read_flow_run(run.id), parameters, return_type="state")
-    (_, missed), (_, retried) = api.read_evidence_history()[-2:]
-    assert retried["incident_at"] > missed["ended_at"]
+    (_, delayed), (_, retried) = api.read_evidence_history()[-2:]
+    assert retried["incident_at"] > delayed["ended_at"]
     assert "rto_missed" not in retried["failed_by"]
 
 

@@ -72,6 +72,21 @@ def files_in(*directories):
     return {path: path.read_bytes() for directory in directories for path in directory.rglob("*") if path.is_file()}
 
 
+def test_a_drill_uses_nothing_that_reached_the_repository_after_its_incident(prefect, server, shop):
+    shop.write_policy(TAKEN.replace("postgresql_primary, shop_api, archival_data", "postgresql_primary"))
+    shop.ok("install")
+    shop.back_up("--no-prove")
+    shop.ok("heartbeat", "--seconds", 1)
+    server.archive()
+    [(archived_beat_at,)] = shop.sql("SELECT max(at) FROM tiering.heartbeat")
+    shop.ok("heartbeat", "--seconds", 3)
+    incident_at = datetime.now(UTC)
+    shop.back_up("--no-prove")
+    with shop.entered():
+        report = dr_drill(at=incident_at, quick=True)
+    assert report.measured[0].rpo == incident_at - archived_beat_at
+
+
 def test_the_flows_take_a_backup_that_serves_a_drill_and_a_repair(prefect, server, shop):
     orders = shop.tier()
     shop.ok("heartbeat", "--seconds", 1)

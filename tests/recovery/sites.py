@@ -1,7 +1,5 @@
 """Installations that have only what a test uses, and a drill of one recovery point."""
 
-from datetime import UTC, datetime
-
 from tests.support.setups.few_datasets import without_mongo
 from tests.support.setups.installation import Installation
 from tiering.recovery import api
@@ -37,4 +35,4 @@ def install_only(dataset, settings, directory):
 def drill_latest(site, incident):
     """Drill tier 1 at its latest recovery point, and return the report. `tiering drill` restores three points."""
     with site.entered():
-        return document_of(api.run_configured_drill(1, incident, 1, datetime.now(UTC), None, is_quick=True))
+        return document_of(api.run_configured_drill(1, incident, 1, None, None, is_quick=True))

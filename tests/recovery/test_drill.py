@@ -38,7 +38,14 @@ from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis
 
-SAMPLE = ("missing WAL object", "flipped byte in the base", "wrong slot map", "rows lost")
+SAMPLE = (
+    "missing WAL object",
+    "flipped byte in the base",
+    "wrong slot map",
+    "rows lost",
+    "clock ahead",
+    "stale backup",
+)
 
 
 @pytest.fixture(scope="module")
@@ -129,6 +136,8 @@ def test_tier_1_is_recovered_within_its_objectives_without_leaking_secrets(
     assert report.common_seq > 0
     assert "the newest index bar: 0 rows, as on the primary" in report.measured[-1].text
     assert report.began_at < report.ended_at
+    assert re.search(r"^\| redis \|.* s \(borrowed from postgresql\) \|", markdown_of(report), re.MULTILINE)
+    assert [measured.component for measured in report.measured if measured.rpo_borrowed_from] == ["redis"]
     visible = caplog.text + markdown_of(report) + repr(document_of(report)) + b" ".join(seen).decode("utf-8", "replace")
     assert len(seen) > 20
     assert [canary for canary in canaries if canary in visible] == []

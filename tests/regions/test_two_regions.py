@@ -76,9 +76,11 @@ def test_the_drill_finds_planted_defects(world: TwoRegions, name: str) -> None:
 
 def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: TwoRegions) -> None:
     await_replicas(world)
+    started_at = datetime.now(UTC)
     with guarded(world):
-        report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
+        report = drill_regions(world.settings, started_at - timedelta(minutes=5), DRILL_LIFE)
     assert report is not None
+    assert report.incident_at >= started_at, "the lags are not those of the scheduled time"
     assert report.passed, (report.defects, report.measured)
     assert {one.text for one in report.measured} >= set(STORES)
     assert {phase.subject for phase in report.phases if phase.name == "step"} == set(Step)

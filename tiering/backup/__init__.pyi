@@ -39,6 +39,8 @@ from .mongo.restore import contiguous_end as contiguous_end
 from .mongo.service import OplogArchiveService as OplogArchiveService
 from .mongo.take import take_mongo_backup as take_mongo_backup
 from .overview import read_backup_overview as read_backup_overview
+from .past.vault import PastVault as PastVault
+from .past.vault import measure_clock_offset as measure_clock_offset
 from .postgres.external_configuration import list_left_out as list_left_out
 from .postgres.logical.backups import read_manifest as read_manifest
 from .postgres.logical.take import database_urls as database_urls

@@ -20,6 +20,7 @@ from tiering.backup.clock import ClockRecords
 from tiering.backup.lease import BackupLease
 from tiering.backup.listing import read_listing
 from tiering.backup.losses import list_open_losses
+from tiering.backup.past.merges import list_outdated_merges
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
@@ -119,6 +120,7 @@ def expire_backups(
 
     if apply:
         _delete_objects(run, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
+        _delete_objects(run, list_outdated_merges(catalogue.vault, strategy, now))
         catalogue.vault.drop_unfinished(now - LEFTOVER_AFTER)
     return results
 

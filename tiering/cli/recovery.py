@@ -53,11 +53,12 @@ def drill(
         tiering drill --regions
     """
     from tiering.recovery import Notice, api
-    from tiering.recovery.plan import actions_of, document_of, summarize_drill, title_of
+    from tiering.recovery.plan import actions_of, describe_incident, document_of, summarize_drill, title_of
 
     now = parse_time_option(at or None)
+    incident_at = now if at else None
     with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
-        report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, now, check)
+        report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, incident_at, check)
         advance(1, "done", 1)
     evidence_key = api.store_evidence(report, evidence)
     title = title_of(report)
@@ -68,6 +69,7 @@ def drill(
     for notice in notices:
         if notice.problem:
             output.note(f"could not notify {notice.channel}: {notice.problem}")
+    output.note(describe_incident(report))
     output.note(f"{title}. Evidence: {evidence_key}")
     if not report.passed:
         for action in actions_of(report):
@@ -90,13 +92,18 @@ def _drill_tables(report: DrillReport, title: str) -> list[output.Table]:
     for result in report.measured:
         times = (result.rto, result.rto_objective, result.rpo, result.rpo_objective)
         seconds = (None if time is None else time.total_seconds() for time in times)
-        measured.append((str(result.component), "met" if result.is_met else "MISSED", *seconds))
+        verdict = "met" if result.is_met else "MISSED"
+        if result.rpo_borrowed_from:
+            verdict += f"; RPO borrowed from {result.rpo_borrowed_from}"
+        measured.append((str(result.component), verdict, *seconds))
     headers = ["component", "result", "RTO (s)", "RTO objective", "RPO (s)", "RPO objective"]
     tables = [output.Table(title, headers, measured, keep_empty=True)]
     phases = [(phase.name, phase.subject, phase.seconds) for phase in report.phases]
     tables.append(output.Table("phases", ["phase", "subject", "seconds"], phases))
     points = [(point.pick, f"{point.at:%Y-%m-%dT%H:%M:%SZ}") for point in report.points]
     tables += [output.Table("recovery points", ["point", "time"], points)] if points else []
+    if report.notes:
+        tables.append(output.Table("notes", ["note"], [(note,) for note in report.notes]))
     if report.defects:
         rows = [(defect.code, defect.subject, defect.text) for defect in report.defects]
         tables.append(output.Table("defects", ["code", "subject", "detail"], rows))
@@ -177,8 +184,8 @@ def verify_evidence(
     except errors.CorruptCopy as exc:
         output.print_error(exc, as_json)
         raise typer.Exit(output.DIFFERENCES) from exc
-    rows = [(document["drill_id"], document["passed"], ", ".join(document["failed_by"]))]
-    table = output.Table("signature is valid", ["drill", "passed", "failures"], rows)
+    rows = [(document["drill_id"], document.get("incident_at"), document["passed"], ", ".join(document["failed_by"]))]
+    table = output.Table("signature is valid", ["drill", "incident at", "passed", "failures"], rows)
     output.emit({"verified": True, "document": document}, as_json, table)
 
 

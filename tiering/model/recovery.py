@@ -260,6 +260,7 @@ class Measured:
         rto: the time from the incident to its first correct result; None if there was none.
         rpo: the time between the last recovered write and the incident; None if unknown or not recovered.
         text: the probes and their results.
+        rpo_borrowed_from: whose data loss `rpo` is, if it was not measured in the component's own stores.
     """
 
     component: str
@@ -269,6 +270,7 @@ class Measured:
     rto_objective: timedelta
     rpo_objective: timedelta
     text: str = ""
+    rpo_borrowed_from: str = ""
 
     @property
     def is_met(self) -> bool:
@@ -286,7 +288,7 @@ class DrillReport:
         tier: the recovery tier; 0 for a drill of a whole region.
         scope: why these stores and components were chosen.
         seed: the seed of every random choice.
-        incident_at: the time from which the RTO counts forward and the RPO backward.
+        incident_at: the time from which the RTO counts forward and the RPO backward. Nothing stored later was used.
         common_seq: the last heartbeat that all stores had at the latest recovery point; 0 if there is none.
     """
 
@@ -374,3 +376,8 @@ class Approval(BaseModel):
     approve: bool = Field(default=False, description="Carry out the plan. Otherwise the run is cancelled.")
     approved_by: str = Field(default="", description="Your name, for the log and the notification.")
     confirm: str = ""
+
+
+def round_up_to_second(at: datetime) -> datetime:
+    """Round the time of an incident up. Object stores cannot say what they held within a second."""
+    return at.replace(microsecond=0) + timedelta(seconds=1) if at.microsecond else at

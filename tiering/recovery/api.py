@@ -72,7 +72,13 @@ def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[St
 
 
 def run_configured_drill(
-    tier: int, incident: Incident, seed: int | None, incident_at: datetime, check: str | None, *, is_quick: bool = False
+    tier: int,
+    incident: Incident,
+    seed: int | None,
+    incident_at: datetime | None,
+    check: str | None,
+    *,
+    is_quick: bool = False,
 ) -> DrillReport:
     """Run all stages of a drill; see `open_drill`."""
     with open_drill(tier, incident, seed, incident_at, check, is_quick=is_quick) as recovery_drill:
@@ -81,7 +87,13 @@ def run_configured_drill(
 
 @contextmanager
 def open_drill(
-    tier: int, incident: Incident, seed: int | None, incident_at: datetime, check: str | None, *, is_quick: bool = False
+    tier: int,
+    incident: Incident,
+    seed: int | None,
+    incident_at: datetime | None,
+    check: str | None,
+    *,
+    is_quick: bool = False,
 ) -> Iterator[RecoveryDrill]:
     """Prepare a drill, and stop its scratch servers on exit. `check` is a query that returns only corrupt rows.
 
@@ -91,9 +103,9 @@ def open_drill(
 
     Raises:
         PolicyError: the policy file has no recovery tiers.
-        BadArgument: it has no such tier.
+        BadArgument: it has no such tier, or the incident is in the future.
     """
-    seed = incident_at.toordinal() if seed is None else seed
+    seed = (incident_at or datetime.now(UTC)).toordinal() if seed is None else seed
     settings = load_recovery_settings()
     if _has_other_policy(open_vault(settings)):
         _try_update_baseline()

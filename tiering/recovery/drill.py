@@ -3,8 +3,8 @@
 `RecoveryDrill` has the stages. `run_stages` calls them for the command, and `flows/drill.py` as one task each.
 
 Every error is recorded as a named defect and the drill continues, so one run reports everything that is wrong. A drill
-fails if it has a defect or misses an objective. It uses only the backup bucket and its key, never the primary's
-servers, credentials or catalogue, and it repairs nothing.
+fails if it has a defect or misses an objective. It uses only the key and what the vault held at the incident, never the
+primary's servers, credentials or catalogue, and it repairs nothing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 
 from tiering import errors
-from tiering.backup import StoreBackups
+from tiering.backup import Catalogue, PastVault, StoreBackups, measure_clock_offset
+from tiering.backup.api import backups_of
 from tiering.model.backup import StoreName
 from tiering.model.recovery import (
     Beat,
@@ -33,6 +34,7 @@ from tiering.model.recovery import (
     RecoveryPoint,
     StageOutcome,
     Window,
+    round_up_to_second,
 )
 from tiering.model.text import TimeStyle, format_time, plural
 from tiering.recovery import baseline
@@ -43,6 +45,12 @@ from tiering.recovery.run import DrillKit, DrillRun, defect_code
 
 GRACE = timedelta(hours=1)
 """How long after its scheduled time a backup counts as stale; it needs time to run."""
+
+INCIDENT_WAIT_MAX = timedelta(minutes=1)
+"""A drill waits this long for its incident, whose time may come from another machine's clock."""
+
+CLOCK_SKEW_MAX = timedelta(seconds=2)
+"""How long after the incident a restored write may be dated, since the vault's clock is known only to the second."""
 
 NOT_RESTORED = StageOutcome("not restored", is_skipped=True)
 
@@ -58,7 +66,7 @@ class RecoveryDrill:
     simulated at a random heartbeat. `is_quick`: restore only the latest recovery point, not the older ones.
 
     Raises:
-        BadArgument: the policy file has no such tier.
+        BadArgument: the policy file has no such tier, or the incident is in the future.
     """
 
     def __init__(
@@ -75,12 +83,13 @@ class RecoveryDrill:
         if not 1 <= tier <= (count := len(kit.objectives.tiers)):
             hint = "Choose tier 1." if count == 1 else f"Choose a tier from 1 to {count}."
             raise errors.BadArgument("drill", f"tier {tier}", "the policy file has no such recovery tier", hint)
+        failed_at = incident_at or round_up_to_second(datetime.now(UTC))
+        _await_incident(failed_at)
         began_at = datetime.now(UTC)
         began = time.monotonic()
         objective = kit.objectives.of(tier)
         absent = _find_absent_stores(kit)
         scope = drill.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
-        failed_at = incident_at or began_at
         run = DrillRun(kit, objective, incident, scope, seed, failed_at, failed_at, began_at, began=began)
         skipped_stores = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
         run.notes += [f"this platform has no {store}, so none was restored" for store in skipped_stores]
@@ -272,6 +281,15 @@ def _run_per_source(action: Callable[[str], None], sources: Sequence[str]) -> No
 # -- choosing ------------------------------------------------------------------------------------------------------
 
 
+def _await_incident(incident_at: datetime) -> None:
+    while (remaining := incident_at - datetime.now(UTC)) > timedelta(0):
+        if remaining > INCIDENT_WAIT_MAX:
+            subject = f"an incident at {format_time(incident_at, TimeStyle.SECOND)}"
+            cause = "that is in the future, so what the vault will hold is unknown"
+            raise errors.BadArgument("drill", subject, cause, "Choose an earlier time, or none.")
+        time.sleep(remaining.total_seconds())
+
+
 def _find_absent_stores(kit: DrillKit) -> frozenset[StoreName]:
     """Return the stores that the platform does not have, according to its baseline.
 
@@ -284,14 +302,37 @@ def _find_absent_stores(kit: DrillKit) -> frozenset[StoreName]:
     return frozenset()
 
 
+def _compare_clocks(run: DrillRun) -> timedelta:
+    """Return by how much the vault's clock is ahead of this machine's, and note what could not be compared."""
+    offset = measure_clock_offset(run.kit.vault)
+    if offset is None:
+        run.notes.append("the vault's clock was not checked, because it did not accept a write")
+    elif offset:
+        run.notes.append(f"the vault's times were corrected: its clock is off by {offset.total_seconds():+.0f} s")
+    if any(backups.is_pgbackrest and backups.store in run.scope.stores for backups in run.kit.sources):
+        run.notes.append("the clock of pgBackRest's repository was not checked")
+    return offset or timedelta(0)
+
+
+def _as_of_incident(run: DrillRun, backups: StoreBackups, clock_offset: timedelta) -> StoreBackups:
+    """Open a source's backups without what was stored after the incident; raise NotFound if none is left."""
+    catalogue = Catalogue(PastVault(backups.catalogue.vault, run.incident_at, clock_offset))
+    if not any(listed.exists for listed in catalogue.list_backups(backups.store, backups.source)):
+        cause = f"all its backups were stored after the incident at {format_time(run.incident_at, TimeStyle.SECOND)}"
+        raise errors.NotFound("find", backups.subject, cause, "Drill a later incident.")
+    return backups_of(catalogue, backups.store, backups.source, backups.scratch_dir)
+
+
 def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
-    """Find each store's recovery window. A missing or stale backup is a defect."""
+    """Find each store's recovery window at the incident. A missing or stale backup is a defect."""
     pairs = []
-    for backups in run.kit.sources:
-        if backups.store not in run.scope.stores:
+    clock_offset = _compare_clocks(run)
+    for source in run.kit.sources:
+        if source.store not in run.scope.stores:
             continue
-        subject = f"{backups.store}/{backups.source}"
+        subject = source.subject
         try:
+            backups = _as_of_incident(run, source, clock_offset)
             newest_at = backups.newest_entry().backup.began_at
             window = backups.window()
 
@@ -301,6 +342,9 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
                 window = Window(window.store, window.source, window.ends, window.ends, (window.ends,))
             # A drill compares its recovery points with each other, so they must be on one timeline.
             pairs.append((backups, replace(window, holes=window.holes + window.abandoned)))
+            if (ahead := window.ends - run.incident_at) > CLOCK_SKEW_MAX:
+                text = f"what was stored by the incident is dated up to {ahead.total_seconds():.0f} s after it"
+                run.add_defect("clock_skew", subject, text)
             if window.gap:
                 run.add_defect("log_gap", subject, window.gap)
         except errors.TieringError as exc:
@@ -308,7 +352,7 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
             continue
 
         interval = run.kit.cadence.get(backups.store)
-        overdue_by = drill.overdue_duration(newest_at, interval, run.began_at, GRACE) if interval else None
+        overdue_by = drill.overdue_duration(newest_at, interval, run.incident_at, GRACE) if interval else None
         if overdue_by is not None:
             text = f"the newest backup is from {format_time(newest_at)}; the next one is overdue by {overdue_by}"
             run.add_defect("stale_backup", subject, text)
@@ -338,7 +382,10 @@ def _find_last_good_time(
             run.add_defect("no_recovery_point", "data_corruption", result.text)
             return latest
         # Writes after the corruption are discarded on purpose, so they do not count as lost.
-        run.loss_until = result.corrupted_at or run.loss_until
+        if result.corrupted_at:
+            run.loss_until = result.corrupted_at
+            moment = format_time(result.corrupted_at, TimeStyle.SECOND)
+            run.notes.append(f"the RPO counts back from the corruption at {moment}; all later writes are discarded")
         return result.at
 
     # This is reached when `phase` has recorded an error as a defect and suppressed it.
@@ -349,15 +396,18 @@ def _find_last_good_time(
 
 
 def _build_report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
-    delay = max(timedelta(0), run.began_at - run.incident_at)
+    delay = run.began_at - run.incident_at
     measured = []
     for component in run.scope.components:
         answer = run.answered.get(component)
         is_recovered = answer is not None and component not in run.failed
         rto = delay + run.kit.objectives.detection + timedelta(seconds=answer[0]) if is_recovered and answer else None
         text = "; ".join(answer[1]) if answer else "no probe succeeded"
-        rpo = _measure_rpo(run, component) if is_recovered else None
-        measured.append(Measured(component, is_recovered, rto, rpo, run.objective.rto, run.objective.rpo, text))
+        stores, borrowed_from = drill.choose_rpo_stores(run.scope, component)
+        rpo = _measure_rpo(run, stores) if is_recovered else None
+        measured.append(
+            Measured(component, is_recovered, rto, rpo, run.objective.rto, run.objective.rpo, text, borrowed_from)
+        )
     _note_snapshots(run)
     return DrillReport(
         drill_id=f"{format_time(run.began_at, TimeStyle.ID_MICROSECOND)}-tier{run.objective.tier}-{run.incident}",
@@ -379,24 +429,19 @@ def _build_report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat |
 
 
 def _note_snapshots(run: DrillRun) -> None:
-    """Note the age of the Redis snapshot, which does not count towards any RPO."""
+    """Note the ages of the snapshots that do not count towards any RPO."""
     ages = {store: run.loss_until - at for store, at in run.reached.items() if store in run.scope.stores}
     if age := ages.get(StoreName.REDIS):
         run.notes.append(
             f"Redis is a cache: its snapshot was {age.total_seconds():.0f} s old; missing values are loaded from "
             "PostgreSQL and MongoDB on demand, so its RPO is theirs"
         )
+    if age := ages.get(StoreName.CONFIGURATION):
+        run.notes.append(f"the configuration's backup was {age.total_seconds():.0f} s old, which counts towards no RPO")
 
 
-def _measure_rpo(run: DrillRun, component: str) -> timedelta | None:
-    """Measure the data loss: from the last write that all of the component's stores have to the incident."""
-    stores = {store for probe in run.scope.probes if probe.component == component for store in probe.stores}
-    records = stores - {StoreName.CONFIGURATION, StoreName.REDIS}
-    if not records:
-        # A cache loses only what its databases lose, and databases that did not fail lose nothing.
-        records = {store for store in run.scope.failed if store in (StoreName.POSTGRESQL, StoreName.MONGODB)}
-        if not records:
-            return timedelta(0)
-    if not records <= run.reached.keys():
+def _measure_rpo(run: DrillRun, stores: frozenset[StoreName]) -> timedelta | None:
+    """Measure the data loss: from the last write that all of these stores have to the incident."""
+    if not stores <= run.reached.keys():
         return None
-    return max(max(timedelta(0), run.loss_until - run.reached[store]) for store in records)
+    return max((run.loss_until - run.reached[store] for store in stores), default=timedelta(0))

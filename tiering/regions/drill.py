@@ -105,6 +105,7 @@ class FailoverDrill:
         self._settings = settings
         self._drill = drill
         self._began_at = began_at
+        self._incident_at = began_at
         self._places = load_all_region_settings(settings, drill.policy)
         self._run = DrillFindings()
         self._lags: dict[str, timedelta | None] = {}
@@ -114,7 +115,10 @@ class FailoverDrill:
     def check_replicas(self) -> StageOutcome:
         """Check that every replica receives the primary's writes, and measure its lag."""
         with self._run.stage() as defects, self._run.phase("follow", self._drill.to):
-            self._lags = _check_replicas(self._run, self._drill)
+            status = self._drill.status()
+            # A replica cannot say what it had earlier, so the incident is now, whenever the run was scheduled.
+            self._incident_at = status.at
+            self._lags = _check_replicas(self._run, self._drill, status)
         return StageOutcome(f"{plural(len(self._lags), 'replica')} in {self._drill.to}", tuple(defects))
 
     def check_guard(self) -> StageOutcome:
@@ -166,7 +170,7 @@ class FailoverDrill:
 
     def report(self) -> DrillReport:
         """Compare the measurements with the policy's limits."""
-        return _build_report(self._run, self._drill, self._began_at, self._lags, self._took)
+        return _build_report(self._run, self._drill, self._began_at, self._incident_at, self._lags, self._took)
 
 
 @contextmanager
@@ -208,12 +212,12 @@ def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Dr
         return drill.report()
 
 
-def _check_replicas(run: DrillFindings, drill: _RegionDrill) -> dict[str, timedelta | None]:
-    """Wait until every replica receives a new write of the primary; return the lag of each at that time.
+def _check_replicas(run: DrillFindings, drill: _RegionDrill, status: Picture) -> dict[str, timedelta | None]:
+    """Wait until every replica receives a new write of the primary; return the lag that each had in `status`.
 
     Only heartbeats are compared, by the primary's clock. A stalled replica is detected when its lag exceeds the limit.
     """
-    status = drill.status()
+    incident_lags = {copy.store: copy.lag for copy in status.of(drill.to).copies}
     baseline = {copy.store: copy.reached for copy in status.of(drill.old).copies}
     lags: dict[str, timedelta | None] = {}
     if obstacle := status.of(drill.to).why_not:
@@ -230,7 +234,7 @@ def _check_replicas(run: DrillFindings, drill: _RegionDrill) -> dict[str, timede
                 run.add_defect("copy_stands_still", f"{drill.to}, {copy.store}", text)
             elif not _has_new_heartbeat(copy, baseline[copy.store]):
                 continue
-            lags[copy.store] = copy.lag
+            lags[copy.store] = incident_lags[copy.store]
         if len(lags) < len(status.of(drill.to).copies):
             time.sleep(POLL_SECONDS)
             status = drill.status()
@@ -344,6 +348,7 @@ def _build_report(
     run: DrillFindings,
     drill: _RegionDrill,
     began_at: datetime,
+    incident_at: datetime,
     lags: dict[str, timedelta | None],
     duration: timedelta | None,
 ) -> DrillReport:
@@ -366,7 +371,7 @@ def _build_report(
         recovery=Recovery.FULL,
         scope=f"{drill.to} takes over from {drill.old}",
         seed=0,
-        incident_at=began_at,
+        incident_at=incident_at,
         began_at=began_at,
         ended_at=datetime.now(UTC),
         points=(),

@@ -203,8 +203,18 @@ def no_backup(p: Planting) -> None:
 
 
 def stale_backup(p: Planting) -> None:
-    later = datetime.now(UTC) + timedelta(days=2)
-    p.run |= {"clock": lambda: later, "incident_at": datetime.now(UTC)}
+    began_at = datetime.now(UTC) - timedelta(days=2)
+    for key in p.keys(f"catalogue/{PG}/"):
+        if key.endswith("UPLOADED"):
+            p.rewrite(key, lambda record: record.update(began_at=began_at.isoformat()))
+
+
+def clock_ahead(p: Planting) -> None:
+    """The primary's clock was an hour ahead when it was backed up."""
+    ended_at = datetime.now(UTC) + timedelta(hours=1)
+    for key in p.keys(f"catalogue/{PG}/"):
+        if key.endswith("UPLOADED"):
+            p.rewrite(key, lambda record: record["facts"].update(server_ended_at=ended_at.isoformat()))
 
 
 def wrong_key(p: Planting) -> None:
@@ -215,8 +225,8 @@ def wrong_key(p: Planting) -> None:
 
 
 def shipping_stopped(p: Planting) -> None:
-    """Archiving stopped twenty minutes before the incident."""
-    p.run |= {"incident_at": datetime.now(UTC) + timedelta(minutes=20)}
+    """Nothing is archived to the copy, and the drill waits for an incident that is an RPO later."""
+    p.run |= {"incident_at": datetime.now(UTC) + timedelta(minutes=1)}
 
 
 def slow_restore(p: Planting) -> None:
@@ -414,6 +424,7 @@ DEFECTS: tuple[Defect, ...] = (
     Defect("stale backup", stale_backup, ("stale_backup",)),
     Defect("wrong key", wrong_key, ("wrong_key", "missing_backup")),
     Defect("log shipping stopped", shipping_stopped, ("rpo_missed",)),
+    Defect("clock ahead", clock_ahead, ("clock_skew",)),
     Defect("slow restore", slow_restore, ("rto_missed",)),
     Defect("slow copy", slow_copy, ("slow_probe",)),
     Defect("primary never described", never_described, ("missing_backup",)),

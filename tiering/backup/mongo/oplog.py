@@ -25,6 +25,7 @@ from tiering.backup.mongo.ranges import merge_horizon, read_range
 from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_dump_oplog
+from tiering.backup.past.merges import record_merge
 from tiering.backup.plan.wal import choose_merge_run
 from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
@@ -187,6 +188,7 @@ def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int, recent:
     merged_name = catalogue.put_log(StoreName.MONGODB, run[0].source, run[0].incarnation, 0, run[0].begins, ends, data)
     if catalogue.vault.read(merged_name, ratio=LOG_RATIO_MAX) != data:
         raise CorruptCopy("merge", merged_name, "it differs from what was written", "Nothing was deleted.")
+    record_merge(catalogue.vault, run)
     catalogue.vault.discard([span.stored.name for span in run if span.stored.name != merged_name])
     return len(run)
 

@@ -45,6 +45,16 @@ def scope_of(
     return Scope(recovery, _components(affected), tuple(affected), (failed,), ordered, reason)
 
 
+def choose_rpo_stores(scope: Scope, component: str) -> tuple[frozenset[StoreName], str]:
+    """Return the stores whose data loss is a component's RPO, and their description if they are not its own."""
+    stores = frozenset(store for probe in scope.probes if probe.component == component for store in probe.stores)
+    if own_stores := stores - {StoreName.CONFIGURATION, StoreName.REDIS}:
+        return own_stores, ""
+    # A cache loses only what its databases lose, and databases that did not fail lose nothing.
+    databases = [store for store in scope.failed if store in (StoreName.POSTGRESQL, StoreName.MONGODB)]
+    return frozenset(databases), " and ".join(databases) or "databases that did not fail"
+
+
 def _components(probes: Sequence[Probe]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(probe.component) for probe in probes))
 

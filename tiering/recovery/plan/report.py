@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
 
-from tiering.model.recovery import DrillReport, Measured
+from tiering.model.recovery import DrillReport, Measured, RegionIncident
 from tiering.model.text import TimeStyle, format_time, markdown
 
 BAD_PROBE = "bad_probe"
@@ -25,6 +25,7 @@ ACTIONS = {
     "no_common_point": "Heartbeats differ between stores: check that one `tiering heartbeat` writes to all of them.",
     "broken_chain": "Past rows were changed or lost: compare with an older recovery point, and find the writer.",
     "overshoot": "A restore ended after its recovery target: check the clocks and how the store applies the target.",
+    "clock_skew": "The RPO cannot be trusted: synchronize the clocks of the primary, the vault and this machine.",
     "undershoot": "A restore ended before its recovery target: WAL or oplog is missing. Check the archiving.",
     "other_history": "An older point has a different history, probably because of a restore. Take a full backup.",
     "missing_extension": "Install the extension on the recovery servers, unless it was dropped on purpose.",
@@ -65,13 +66,20 @@ def title_of(report: DrillReport) -> str:
     return f"Drill {f'tier {report.tier}, ' if report.tier else ''}{report.incident}: {result}"
 
 
+def describe_incident(report: DrillReport) -> str:
+    """State the time of the incident, and what it means for the measurements."""
+    style = TimeStyle.MICROSECOND if report.incident_at.microsecond else TimeStyle.SECOND
+    holder = "replicas" if report.incident == RegionIncident.REGION_OUTAGE else "vault"
+    return f"Incident at {format_time(report.incident_at, style)}: only what the {holder} held then counts."
+
+
 def summarize_drill(report: DrillReport) -> str:
     """Return the result in a few lines of plain text, for notifications."""
-    lines = [title_of(report)]
+    lines = [title_of(report), describe_incident(report)]
     lines += [
         f"{measured.component}: {_status_label(measured, report)}; "
         f"RTO {_format_duration(measured.rto)} of {_format_duration(measured.rto_objective)}, "
-        f"RPO {_format_duration(measured.rpo)} of {_format_duration(measured.rpo_objective)}"
+        f"RPO {_format_duration(measured.rpo)} of {_format_duration(measured.rpo_objective)}{_rpo_mark(measured)}"
         for measured in report.measured
     ]
     lines += [f"DEFECT {defect.code}: {defect.subject}: {defect.text}" for defect in report.defects]
@@ -87,6 +95,7 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
     start_time = format_time(report.began_at, TimeStyle.SECOND)
     lines += [
         f"{report.recovery.capitalize()} recovery: {report.scope}. Started {start_time}, took {seconds:.0f} s.",
+        describe_incident(report),
         "",
         "| component | result | RTO measured | objective | RPO measured | objective |",
         "|---|---|---|---|---|---|",
@@ -94,7 +103,7 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
     lines += [
         f"| {measured.component} | {_status_label(measured, report)} "
         f"| {_format_duration(measured.rto)} | {_format_duration(measured.rto_objective)} "
-        f"| {_format_duration(measured.rpo)} | {_format_duration(measured.rpo_objective)} |"
+        f"| {_format_duration(measured.rpo)}{_rpo_mark(measured)} | {_format_duration(measured.rpo_objective)} |"
         for measured in report.measured
     ]
     lines += ["", "## Defects" if report.defects else "No defects.", ""]
@@ -175,6 +184,10 @@ def _status_label(measured: Measured, report: DrillReport) -> str:
     if not measured.is_recovered:
         return "RED: not recovered"
     return "RED: RTO missed" if measured.rto is None or measured.rto > measured.rto_objective else "RED: RPO missed"
+
+
+def _rpo_mark(measured: Measured) -> str:
+    return f" (borrowed from {measured.rpo_borrowed_from})" if measured.rpo_borrowed_from else ""
 
 
 def _format_duration(length: timedelta | None) -> str:

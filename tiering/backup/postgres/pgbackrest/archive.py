@@ -11,7 +11,9 @@ from typing import Any
 from typing_extensions import override
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.past.vault import PastVault
 from tiering.backup.plan import wal
+from tiering.backup.plan.cutoff import select_held_ranges
 from tiering.backup.plan.pgbackrest import find_inherited_ranges
 from tiering.backup.postgres.pgbackrest.records import repository_of
 from tiering.backup.postgres.wal.archive import STORE, LogArchive, segment_bytes_of
@@ -50,6 +52,8 @@ class RepositoryArchive(LogArchive):
                 stored = StoredObject(path, self.segment_bytes, stat["size"], "")
                 stored_at = datetime.fromtimestamp(stat["time"], UTC)
                 segments.append(LogRange(STORE, self.source, self.incarnation, timeline, *positions, stored, stored_at))
+        if isinstance(self.catalogue.vault, PastVault):
+            segments = select_held_ranges(segments, self.catalogue.vault.at)
         self.histories = wal.with_ancestors(histories)
         self.ranges = segments + find_inherited_ranges(segments, self.histories)
         # In this order, the longest of the ranges with the same start is the one that stays in `_longest_ranges`.

@@ -10,6 +10,7 @@ from functools import cached_property
 from typing_extensions import override
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.past.vault import PastVault
 from tiering.backup.plan.external_configuration import ExternalConfiguration
 from tiering.backup.plan.pgbackrest import parse_backups
 from tiering.backup.postgres.external_configuration import save_configuration
@@ -95,6 +96,8 @@ class RepositoryCatalogue(Catalogue):
 
         entries: dict[str, CatalogueEntry] = {}
         for backup in parse_backups(repository.read_info(), self.source, newest.facts):
+            if isinstance(self.vault, PastVault) and backup.ended_at > self.vault.at:
+                continue
             system_id = str(backup.facts["system_id"])
             if system_id != newest.facts["system_id"]:
                 cause = f"it has cluster {system_id}, but the recorded backups are of {newest.facts['system_id']}"

@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import groupby
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.past.merges import record_merge
 from tiering.backup.plan import wal
 from tiering.backup.postgres.wal.archive import READERS, STORE
 from tiering.backup.recent_ranges import RecentRanges
@@ -67,6 +68,7 @@ def _store_merged(catalogue: Catalogue, run: tuple[LogRange, ...], segment_bytes
     merged_name = catalogue.put_log(STORE, *range_key, bytes(buffer))
     if catalogue.vault.read(merged_name, limit=segment_bytes) != buffer:
         raise PermanentError("merge WAL", merged_name, "it differs from what was written", "Its parts were kept.")
+    record_merge(catalogue.vault, run)
 
 
 def _delete_until_locked(catalogue: Catalogue, names: list[str]) -> bool:

@@ -1,0 +1,1 @@
+"""What the vault held at an earlier time, for drills. Read `vault.py` first."""

@@ -1,0 +1,63 @@
+"""Decide from an object store's timestamps what it held at an earlier time. In doubt, an object came later."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from itertools import groupby
+
+from tiering.model.backup import LogRange, encode_position
+
+RESOLUTION = timedelta(seconds=1)
+"""S3 and pgBackRest round their timestamps down to this."""
+
+UPLOAD_MAX = timedelta(seconds=30)
+"""How long a range may lag behind later ones that were uploaded in parallel, before its absence is a gap."""
+
+
+def is_stored_by(stored_at: datetime, cutoff: datetime) -> bool:
+    """Return whether an object was certainly stored by `cutoff`. A whole second stands for any time within it."""
+    if stored_at.microsecond:
+        return stored_at <= cutoff
+    return stored_at + RESOLUTION <= cutoff
+
+
+def estimate_clock_offset(sent_at: datetime, stored_at: datetime, answered_at: datetime) -> timedelta:
+    """Return the least by which a store's clock is ahead, from one write; zero if the clocks may agree."""
+    if sent_at - RESOLUTION < stored_at <= answered_at:
+        return timedelta(0)
+    return stored_at - answered_at
+
+
+def select_held_ranges(ranges: Sequence[LogRange], cutoff: datetime) -> list[LogRange]:
+    """Select the ranges of one source that were stored by `cutoff`, in the order of a listing."""
+    selected = []
+    ordered = sorted(ranges, key=lambda span: (span.incarnation, span.timeline, *_positions_of(span)))
+    for _, timeline_ranges in groupby(ordered, key=lambda span: (span.incarnation, span.timeline)):
+        selected += _select_on_timeline(list(timeline_ranges), cutoff)
+    return selected
+
+
+def _select_on_timeline(ranges: Sequence[LogRange], cutoff: datetime) -> list[LogRange]:
+    held = [span for span in ranges if is_stored_by(span.stored_at, cutoff)]
+    reach = ""
+    for index, span in enumerate(held):
+        begins, ends = _positions_of(span)
+        # Parallel uploads finish in any order. One that was in flight is the end of the archive, and not a gap in it.
+        if reach and reach < begins and all(cutoff - later.stored_at <= UPLOAD_MAX for later in held[index:]):
+            has_arrived = any(low <= reach < high for low, high in map(_positions_of, ranges))
+            if has_arrived:
+                return held[:index]
+        reach = max(reach, ends)
+    return held
+
+
+def contains_range(outer: LogRange, inner: LogRange) -> bool:
+    """Return whether one range of an incarnation includes another."""
+    outer_begins, outer_ends = _positions_of(outer)
+    begins, ends = _positions_of(inner)
+    return outer.timeline == inner.timeline and outer_begins <= begins and ends <= outer_ends
+
+
+def _positions_of(span: LogRange) -> tuple[str, str]:
+    return encode_position(span.begins), encode_position(span.ends)
