@@ -149,10 +149,10 @@ class SubjectSite(Installation):
         """Compare the twin with a query, and with what the plain drivers find in any copy."""
         for name in self.entries:
             expected = self.twin_ids(name)
-            assert (
-                sorted(row[0] for row in self.ok("query", f"SELECT id FROM {name}", "--json").json["rows"]) == expected
-            )
-            assert sorted({*self.database_ids(name), *self.lake_ids(name)}) == expected
+            queried = sorted(row[0] for row in self.ok("query", f"SELECT id FROM {name}", "--json").json["rows"])
+            assert queried == expected, f"a query of {name} has {queried}, its twin {expected}"
+            stored = sorted({*self.database_ids(name), *self.lake_ids(name)})
+            assert stored == expected, f"the copies of {name} have {stored}, its twin {expected}"
 
     def lake_ids(self, name):
         s3 = self.s3()

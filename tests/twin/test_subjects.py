@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 HISTORIES = ("declared first", "declared late", "renamed")
 
 
-def play(site, random, people, history, declare, *, moves_again=True):
+def play(site, random, people, history, declare, *, moves_again=True, is_enum=False):
     """Erase all people but one. Each has some IDs and some stored values."""
     if history != "declared late":
         declare()
@@ -42,7 +42,9 @@ def play(site, random, people, history, declare, *, moves_again=True):
     compare()
     for certificate, (ids, _) in zip(ran.json["people"], chosen, strict=True):
         assert certificate["proof"]["queried"] == sorted(site.entries)
-        if len(ids[0]) > 5:  # the ledger has values such as `0` by chance
+        if is_enum:  # the label stays in the type, which the ledger records
+            assert {hit["place"] for hit in certificate["proof"]["hits"]} == {"tiering.table_evidence"}
+        elif len(ids[0]) > 5:  # the ledger has values such as `0` by chance
             assert certificate["complete"], certificate["text"]
 
     site.fill(values, (COLD - 1, YOUNG_DAY))  # as the import of an old dump would
@@ -60,7 +62,8 @@ def test_a_table_loses_what_its_twin_deletes(column_type, fresh_settings, sessio
     if random.random() < 0.5:
         site.sql("CREATE INDEX ON orders (person)")
     people = [(literals, literals) for literals in COLUMN_PEOPLE[column_type]]
-    play(site, random, people, random.choice(HISTORIES), partial(site.declare, subject="person"))
+    declare = partial(site.declare, subject="person")
+    play(site, random, people, random.choice(HISTORIES), declare, is_enum=column_type == "staff")
 
 
 @pytest.mark.parametrize("bson_type", FIELD_PEOPLE)
