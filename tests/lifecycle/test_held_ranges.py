@@ -100,6 +100,22 @@ def test_a_hold_covers_a_partition_that_begins_at_local_midnight(new_york):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("transitions", [(), ("hot-to-warm", "warm-to-cold")], ids=["hot", "cold"])
+def test_a_held_hour_stops_an_erasure_in_its_unit_only(new_york, transitions):
+    new_york.set_policy(("unit: 1mo", "unit: 1d, subject: plan"), ("3y", "30y"))
+    new_york.sql("UPDATE events SET plan = 'person-' || id")
+    new_york.ok("install")
+    new_york.move("events", *transitions, at=NOW)
+    new_york.hold("events", "--from", "2020-03-20T00:00Z", "--to", "2020-03-20T01:00Z")
+
+    refused = new_york.tiering("erase", "--user", "person-2", "--reason", "a request")
+    new_york.ok("erase", "--user", "person-3", "--reason", "a request")
+
+    assert new_york.ids() == [1, 2, 4]
+    assert "legal hold" in refused.err
+
+
+@pytest.mark.slow
 def test_a_hold_of_an_earlier_release_covers_its_range(new_york):
     new_york.sql(EARLIER_HOLD)
     new_york.expire()

@@ -37,8 +37,7 @@ from tiering.erasure.verification import ErasureProof, TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.erasure.verification import verify_erasures as verify_erasures
 from tiering.hooks.registry import wait_for_adoption
-from tiering.lifecycle.compliance import read_erased_objects, read_registry, synchronize_records
-from tiering.lifecycle.integrity import require_reconciled
+from tiering.lifecycle.compliance import read_erased_objects, read_registry, require_current_holds, synchronize_records
 from tiering.lifecycle.lake import require_datasets_readable
 from tiering.lifecycle.plan import ErasedSubject, ErasureRegistry, ErasureRequest, hash_aliases, keyed_hash
 from tiering.lifecycle.schema import SubjectSurvey, survey_subjects
@@ -90,7 +89,7 @@ def erase_people(
         LeaseHeld: a move or a round of `tiering adopt` did not finish in time, or another erasure is running. Retry.
     """
     with _lock_erasures(stores):
-        require_reconciled(stores, "erase")
+        require_current_holds(stores, "erase", actor)
         require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
         locator = locate_people(stores, list(dict.fromkeys(people)), scan_rate)
         plans = plan_erasures(stores, locator)
@@ -244,7 +243,7 @@ def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
         LeaseHeld: an erasure is running.
     """
     with _lock_erasures(stores):
-        require_reconciled(stores, "finish erasures")
+        require_current_holds(stores, "finish erasures", actor)
         synchronize_records(stores)
         return _finish_erasures(stores, now, actor, None)
 

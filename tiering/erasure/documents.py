@@ -11,13 +11,15 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 
 from tiering import errors
+from tiering.erasure.holds import require_no_hold
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores.lake import SubjectMatcher
 from tiering.lifecycle.documents import ConflictFinder, read_ownership
 from tiering.lifecycle.plan import subject_path
-from tiering.model import Dataset, Tier, Unit
+from tiering.lifecycle.planning import read_grid
+from tiering.model import Dataset, Tier
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_time import time_field
 from tiering.model.subjects import SubjectColumn
@@ -103,15 +105,14 @@ class DocumentErasure:
         by_store = dict(list_servers(stores))
         dataset = column.dataset
         spared_begins = {begin for begin, _ in spared_ranges}
+        grid = read_grid(stores, dataset)
         for item in places:
             store, collection = item.place.split(":", 1)
             begins = sorted(begin for begin in item.counts if begin is not None and begin not in spared_begins)
             if not begins and None not in item.counts:
                 continue
             with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
-                # Documents without a time belong to no unit. The placeholder still finds a hold on the whole dataset.
-                for begin in begins or [datetime.min]:
-                    erasure_ledger.require_no_hold(ledger, Unit(dataset.name, begin, begin))
+                require_no_hold(stores, ledger, dataset, [*begins, None], grid)
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
                 removed_count = erasure_mongo.remove_documents(

@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from typing import IO, cast
 
 from tiering import errors
+from tiering.erasure.holds import require_no_hold
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, RunningErasures, parse_unit_begin
 from tiering.erasure.stores import lake as erasure_lake
@@ -26,7 +27,7 @@ from tiering.lifecycle import kind_of
 from tiering.lifecycle.compliance import add_compliance_records
 from tiering.lifecycle.lake import FileRewrite, lake_key, open_lake_file, swap_cold, verify_new_file, write_lake_file
 from tiering.lifecycle.plan import ErasedObjects
-from tiering.model import Dataset, Tier, Unit
+from tiering.model import Dataset, Tier
 from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
 from tiering.stores.lake.commit import lock_publisher
@@ -35,7 +36,7 @@ from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
-from tiering.stores.ledger.units import append_audit, lock_holds, read_units
+from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.description import read_footer
 from tiering.stores.ports import Bucket
@@ -261,8 +262,8 @@ def _swap_files(
         # The files were rewritten without the lock. A unit that has changed since is found again in the next round.
         records = {record.unit.begin: record for record in read_units(connection, dataset.name)}
         swaps = [r for r in rewrites if records.get(r.old.unit.begin) == r.old]
+        require_no_hold(stores, connection, dataset, [item.old.unit.begin for item in swaps])
         for item in swaps:
-            erasure_ledger.require_no_hold(connection, item.old.unit)
             reset_for_erasure(connection, dataset.name, item.old.unit.begin)
             kind_of(dataset).read_copies.forget(stores, connection, dataset, item.old.unit.begin)
         if not swaps:
@@ -306,10 +307,9 @@ def purge_old_objects(
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
         begins = {begin for item in places for begin in item.counts if begin is not None}
+        require_no_hold(stores, connection, dataset, begins)
         for begin in sorted(begins):
-            erasure_ledger.require_no_hold(connection, Unit(dataset.name, begin, begin))
             reset_for_erasure(connection, dataset.name, begin)
-        lock_holds(connection)
 
         # Objects that Iceberg or the ledger still names stay, such as those of the units that the swap skipped.
         referenced = _expire_snapshots(stores, dataset)

@@ -285,6 +285,7 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
     ]
     if until := certificate.get("backups_until"):
         lines.append(f"Under the present retention, the last backup with this person's data expires about {until}.")
+        lines.append("A backup that is kept after a loss of data stays until `tiering backups accept-loss`.")
     return "\n".join(map(one_line, lines)) + "\n"
 
 

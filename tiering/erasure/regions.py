@@ -19,6 +19,7 @@ from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
 from tiering.erasure.search import erased_names_in
+from tiering.lifecycle import read_holds
 from tiering.lifecycle.plan import ErasureRegistry
 from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Tier
@@ -144,13 +145,13 @@ class _MirroredDataset:
     def _deletable_keys(self, people: Mapping[str, set[str] | None], local_keys: Collection[str]) -> list[str]:
         """Choose the objects that no hold covers and that are not the last copy of a unit; note the others."""
         name = self.dataset.name
-        holds = {hold.begin: hold.reason for hold in self.stores.ledger.holds(name)}
+        holds = read_holds(self.stores, self.dataset)
         cold = [r for r in self.stores.ledger.units(name, fingerprints=False) if r.tier is Tier.COLD]
         missing_begins = {record.unit.begin for record in cold if self.stores.key(record.location) not in local_keys}
         keys = []
         for key, hashes in people.items():
             begin = parse_unit_begin(key)
-            if reason := holds.get(begin) or holds.get(None):
+            if reason := holds.reason_for_copy(begin):
                 self._record_outstanding(key, f"it is under legal hold: {reason}", "the hold is lifted", hashes)
             elif begin in missing_begins:
                 self._record_outstanding(

@@ -18,14 +18,16 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_r
 from tiering import errors
 from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
+from tiering.erasure.holds import find_hold_reason
 from tiering.erasure.identities import locate_people
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows, RunningErasure, RunningErasures
 from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import redis as erasure_redis
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import invalidate_cache
+from tiering.lifecycle import invalidate_cache, read_holds
 from tiering.lifecycle.integrity import advance_marks
+from tiering.lifecycle.plan import DatasetHolds, UnitGrid
 from tiering.lifecycle.planning import read_grid
 from tiering.model import Dataset, State
 from tiering.model.subjects import SubjectColumn
@@ -75,11 +77,12 @@ def plan_erasures(stores: Stores, locator: RowLocator, skipped_keys: Collection[
     read_lock_end = cache(lambda location: lake.object_lock_end(stores.objects, stores.key(location)))
     for dataset in subject_datasets(stores):
         dataset_places = _find_in_dataset(stores, dataset, locator, skipped_keys)
-        holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
+        holds = read_holds(stores, dataset)
+        grid = read_grid(stores, dataset) if holds.holds and dataset_places else None
         for item in dataset_places:
             lock = read_lock_end(item.place) if item.store == "lake" else None
             places[item.person].append(item)
-            obstacles[item.person].extend(_find_obstacles(dataset, item, holds, lock))
+            obstacles[item.person].extend(_find_obstacles(dataset, item, holds, grid, lock))
     for (person, kind), count in erasure_redis.count_keys(stores.heat, locator.finder).items():
         places[person].append(PersonRows("redis", f"redis {kind}", "", {None: count}, person))
     return {person: ErasurePlan(tuple(places[person]), tuple(obstacles[person])) for person in locator.people}
@@ -109,12 +112,12 @@ def erasable_places(plans: ErasurePlans, column: SubjectColumn) -> list[PersonRo
 
 
 def _find_obstacles(
-    dataset: Dataset, item: PersonRows, holds: Mapping[datetime | None, str], lock: datetime | None
+    dataset: Dataset, item: PersonRows, holds: DatasetHolds, grid: UnitGrid | None, lock: datetime | None
 ) -> list[ErasureObstacle]:
     """List the legal holds and object locks that cover these rows, per unit."""
     obstacles = []
     for begin, count in item.counts.items():
-        reason = holds.get(begin) or holds.get(None)
+        reason = find_hold_reason(holds, dataset, begin, None if item.store == "lake" else grid)
         until = lock or _policy_lock_end(dataset, item, begin)
         if reason:
             obstacles.append(

@@ -16,6 +16,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.erasure import warm_units
+from tiering.erasure.holds import require_no_hold
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, KeyedRow, PersonRows, RunningErasures, SparedRanges, Subjects
 from tiering.erasure.stores import postgres as erasure_postgres
@@ -30,10 +31,10 @@ from tiering.erasure.stores.postgres import (
     statistics_mentions,
     vacuum_and_analyze,
 )
+from tiering.lifecycle.plan import UnitGrid
 from tiering.lifecycle.planning import read_grid
-from tiering.model import Dataset, Tier, Unit
+from tiering.model import Dataset, Tier
 from tiering.model.subjects import SubjectColumn
-from tiering.policy.spans import EPOCH, unit_bounds
 from tiering.query import RowFilter
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.read_copies import recount_rehydrated
@@ -119,6 +120,7 @@ class TableErasure:
             LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
         """
         dataset = column.dataset
+        grid = read_grid(stores, dataset)
         spared_begins = {begin for begin, _ in spared_ranges}
         for store, database in list_databases(stores):
             by_table = defaultdict(list)
@@ -137,12 +139,12 @@ class TableErasure:
                 if store == "warm" and table.name in warm:
                     warm_units.erase_from_unit(stores, dataset, warm[table.name], table, locator, table_erasures, actor)
                 elif table.schema == "tiering_stage" or (table.is_compressed and table.subject_type.endswith("[]")):
-                    _drop_table_copy(stores, database, dataset, table, list(counts), table_erasures)
+                    _drop_table_copy(stores, database, dataset, table, list(counts), grid, table_erasures)
                 else:
                     begins = [begin for begin in counts if begin not in spared_begins]
                     scopes = locator.list_scopes(database, table)
                     removed_count = _delete_rows(
-                        stores, database, dataset, table, scopes, begins, table_erasures, spared_ranges
+                        stores, database, dataset, table, scopes, begins, grid, table_erasures, spared_ranges
                     )
                     if removed_count < sum(counts[begin] for begin in begins) and not table.heap.is_sealed:
                         locator.forget_positions()  # an update or a move has taken a row elsewhere
@@ -217,14 +219,8 @@ def refresh_statistics(stores: Stores, people: Sequence[DataSubject], places: Se
 
 
 def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[datetime | None]) -> None:
-    for begin in begins:
-        if begin is not None:
-            unit = Unit(dataset.name, begin, unit_bounds(begin, dataset.unit)[1])
-            erasure_ledger.require_no_hold(connection, unit)
-            reset_for_erasure(connection, dataset.name, begin)
-    if None in begins:
-        # Rows without a unit are covered only by a hold on the whole dataset, which any placeholder unit finds.
-        erasure_ledger.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
+    for begin in filter(None, begins):
+        reset_for_erasure(connection, dataset.name, begin)
 
 
 def _delete_rows(
@@ -234,6 +230,7 @@ def _delete_rows(
     table: PersonTable,
     scopes: Sequence[sql.Composable],
     begins: Sequence[datetime | None],
+    grid: UnitGrid,
     erasures: RunningErasures,
     spared_ranges: SparedRanges,
 ) -> int:
@@ -252,6 +249,7 @@ def _delete_rows(
             if table.heap.is_sealed:
                 # Lock before resetting the moves, so that any later reader sees the table without the people.
                 partitions.lock_table(connection, table.name, "ACCESS EXCLUSIVE")
+            require_no_hold(stores, ledger, dataset, begins, grid)
             _reset_moves(ledger, dataset, begins)
             bind_people(connection, table.column, people)
             counts = remove_rows(connection, dataset, table, people, spared_ranges, scope)
@@ -277,6 +275,7 @@ def _drop_table_copy(
     dataset: Dataset,
     table: PersonTable,
     begins: Sequence[datetime | None],
+    grid: UnitGrid,
     erasures: RunningErasures,
 ) -> None:
     """Drop an unfinished copy, which its move recreates, or a superseded compressed one, which only an undo needs."""
@@ -286,6 +285,7 @@ def _drop_table_copy(
     ):
         pin_heap(connection, table.heap)
         partitions.lock_table(connection, table.name, "ACCESS EXCLUSIVE")
+        require_no_hold(stores, ledger, dataset, begins, grid)
         _reset_moves(ledger, dataset, begins)
         partitions.drop(connection, table.name)
         _mark_reclaimed(ledger, table.name)

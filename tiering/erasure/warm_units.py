@@ -15,6 +15,7 @@ from dataclasses import replace
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.erasure.holds import require_no_hold
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import DataSubject, RunningErasures
 from tiering.erasure.stores import postgres as erasure_postgres
@@ -63,14 +64,14 @@ def erase_from_unit(
         _rebuild_warm_unit(stores, dataset, record, table, erasures, actor)
 
 
-def _take_unit(connection: Connection, record: UnitRecord) -> bool:
+def _take_unit(stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord) -> bool:
     """Lock a unit's table and reset its move.
 
     Return False if another run has changed the unit meanwhile. The next round finds the rows in their new place.
     """
     unit = record.unit
     partitions.lock_table(connection, record.location, "ACCESS EXCLUSIVE")
-    erasure_ledger.require_no_hold(connection, unit)
+    require_no_hold(stores, connection, dataset, [unit.begin])
     reset_for_erasure(connection, unit.dataset, unit.begin)
     return record in read_units(connection, unit.dataset, unit.begin)
 
@@ -90,7 +91,7 @@ def _erase_in_place(
     for scope in scopes:
         with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             pin_heap(connection, table.heap)
-            if not _take_unit(connection, record):
+            if not _take_unit(stores, connection, dataset, record):
                 return
 
             bind_people(connection, table.column, people)
@@ -153,7 +154,7 @@ def _rebuild_warm_unit(
     warm = stores.warm_tables
     unit = record.unit
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if not _take_unit(connection, record):
+        if not _take_unit(stores, connection, dataset, record):
             return
 
         parent = partitions.warm_parent(dataset.name)

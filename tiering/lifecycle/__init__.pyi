@@ -9,6 +9,7 @@ from .explain import explain_dataset as explain_dataset
 from .explain import explain_plans as explain_plans
 from .files import survey_files as survey_files
 from .fsck import run_fsck as run_fsck
+from .held_ranges import lock_dataset_holds as lock_dataset_holds
 from .held_ranges import read_holds as read_holds
 from .held_ranges import select_holds as select_holds
 from .install import create_units as create_units

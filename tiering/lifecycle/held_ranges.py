@@ -11,8 +11,7 @@ from tiering.lifecycle.plan.holds import DatasetHolds, is_former_name
 from tiering.model import Dataset, Policies
 from tiering.model.holds import Hold
 from tiering.stores.ledger.definitions import read_definitions
-from tiering.stores.ledger.holds import list_holds, read_unit_ends
-from tiering.stores.ledger.units import lock_holds
+from tiering.stores.ledger.holds import list_holds, lock_holds, read_unit_ends
 from tiering.stores.opening import Stores
 
 

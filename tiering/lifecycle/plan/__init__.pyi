@@ -27,6 +27,7 @@ from .fsck import FindingCode as FindingCode
 from .fsck import FsckFinding as FsckFinding
 from .grid import UnitGrid as UnitGrid
 from .grid import find_overlaps as find_overlaps
+from .holds import DatasetHolds as DatasetHolds
 from .marks import DIVERGENCE_REMEDY as DIVERGENCE_REMEDY
 from .marks import HOT_MONGO as HOT_MONGO
 from .marks import HOT_POSTGRES as HOT_POSTGRES

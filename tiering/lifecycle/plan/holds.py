@@ -53,6 +53,8 @@ class DatasetHolds:
         """Return why a copy is held, of whose unit only the start is recorded, as in the trash or an object's key."""
         if begin is None:
             return self.reason_for_dataset()
+        if begin not in self.unit_ends:  # a key has no minutes, but local midnight may have some, as in India
+            begin = next((known for known in self.unit_ends if known.replace(minute=0) == begin), begin)
         return self.reason_between(begin, self._end_of(begin))
 
     def reason_for_dataset(self) -> str:

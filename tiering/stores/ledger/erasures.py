@@ -10,10 +10,8 @@ from typing import Any
 
 from psycopg2.extensions import connection as Connection
 
-from tiering import errors
-from tiering.model import Unit
 from tiering.stores.ledger.compliance import ErasureRow
-from tiering.stores.ledger.units import append_audit, lock_hold_reason
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
 _SCAN = "scan"
@@ -194,10 +192,3 @@ def close_erasure(database: Postgres, erasure_id: int, certificate: Mapping[str,
                 "rows": sum(place["row_count"] for place in certificate["places"] if place["state"] == "ERASED"),
             }
             append_audit(connection, actor, "erase", "", None, details)
-
-
-def require_no_hold(connection: Connection, unit: Unit) -> None:
-    """Raise HeldError if a hold was placed since the search. No hold can be placed until the transaction ends."""
-    reason = lock_hold_reason(connection, unit)
-    if reason:
-        raise errors.HeldError("erase", unit.name, f"under legal hold: {reason}", "Nothing further was changed.")

@@ -1,4 +1,4 @@
-"""Read the legal holds of the ledger. Functions join the caller's transaction."""
+"""Read and lock the legal holds of the ledger. Functions join the caller's transaction."""
 
 from __future__ import annotations
 
@@ -11,6 +11,11 @@ from tiering.stores.postgres.connection import execute, fetch
 
 HOLD_END = "(to_jsonb(hold) ->> 'end_at')::timestamptz"
 """The column `end_at`, or NULL on a standby whose ledger is of an earlier version."""
+
+
+def lock_holds(connection: Connection) -> None:
+    """Keep holds from being placed or lifted until the transaction ends."""
+    execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
 
 
 def list_holds(connection: Connection) -> list[Hold]:

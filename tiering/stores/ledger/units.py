@@ -484,26 +484,6 @@ def unit_from_row(dataset: str, row: Sequence[Any]) -> UnitRecord:
     return UnitRecord(unit, _TIERS[tier], location, is_compressed, rows, size, parsed, sha256, _CLASSES[kind], at)
 
 
-def lock_holds(connection: Connection) -> None:
-    """Keep holds from being placed or lifted until the transaction ends."""
-    execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
-
-
-def lock_hold_reason(connection: Connection, unit: Unit) -> str:
-    """Return the reason for the hold on a unit, or "", and block changes to holds until the transaction ends.
-
-    The SHARE lock ensures that a hold placed while an expiry commits either stops the expiry or follows it.
-    """
-    lock_holds(connection)
-    row = fetch_one(
-        connection,
-        """SELECT reason FROM tiering.hold WHERE dataset = %s AND (begin_at IS NULL OR begin_at = %s)
-           AND released_at IS NULL LIMIT 1""",
-        (unit.dataset, unit.begin),
-    )
-    return str(row[0]) if row else ""
-
-
 def append_audit(
     connection: Connection, actor: str, action: str, dataset: str, begin: datetime | None, details: Mapping[str, Any]
 ) -> None:

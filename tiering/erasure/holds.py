@@ -1,0 +1,39 @@
+"""Apply legal holds to an erasure, which knows a person's rows only by the starts of their units."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle import lock_dataset_holds
+from tiering.lifecycle.plan import DatasetHolds, UnitGrid
+from tiering.model import Dataset, Form
+from tiering.policy.spans import unit_bounds
+from tiering.stores.opening import Stores
+
+
+def find_hold_reason(holds: DatasetHolds, dataset: Dataset, begin: datetime | None, grid: UnitGrid | None) -> str:
+    """Return why the rows that were counted under a start are held. Those of a moved unit's copy need no `grid`."""
+    if begin is None or grid is None:
+        return holds.reason_for_copy(begin)
+    unit_begin, unit_end = grid.unit_at(begin)
+    if dataset.form is Form.DOCUMENTS:  # they are counted by the policy's grid, whatever their units are
+        unit_end = max(unit_end, unit_bounds(begin, dataset.unit)[1])
+    return holds.reason_between(unit_begin, unit_end)
+
+
+def require_no_hold(
+    stores: Stores,
+    ledger: Connection,
+    dataset: Dataset,
+    begins: Iterable[datetime | None],
+    grid: UnitGrid | None = None,
+) -> None:
+    """Raise HeldError if a hold was placed since the search. No hold can be placed until the transaction ends."""
+    holds = lock_dataset_holds(stores, ledger, dataset)
+    for begin in begins:
+        if reason := find_hold_reason(holds, dataset, begin, grid):
+            raise errors.HeldError("erase", dataset.name, f"under legal hold: {reason}", "Nothing further was changed.")
