@@ -85,6 +85,15 @@ def new_york(empty):
     return empty
 
 
+def test_a_repeated_lift_neither_ends_nor_suggests_another_hold(site):
+    site.hold("events/2020-03-01")
+    for begin in ("2020-03-01T00:30Z", "2020-03-15"):
+        [hold] = site.hold("events", "--from", begin, "--to", "2020-04-15")["holds"]
+        site.ok("hold", "lift", hold["name"], "--reason", "closed")
+        assert "no such hold" in site.tiering("hold", "lift", hold["name"], "--reason", "closed").err
+    assert [hold["name"] for hold in site.holds()] == ["events/2020-03-01"]
+
+
 def test_a_hold_covers_a_partition_that_begins_at_local_midnight(new_york):
     placed = new_york.hold("events/2020-03-01")
     new_york.move("events", "hot-to-warm", "warm-to-cold", at="2022-04-15T00:00Z")

@@ -118,12 +118,14 @@ def _find_dataset(stores: Stores, name: str) -> Dataset:
 
 def _find_hold(stores: Stores, subject: str, begin: str | None) -> tuple[str, datetime | None]:
     """Return a hold's dataset and start. Stored names come first, since the policy may have changed meanwhile."""
-    matches = [hold for hold in stores.ledger.holds() if hold.name == subject] if begin is None else []
+    from tiering.lifecycle.compliance import find_named_holds
+
+    matches = find_named_holds(stores, subject) if begin is None else []
     if len(matches) > 1:
-        hint = f"Choose one: `tiering hold lift {matches[0].dataset} --from TIME`."
+        hint = f"Choose one: `tiering hold lift {subject.partition('/')[0]} --from TIME`."
         raise errors.BadArgument("lift hold on", subject, "several holds begin in that hour", hint)
     if matches:
-        return matches[0].dataset, matches[0].begin
+        return matches[0]
     name, begin_at, _ = _parse_range(stores, subject, begin, None)
     return name, begin_at
 

@@ -8,6 +8,7 @@ from .coverage import measure_coverage as measure_coverage
 from .erased import read_erased_objects as read_erased_objects
 from .erased import read_registry as read_registry
 from .erased import synchronize_records as synchronize_records
+from .holds import find_named_holds as find_named_holds
 from .holds import lift_hold as lift_hold
 from .holds import place_hold as place_hold
 from .holds import reapply_holds as reapply_holds

@@ -79,6 +79,16 @@ def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str,
     return problems
 
 
+def find_named_holds(stores: Stores, name: str) -> list[Subject]:
+    """Return the active holds that are listed under a name, or else one that had it and was lifted.
+
+    A repeated lift thus finds no such hold, instead of reading the name as that of a unit with another hold.
+    """
+    rows = [row for row in hold_rows(stores.warm) if _hold_name(row.dataset, row.begin) == name]
+    active_rows = [row for row in rows if not row.is_lifted]
+    return [(row.dataset, row.begin) for row in active_rows or rows[:1]]
+
+
 def require_current_holds(stores: Stores, operation: str, actor: str, needs: Collection[str] = ()) -> None:
     """Refuse to destroy data unless the ledger has every hold. A ledger that was restored may lack one.
 
@@ -239,8 +249,12 @@ def _placement_times(changes: Sequence[HoldChange], subject: Subject) -> tuple[d
 
 
 def _describe_change(change: HoldChange) -> str:
-    subject = Unit(change.dataset, change.begin, change.begin).name if change.begin else change.dataset
+    subject = _hold_name(change.dataset, change.begin)
     return f"The legal hold on {subject} is {'placed' if change.placed_at else 'lifted'} again: {change.reason}"
+
+
+def _hold_name(dataset: str, begin: datetime | None) -> str:
+    return Unit(dataset, begin, begin).name if begin else dataset
 
 
 def _to_utc(begin: datetime | None) -> datetime | None:
