@@ -120,6 +120,14 @@ def test_a_dump_that_lacks_a_table_fails_even_if_its_manifest_agrees(fresh_setti
     assert "public.orders is missing" in result.json["backups"][0]["problem"]
 
 
+@pytest.mark.slow
+def test_a_base_backup_calls_no_function_that_shadows_a_built_in_one(world):
+    world.execute("CREATE TABLE shadowed (); CREATE FUNCTION public.format(text, name, name) RETURNS text RETURN 'x'")
+    backup = world.backup()
+    world.execute("DROP FUNCTION public.format")
+    assert world.backups.prove(backup, now())["compared"]
+
+
 @pytest.fixture
 def proxied_redis(tmp_path):
     """A client of a server with 500 keys, a proxy before the server, and the URL through that proxy."""

@@ -206,6 +206,26 @@ def test_a_backup_without_a_tables_rows_fails(server, shop, policy):
         assert "public.hidden has 0 of" in shop.tiering("backup", "postgresql", "--json").out
 
 
+def test_a_backup_from_a_standby_passes_without_the_pages_that_copy_preallocated(server, shop):
+    server.add_backup_standby()
+    server.admin("CREATE TABLE loaded (n int); COPY loaded FROM PROGRAM 'seq 20000'")
+    [(path,)] = server.admin("SELECT pg_relation_filepath('loaded')")
+    with (server.data / path).open("r+b") as file:
+        file.truncate(144 * 8192)  # what PostgreSQL 18 allocates for these 89 pages; 15 needs concurrent writers
+    assert shop.back_up()["state"] == "PROVEN"
+
+
+def test_a_dump_of_debians_server_passes_on_a_later_version_with_more_keywords(programs, fresh_settings, tmp_path):
+    with ArchivedServer(programs) as server:  # not on PATH, because they lack psql
+        server.create()
+        shop = RentedShop.configured(fresh_settings, tmp_path)
+        shop.use(server, server.create_database())
+        shop.set("scratch_pg_url", fresh_settings.hot_pg_url.get_secret_value())
+        shop.write_policy("backup_strategy:\n  postgresql: {method: logical, full: every 4h, retention: 7d}\n")
+        shop.sql('CREATE TABLE public."system_user" (); CREATE TABLE public."Order" ()')
+        assert shop.back_up()["state"] == "PROVEN"
+
+
 def test_the_owners_backups_are_followed_and_only_the_owner_expires_them(prefect, server, shop):
     shop.write_policy(POLICY)
     shop.ok("install")

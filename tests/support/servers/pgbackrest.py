@@ -140,6 +140,16 @@ class ArchivedServer(ExitStack):
         wait_until(is_open, "PostgreSQL answers")
         return process
 
+    def add_backup_standby(self):
+        """Start a standby, from which pgBackRest then copies the tables."""
+        data = self.directory / "standby"
+        port = choose_port({self.port})
+        run_tool(self._command("pg_basebackup", "-d", self.url("postgres", "tiering"), "-D", data, "-RNc", "fast"))
+        self.start_on(data, port)
+        with self.configuration.open("a") as file:
+            file.write(f"pg2-path={data}\npg2-socket-path={self.directory}\npg2-port={port}\npg2-user=tiering\n")
+            file.write("backup-standby=y\n")
+
     def url(self, database, role="owner", port=None):
         return f"postgresql://{role}@127.0.0.1:{port or self.port}/{database}"
 

@@ -8,7 +8,7 @@ only named.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, cast
 
 from tiering.model.backup import Backup
@@ -17,6 +17,8 @@ from tiering.model.text import abbreviate, plural
 FACT = "source_inventory_v1"
 RESTORED_SHARE_MIN = 0.9
 NO_INVENTORY = "the whole source, of which this backup has no inventory"
+_PAGE_BYTES = 8192
+_PREALLOCATED_BYTES_MAX = 512 * _PAGE_BYTES
 
 
 class SourceItem(NamedTuple):
@@ -69,6 +71,18 @@ def expect_items(before: SourceReading, after: SourceReading) -> list[ExpectedIt
             amount = max(0, min(first.amount - removed, last.amount))
             expected.append(ExpectedItem(name, amount, first.version == last.version and removed >= 0))
     return expected
+
+
+def without_preallocated_pages(reading: SourceReading) -> SourceReading:
+    """Lower the sizes of a primary's tables to what its standby must have.
+
+    COPY and concurrent inserts extend a table by many empty pages at once, which are not in the WAL.
+    """
+    items = {}
+    for name, item in reading.items.items():
+        first_page_bytes = min(item.amount, _PAGE_BYTES)
+        items[name] = item._replace(amount=max(first_page_bytes, item.amount - _PREALLOCATED_BYTES_MAX))
+    return replace(reading, items=items)
 
 
 def is_short(amount: int | None, expected_amount: int) -> bool:

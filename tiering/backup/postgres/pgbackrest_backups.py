@@ -18,7 +18,7 @@ from tiering.backup.interface import Details, RestoreResult, side_copy_error
 from tiering.backup.plan import wal
 from tiering.backup.plan.method import PHYSICAL_VERSION_MIN
 from tiering.backup.plan.pgbackrest import current_cluster
-from tiering.backup.plan.source_inventory import SourceReading
+from tiering.backup.plan.source_inventory import SourceReading, without_preallocated_pages
 from tiering.backup.postgres.backups import PostgresBackups
 from tiering.backup.postgres.pgbackrest.archive import RepositoryArchive
 from tiering.backup.postgres.pgbackrest.records import RepositoryCatalogue, record_backups
@@ -82,7 +82,7 @@ class PgBackRestBackups(PostgresBackups):
             )[-1]
 
     def _add_source_inventory(self, url: SecretStr, before: SourceReading | None, backup: Backup) -> Backup:
-        after = read_cluster(url)
+        after = without_preallocated_pages(read_cluster(url))  # the owner may have set `backup-standby`
         backup = replace(backup, facts={**backup.facts, _READ_AT: WalServer(url).now().isoformat()})
         return save_source_inventory(self.records.vault, backup, before or self._find_reading_before(backup), after)
 

@@ -27,7 +27,7 @@ from tiering.backup.stores.postgres.dump_restore import (
 )
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.stores.postgres.scratch_databases import create_scratch_database, url_of_database
-from tiering.backup.stores.postgres.source_reading import measure_tables
+from tiering.backup.stores.postgres.source_reading import measure_dumped_tables
 from tiering.embedded import LocalScratchPostgres, StackError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 from tiering.model.recovery import Defect
@@ -65,7 +65,7 @@ class LogicalBackups(StoreBackups):
                 table_bytes: dict[str, int] = {}
                 for dumped, url in zip(manifest, urls, strict=True):
                     with connect_autocommit(url, backup.backup_id) as connection:
-                        table_bytes |= measure_tables(connection, dumped.name)
+                        table_bytes |= measure_dumped_tables(connection, dumped.name)
             details.update(compare_with_source(self.catalogue.vault, backup, table_bytes, "byte"))
             row_counts = _row_counts(manifest)
             details.update(databases=len(manifest), relations=len(row_counts), rows=sum(row_counts), remarks=remarks)

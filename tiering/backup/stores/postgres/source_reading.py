@@ -93,7 +93,7 @@ def read_snapshots(snapshots: Sequence[Connection], manifest: Sequence[DumpedDat
             if table in dumped.omitted:
                 continue
             if is_original:
-                reading.items[f"{dumped.name}.{table}"] = SourceItem(0)
+                reading.items[_without_quotes(f"{dumped.name}.{table}")] = SourceItem(0)
             elif table not in dumped.tables:
                 unhashed_names.append(f"{dumped.name}.{table}")
         if fetch(snapshot, "SELECT FROM pg_largeobject_metadata LIMIT 1"):
@@ -111,9 +111,19 @@ def list_databases(connection: Connection) -> list[str]:
 
 def measure_tables(connection: Connection, database: str) -> dict[str, int]:
     """Return the size of each table of a restored database, under the name that it has in a reading of `database`."""
-    execute(connection, "SET quote_all_identifiers = off")
+    execute(connection, "SET quote_all_identifiers = off; SET search_path = pg_catalog")
     rows = fetch(connection, f"SELECT {_NAME}, {_SIZE} FROM {_TABLES}")
     return {f"{database}.{_decode(raw_name)}": size_bytes for raw_name, size_bytes in rows}
+
+
+def measure_dumped_tables(connection: Connection, database: str) -> dict[str, int]:
+    """Return the size of each table of a restored dump, under the name that `read_snapshots` gives it."""
+    return {_without_quotes(name): size_bytes for name, size_bytes in measure_tables(connection, database).items()}
+
+
+def _without_quotes(name: str) -> str:
+    """A dump may be restored on a later major version, which quotes more keywords, such as `system_user`."""
+    return name.replace('"', "")
 
 
 def _without_read_copies(connection: Connection, low: int, high: int) -> tuple[int, int]:

@@ -172,6 +172,8 @@ class WalServer:
         dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "client_encoding": "UTF8"}
         with map_errors("inspect", database), closing(self._connect(dsn)) as connection:
             connection.autocommit = False
+            # Otherwise a function of the database's owner could replace a built-in one, and run as our role.
+            fetch(connection, "SELECT pg_catalog.set_config('search_path', 'pg_catalog', true)")
             yield connection
 
     def _query(self, operation: str, statement: str) -> Any:
