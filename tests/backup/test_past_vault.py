@@ -114,3 +114,14 @@ def test_the_record_of_a_merge_is_kept_for_the_pitr_window(directory, days, coun
     strategy = BackupStrategy((StoreStrategy(PG, (), {}, timedelta(days=7)),))
     expire_backups(catalogue, strategy, datetime.now(UTC) + timedelta(days=days), "test", apply=True)
     assert len(list(catalogue.vault.list_objects("merged/"))) == count
+
+
+def test_a_whole_segment_from_archive_command_does_not_change_the_past(directory):
+    catalogue = opened(directory)
+    for lsn in range(2):
+        directory.set_modified_at(put_wal(catalogue, lsn), after_noon(-5))
+    expected = read_archives(catalogue.vault)
+    segment = catalogue.put_log(PG, "main", "7410", 1, "0/0", "0/4", b"".join(data for _, data in expected) + bytes(2))
+    merge_small_ranges(catalogue, "main", "7410", 4)
+    assert [span.stored.name for span in catalogue.logs(PG, "main")] == [segment]
+    assert read_archives(PastVault(catalogue.vault, NOON)) == expected

@@ -37,8 +37,10 @@ def merge_small_ranges(
     count = 0
     for _, group in groupby(listing, key=lambda span: (span.timeline, lsn_number(span.begins) // segment_bytes)):
         ranges = list(group)
-        if deletes_leftovers:
-            obsolete += [span.stored.name for span in wal.superseded_ranges(ranges)]
+        if deletes_leftovers and (leftovers := wal.superseded_ranges(ranges)):
+            # The range that contains them may come from archive_command or a backup, which record nothing.
+            record_merge(catalogue.vault, leftovers)
+            obsolete += [span.stored.name for span in leftovers]
         for run in wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
             # Ranges under a lost key stay as they are, and must not keep later segments from being merged.
             with suppress(KeyMissing):
