@@ -130,6 +130,7 @@ def test_a_drill_is_a_graph_of_stores_and_stages(world: DrillPlatform, kit_in_en
 
 def test_a_retry_counts_its_rto_from_its_own_start(world: DrillPlatform, kit_in_environment: None) -> None:
     """The first attempt has waited for a worker, which counts."""
+    save_baseline(world)
     scheduled_at = datetime.now(UTC).replace(microsecond=0)
     world.beat_on(3)
     waited = datetime.now(UTC) - scheduled_at
