@@ -6,7 +6,8 @@ import json
 import pytest
 from bson import Binary, DBRef, ObjectId
 
-from tests.twin.subjects import COLD, OBJECT_IDS, UUIDS, SubjectCollection, SubjectTable
+from tests.support.setups.few_datasets import without_mongo
+from tests.twin.subjects import COLD, OBJECT_IDS, UUIDS, WARM, SubjectCollection, SubjectTable
 from tests.twin.tenants import YOUNG_DAY, time_of
 
 slow = pytest.mark.slow
@@ -114,6 +115,60 @@ def test_children_are_not_erased_by_a_key_that_two_people_have_used(open_table):
     site.declare(subject="person")
     site.sql("INSERT INTO orders VALUES (1, %s, %s)", (BOB, time_of(YOUNG_DAY)))
     assert_refused(site, ANN, "does not identify")
+
+
+@slow
+def test_another_shops_order_with_the_same_number_keeps_its_children(fresh_settings, tmp_path):
+    site = SubjectTable.configured(without_mongo(fresh_settings), tmp_path)
+    site.sql("CREATE SCHEMA twin")
+    site.both("""CREATE TABLE orders (id int, shop int, n int, person text, at timestamptz, PRIMARY KEY (shop, n));
+                 CREATE TABLE items (id int PRIMARY KEY, shop int, n int,
+                                     FOREIGN KEY (shop, n) REFERENCES orders ON DELETE CASCADE);
+                 CREATE INDEX ON orders (at); CREATE INDEX ON items (shop, n)""")
+    items = {"parent": "orders", "table": "public.items", "key": ["id"]}
+    site.install({"table": "public.orders", "key": ["shop", "n"]}, items=items)
+
+    def order(person, day, shop, number):
+        row = (next(site.ids), shop, number)
+        site.both("INSERT INTO orders VALUES %s; INSERT INTO items VALUES %s", ((*row, person, time_of(day)), row))
+
+    order(ANN, COLD, shop=1, number=1)
+    order(BOB, COLD, shop=1, number=2)
+    order("carlos", COLD, shop=2, number=2)
+    order("carlos", YOUNG_DAY, shop=2, number=3)
+    site.move("orders", "hot-to-warm", at=time_of(COLD + 2))
+    site.declare(subject="person")
+    assert_refused(site, BOB, "does not identify")
+    assert_erased(site, ANN)
+
+    order(BOB, WARM, shop=2, number=1)
+    site.move("orders", "hot-to-warm", at=time_of(WARM + 2))
+    reconciled = site.reconcile()
+    site.compare()
+    assert "cannot be applied to items" in reconciled.out
+
+
+@slow
+def test_our_own_numbers_are_no_traces_of_small_ids(open_table):
+    names = ("0", "1", "2", "3", "5")
+    site = open_table(people=(*names, "4"), subject="person")
+    site.spread()
+    site.sql("ANALYZE")
+    certificates = site.erase(*names).json["people"]
+    for name in names:
+        site.delete_from_twin(name)
+    site.compare()
+    assert [certificate["proof"]["hits"] for certificate in certificates] == [[]] * len(names)
+    assert "an ID that is a number" in certificates[0]["text"].partition("Not covered:")[2]
+
+    site.fill(["4"], [YOUNG_DAY])  # a single row has no statistics
+    site.ok("hold", "place", "orders", "--reason", f"the case of {ANN}")
+    site.sql("ANALYZE")
+    verified = site.tiering("erase", "--user=3", "--user=4", f"--user={ANN}", "--verify", "--json")
+    erased, present, named = verified.json["people"]
+    assert erased["hits"] == []
+    assert {"place": "public.orders.person", "text": "planner statistics"} in present["hits"]
+    assert {hit["place"] for hit in named["hits"]} == {"tiering.audit", "tiering.hold"}
 
 
 @slow

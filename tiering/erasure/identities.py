@@ -20,9 +20,10 @@ from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, KeyedRow, Subjects
 from tiering.erasure.stores import lake as erasure_lake
 from tiering.lifecycle.definitions import require_definition
-from tiering.lifecycle.schema import SubjectEffect, SubjectSurvey, list_moved_units, survey_subjects
+from tiering.lifecycle.schema import ParentLink, SubjectEffect, SubjectSurvey, list_moved_units, survey_subjects
 from tiering.model import Form
 from tiering.model.subjects import IdType, SubjectColumn, TypedId, canonical_text, simpler_spellings
+from tiering.model.table_time import off_clock
 from tiering.stores.opening import Stores
 
 SPELLINGS_AT_ONCE = 5000
@@ -129,23 +130,46 @@ def _add_parent_keys(
     key_column = link.parent_key if link else parent_columns[0]
     own_rows = _read_keys(stores, parent_columns[0], key_column, locator, skipped_keys)
     keys = {(person, key) for person, key, at in own_rows if _may_lack_subject(person, at, column.unknown_until)}
-    if not keys:
-        return locator.people
-
+    people = locator.people
     if link:
-        # The hot table does not keep a moved row's key from being used again, perhaps by another person.
-        key_owners = _with_ids([person.within(()) for person in locator.people], key_column.space, keys)
-        key_locator = RowLocator(key_owners, survey, locator.scan_rate)
-        keyed_rows = _read_keys(stores, key_column, key_column, key_locator, skipped_keys)
-        # Rows with the same whole key and time are versions of one row.
-        is_unique = keyed_rows <= own_rows if link.is_composite else keyed_rows.keys() <= own_rows.keys()
-        if is_unique:
-            return _with_ids(locator.people, link.foreign_key.space, keys)
-    if list_moved_units(stores, child) or stores.ledger.trash(child.name):
+        # An erasure that is applied again has recognized keys by their hashes. They may be somebody else's by now.
+        space = link.foreign_key.space
+        keys |= {(person, key) for person in people for key in person.ids_in(space)}
+        doubtful_keys = _find_shared_keys(stores, link, keys, own_rows, locator, skipped_keys)
+        people = _with_ids([person.without(space) for person in people], space, keys - doubtful_keys)
+    else:
+        doubtful_keys = keys
+    if doubtful_keys and (list_moved_units(stores, child) or stores.ledger.trash(child.name)):
         cause = "rows moved before `subject` was declared, and their foreign key does not identify the person's"
         remedy = f"Run `tiering untier {child.root.name}`, and erase when its trash has been swept."
         survey.report(child, SubjectEffect.REFUSED, cause, remedy)
-    return locator.people
+    return people
+
+
+def _find_shared_keys(
+    stores: Stores,
+    link: ParentLink,
+    keys: Collection[tuple[DataSubject, str]],
+    own_rows: Counter[KeyedRow],
+    locator: RowLocator,
+    skipped_keys: Collection[str],
+) -> set[tuple[DataSubject, str]]:
+    """Return the keys that another person's row has too. The hot table lets a moved row's key be used again."""
+    if not keys:
+        return set()
+    column = link.parent_key
+    key_owners = _with_ids([person.within(()) for person in locator.people], column.space, keys)
+    key_locator = RowLocator(key_owners, locator.survey, locator.scan_rate)
+    keyed_rows = _read_keys(stores, column, column, key_locator, skipped_keys)
+    # Rows with the same whole key and time are versions of one row.
+    other_rows = set(keyed_rows - own_rows) if link.is_composite else keyed_rows.keys() - own_rows.keys()
+    # An erasure's `until` is an instant, but its `later` times are on the dataset's wall clock.
+    shared_keys = {
+        key
+        for person, key, at in other_rows
+        if person.covers(at) or person.covers(at and off_clock(column.dataset, at))
+    }
+    return {(person, key) for person, key in keys if key in shared_keys}
 
 
 def _may_lack_subject(person: DataSubject, at: datetime | None, unknown_until: datetime) -> bool:

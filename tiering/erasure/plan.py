@@ -93,6 +93,10 @@ class DataSubject:
         """Return the same person with only the IDs in some spaces."""
         return replace(self, known_ids=frozenset(typed_id for typed_id in self.ids if typed_id.space in spaces))
 
+    def without(self, space: str) -> DataSubject:
+        """Return the same person without the IDs in one space."""
+        return self.within({typed_id.space for typed_id in self.ids} - {space})
+
     @property
     def text_forms(self) -> list[str]:
         """The spellings in which free text and keys can name the person."""

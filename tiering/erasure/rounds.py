@@ -203,7 +203,7 @@ def run_rounds(
         _record_outcomes(stores, erasure, plans[person])
         places = erasure_ledger.list_places(stores.warm, erasure.erasure_id)
         changed_tables.update(place["place"] for place in places if place["store"] in ("hot", "warm", samples.STORE))
-    tables.refresh_statistics(stores, locator.people, sorted(changed_tables))
+    tables.refresh_statistics(stores, locator, sorted(changed_tables))
     return plans
 
 

@@ -202,20 +202,22 @@ def people_filter(stores: Stores, column: SubjectColumn, people: Sequence[DataSu
     return RowFilter(erasure_postgres.native_condition(column), prepare, is_indexed)
 
 
-def refresh_statistics(stores: Stores, people: Sequence[DataSubject], places: Sequence[str]) -> None:
+def refresh_statistics(stores: Stores, locator: RowLocator, places: Sequence[str]) -> None:
     """Vacuum the tables that lost rows, and refresh the planner statistics that contain the people's names.
 
     This runs last and relies only on the ledger and the statistics, so it also covers the work of a killed run.
     """
+    datasets = stores.policies.datasets
+    subjects = locator.survey.subjects.values()
     for _, database in list_databases(stores):
         with database.transaction("search", "statistics", read_only=True) as connection:
-            stale_columns = statistics_mentions(connection, stores.policies.datasets, people)
+            stale_columns = statistics_mentions(connection, datasets, subjects, locator.people)
         parents = sorted({column.rsplit(".", 1)[0] for column in stale_columns} - set(places))
         # If a long reader blocks a table, leave it to autovacuum. The verification reports what remains.
         with suppress(errors.CommitConflict):
             vacuum_and_analyze(database, [place for place in places if "." in place], parents)
         with database.transaction("clear", "statistics") as connection:
-            clear_statistics(connection, list(statistics_mentions(connection, stores.policies.datasets, people)))
+            clear_statistics(connection, list(statistics_mentions(connection, datasets, subjects, locator.people)))
 
 
 def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[datetime | None]) -> None:

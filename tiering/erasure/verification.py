@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from tiering import errors
+from tiering.erasure.bookkeeping import NUMBERS_NOT_COVERED, has_common_number, is_chance_in_object
 from tiering.erasure.documents import list_servers
 from tiering.erasure.identities import resolve_people
 from tiering.erasure.lake import list_missing_objects
@@ -118,6 +119,8 @@ class TraceSearch:
         self._pacer = locator.pacer
         self._hits: dict[DataSubject, list[SubjectMention]] = {person: [] for person in locator.people}
         self._limits = [f"{p.dataset}: {p.cause}" for p in locator.survey.problems if not p.effect.is_outstanding]
+        if any(map(has_common_number, locator.people)):
+            self._limits.append(NUMBERS_NOT_COVERED)
         self._is_resumable = bool(erasures)
 
         # A piece is clean only for these erasures, so their identity is part of every piece's hash.
@@ -202,8 +205,9 @@ class TraceSearch:
                 if column == table.subject:
                     self.subject_tables.add((person, table.heap.name))
         with database.transaction("scan", database.name, read_only=True) as connection:
-            for column, people in statistics_mentions(connection, datasets, self._finder.people).items():
-                self._add_hit(people, column, "planner statistics")
+            mentions = statistics_mentions(connection, datasets, self._survey.subjects.values(), self._finder.people)
+        for column, people in mentions.items():
+            self._add_hit(people, column, "planner statistics")
         return len(results)
 
     def _scan_table(
@@ -314,7 +318,7 @@ class TraceSearch:
         if not traces and version.key.endswith(".parquet"):
             self._record_clean(piece_hash)
         self._pacer.wait(version.size)
-        return traces
+        return [(person, text) for person, text in traces if not is_chance_in_object(person, version.key)]
 
 
 def _is_repaired(bucket: Bucket, damaged: ObjectVersion) -> bool:

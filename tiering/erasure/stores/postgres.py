@@ -17,6 +17,7 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.erasure.bookkeeping import has_common_number
 from tiering.erasure.plan import DataSubject, KeyedRow, SparedRanges, number_ids
 from tiering.erasure.stores.heaps import ALL_ROWS, HEAP_COLUMNS, BlockRange, Heap, describe_heap
 from tiering.model import Column, Dataset, Unit
@@ -541,11 +542,20 @@ def scope_parameters(datasets: Sequence[Dataset]) -> tuple[list[str], list[str]]
 
 
 def statistics_mentions(
-    connection: Connection, datasets: Sequence[Dataset], people: Sequence[DataSubject]
+    connection: Connection,
+    datasets: Sequence[Dataset],
+    subjects: Iterable[SubjectColumn],
+    people: Sequence[DataSubject],
 ) -> dict[str, set[DataSubject]]:
-    """Map each `schema.table.column` in scope whose planner statistics contain names to those people."""
+    """Map each `schema.table.column` in scope whose planner statistics contain names to those people.
+
+    A common number names nobody in a numeric column, such as a quantity, unless that has the name of a subject.
+    """
     statement = sql.SQL(
-        """SELECT schemaname || '.' || tablename || '.' || attname, value
+        """SELECT schemaname || '.' || tablename || '.' || attname, attname, value,
+                  (SELECT typcategory = 'N' FROM pg_attribute a JOIN pg_type t ON t.oid = atttypid
+                   JOIN pg_class c ON c.oid = attrelid JOIN pg_namespace n ON n.oid = relnamespace
+                   WHERE (nspname, relname, a.attname) = (schemaname, tablename, pg_stats.attname))
            FROM pg_stats, unnest(most_common_vals::text::text[] || histogram_bounds::text::text[]) AS value
            WHERE (schemaname, tablename) IN
                (SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {})
@@ -554,6 +564,8 @@ def statistics_mentions(
     owners = {text: person for person in people for text in (*person.text_forms, *person.ids_in(IdType.BYTES))}
     bind_names(connection, owners)
     mentions: dict[str, set[DataSubject]] = {}
-    for column, text in fetch(connection, statement, scope_parameters(datasets)):
-        mentions.setdefault(column, set()).add(owners[text])
+    subject_names = {name for subject in subjects for name in (subject.name, *subject.trash_names)}
+    for column, name, text, is_numeric in fetch(connection, statement, scope_parameters(datasets)):
+        if name in subject_names or not (is_numeric and has_common_number(owners[text])):
+            mentions.setdefault(column, set()).add(owners[text])
     return mentions

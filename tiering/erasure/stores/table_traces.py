@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.erasure.bookkeeping import AUDIT_DETAILS, COLUMNS_WITH_NUMBERS, has_common_number
 from tiering.erasure.plan import SHORT_NAME_BYTES_MAX, DataSubject
 from tiering.erasure.stores.heaps import HEAP_COLUMNS, BlockRange, Heap
 from tiering.erasure.stores.mentions import MatchRule, MentionFinder
@@ -35,12 +36,13 @@ _UUID_PART = re.compile(b"[0-9a-f-]{8,36}")
 
 @dataclass(frozen=True, slots=True)
 class TracedColumn:
-    """A column that can contain a name."""
+    """A column that can contain a name, or one `member` of its JSON."""
 
     name: str
     is_array: bool
     is_binary: bool
     rule: MatchRule
+    member: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +87,8 @@ def list_traced_tables(
                 columns.append(TracedColumn(name, is_array, False, MatchRule.WORD))
             if name == subject and (type_name == "bytea" or not (type_name in _TEXT_TYPES or labels)):
                 columns.append(TracedColumn(name, is_array, False, MatchRule.VALUE))
+            if f"{heap.name}.{name}" == AUDIT_DETAILS and any(map(has_common_number, finder.people)):
+                columns.append(TracedColumn(name, False, False, MatchRule.WORD, "reason"))
         if columns:
             tables.append(TracedTable(heap, columns, subject))
     return tables
@@ -112,12 +116,22 @@ def count_mentions(
     for batch in read_batches(connection, relation, wire_columns, where=where, subject=table.heap.name):
         for alias, column in aliases.items():
             for person, count in finder.count_values(batch.column(alias), column.rule).items():
-                counts[person, column.name] += count
+                if _is_trace(person, table, column):
+                    counts[person, column.name] += count
     return counts
+
+
+def _is_trace(person: DataSubject, table: TracedTable, column: TracedColumn) -> bool:
+    """Among our own numbers, a number counts only in a member that people write. Any other ID counts in the whole."""
+    if column.member:
+        return has_common_number(person)
+    return not (f"{table.heap.name}.{column.name}" in COLUMNS_WITH_NUMBERS and has_common_number(person))
 
 
 def _text_of(column: TracedColumn) -> sql.Composed:
     """Return a column's text or bytes. The elements of an array are put between quotes, and not escaped."""
+    if column.member:
+        return sql.SQL('({} ->> {}) COLLATE "C"').format(sql.Identifier(column.name), sql.Literal(column.member))
     if column.is_binary and column.is_array:
         template = """(SELECT '"' || string_agg(element, '"') || '"' FROM unnest({}) AS elements (element))"""
     elif column.is_binary:

@@ -27,6 +27,7 @@ from .live_policies import find_refused_policies as find_refused_policies
 from .live_policies import require_applicable_policies as require_applicable_policies
 from .live_view import describe_omitted_rows as describe_omitted_rows
 from .live_view import is_view_current as is_view_current
+from .subjects import ParentLink as ParentLink
 from .subjects import SubjectEffect as SubjectEffect
 from .subjects import SubjectSurvey as SubjectSurvey
 from .subjects import list_moved_units as list_moved_units

@@ -1,0 +1,54 @@
+"""Where a number is no trace of the person who has it as an ID: among our own counts, sizes, times and field ids.
+
+Records that copy the values of rows, such as validation samples and the key ranges of lake files, are not listed here.
+"""
+
+from __future__ import annotations
+
+from tiering.erasure.plan import DataSubject
+from tiering.model.subjects import IdType, canonical_text
+
+COMMON_DIGITS_MAX = 10
+"""A longer number is not likely to equal one of ours."""
+
+NUMBERS_NOT_COVERED = (
+    "an ID that is a number, where numbers occur by chance: numeric columns other than a subject, and their "
+    "statistics; Tiering's records of moves, columns, checks, backups and erasures; the audit trail apart from its "
+    "reasons; Iceberg's table metadata and, for a single digit, its manifests"
+)
+
+AUDIT_DETAILS = "tiering.audit.details"
+COLUMNS_WITH_NUMBERS = frozenset(
+    {
+        AUDIT_DETAILS,
+        "tiering.backup.facts",
+        "tiering.compliance_record.body",
+        "tiering.erasure.certificate",
+        "tiering.erasure_place.details",
+        "tiering.hot_mark.mark",
+        "tiering.late_rule.columns",
+        "tiering.late_unit.unused",
+        "tiering.move.details",
+        "tiering.move.stage_seconds",
+        "tiering.table_evidence.sample",
+        "tiering.table_evidence.state",
+        "tiering.trash.field_ids",
+        "tiering.unit.fingerprint",
+        "tiering.validation_result.result",
+    }
+)
+_RECORD_PREFIXES = ("iceberg/", "erasure/", "compliance/", "audit/head/", "_marks/")
+
+
+def has_common_number(person: DataSubject, digits_max: int = COMMON_DIGITS_MAX) -> bool:
+    """Return whether a person's ID is an integer that our records can contain by chance."""
+    number = canonical_text(IdType.INTEGER, person.name)
+    return number is not None and len(number) <= digits_max
+
+
+def is_chance_in_object(person: DataSubject, key: str) -> bool:
+    """Return whether the ID means nothing in an object of a lake bucket."""
+    if not key.startswith(_RECORD_PREFIXES):
+        return False
+    # A manifest has the bounds of text subjects. Its own numbers are binary, but their bytes can spell one digit.
+    return has_common_number(person, 1 if key.endswith(".avro") else COMMON_DIGITS_MAX)
