@@ -52,7 +52,7 @@ def reconcile(
     output.emit({"dry_run": dry_run, **asdict(result)}, as_json, *reconciled_tables(result, dry_run=dry_run))
     output.note(f"{'dry run' if dry_run else 'reconciled'}: {result.summary}")
     if not as_json:
-        output.note("not checked: hot rows, files, and the contents of units, which `tiering fsck --deep` reads")
+        output.note("not checked: the contents of moved units (use `tiering fsck --deep`), hot rows and files")
     if result.losses:
         raise typer.Exit(output.DIFFERENCES)
 
