@@ -8,7 +8,7 @@ which is stored as a separate object.
 from __future__ import annotations
 
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -28,6 +28,7 @@ from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
 from tiering.backup.stores.postgres.source_reading import read_cluster
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
+from tiering.errors import StoreUnavailable
 from tiering.model.backup import HAS_ALL_BLOCKS, WAL_ENDS, Backup, BackupKind, StoreName, lsn_text
 from tiering.model.text import plural
 
@@ -133,7 +134,9 @@ def _stream_base_backup(
         ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (manifest_object, *parts), facts,
     )  # fmt: skip
     new_backup = save_configuration(catalogue.vault, new_backup, configuration)
-    new_backup = save_source_inventory(catalogue.vault, new_backup, before, read_cluster(url))
+    # A server that has just gone down must not cost the finished backup, which is then listed as not compared.
+    with suppress(StoreUnavailable):
+        new_backup = save_source_inventory(catalogue.vault, new_backup, before, read_cluster(url))
     catalogue.publish(new_backup)
     return new_backup
 
