@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup import open_catalogue, require_preconditions
+from tiering.context import load_policies
 from tiering.model.backup import StoreName
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.settings import Settings
+from tiering.stores.opening import open_stores
+from tiering.stores.owner.plan import VAULT
 
 
 def with_backup_trial(
@@ -35,6 +39,8 @@ def _try_backup(settings: Settings, store: StoreName, source: str, url: SecretSt
     except errors.TieringError as exc:
         # A machine that only moves or reads data needs no key. The backup location has a check of its own.
         return remark(DoctorVerdict.NOT_CHECKED, f"none can be taken from here: {exc.subject}: {exc.cause}", exc.hint)
+    if cause := _find_owner_refusal(settings):
+        return remark(DoctorVerdict.NOT_CHECKED, f"none can be taken from here: {cause}")
     try:
         require_preconditions(settings, catalogue.vault, store, source, url)
     except errors.TransientError as exc:
@@ -42,3 +48,14 @@ def _try_backup(settings: Settings, store: StoreName, source: str, url: SecretSt
     except errors.TieringError as exc:
         return remark(DoctorVerdict.PROBLEM, exc.cause, exc.hint)
     return None
+
+
+def _find_owner_refusal(settings: Settings) -> str:
+    """Return why this database may not write to the vault. An unreachable ledger has a check of its own."""
+    with (
+        suppress(errors.TieringError),
+        open_stores(settings, load_policies(settings.policies), migrates=False) as stores,
+    ):
+        if refusal := stores.ownership.survey([VAULT]).refusal:
+            return refusal.cause
+    return ""

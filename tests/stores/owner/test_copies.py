@@ -160,8 +160,12 @@ def test_no_command_of_a_copy_changes_a_shared_store(production):
         staging.refusal(*words)
     assert staging.tiering("take-over", "--confirm", "yes").code == 2
     assert "take-over --confirm" not in staging.ok("take-over").err
-    [owner] = [remark for remark in staging.tiering("doctor", "--json").json["remarks"] if remark["topic"] == "owner"]
-    assert (owner["verdict"], "is a copy of" in owner["text"]) == ("problem", True)
+    remarks = staging.tiering("doctor", "--json").json["remarks"]
+    [owner] = [remark for remark in remarks if remark["topic"] == "owner"]
+    assert owner["verdict"] == "problem"
+    assert "is a copy of" in owner["text"]
+    on_backups = [remark for remark in remarks if (remark["server"], remark["topic"]) == ("mongodb/main", "backups")]
+    assert [remark["verdict"] for remark in on_backups] == ["not checked"]
     assert production.shared_state() == before
 
 
