@@ -96,7 +96,7 @@ def test_a_first_tiering_run_is_no_loss_of_documents_but_a_drop_is(own_site):
     assert own_site.lake_keys()
     assert not alerts_after_backup(own_site, "mongodb")
     with own_site.mongo() as database:
-        database.orders.insert_many({} for _ in range(20_000))
+        database.orders.insert_many({} for _ in range(1200))  # fewer than have just moved
         assert not alerts_after_backup(own_site, "mongodb")
         database.orders.drop()
     assert alerts_after_backup(own_site, "mongodb") == [("SourceShrank", "mongodb/main")]

@@ -28,8 +28,8 @@ from tiering.stores.postgres.connection import Postgres
 _FOUND = "found"
 _ACCEPTED = "accepted"
 _NAME_TIME = "%Y%m%dT%H%M%S.%fZ"
-_MOVE_MARGIN = timedelta(hours=1)
-"""A move deletes its source after its commit, and the statistics follow later still."""
+_STATISTICS_LAG = timedelta(hours=1)
+"""PostgreSQL's statistics follow a move only after autovacuum. The other stores are counted as they are."""
 
 
 def record_losses(settings: Settings, vault: Vault, entries: Sequence[CatalogueEntry], now: datetime) -> None:
@@ -87,6 +87,8 @@ def _sum_moved(settings: Settings, store: StoreName, since: datetime) -> int:
     """Return how much moves and sweeps may have removed from a store, in the unit of its content."""
     if store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
         return 0
+    if store is StoreName.POSTGRESQL:
+        since -= _STATISTICS_LAG
     other_datasets = []
     with suppress(PolicyError):
         other_datasets = [dataset.name for dataset in load_policies(settings.policies).datasets if dataset.hot != store]
@@ -96,8 +98,8 @@ def _sum_moved(settings: Settings, store: StoreName, since: datetime) -> int:
         ledger.transaction("read", "the recent moves", read_only=True) as connection,
     ):
         if store is StoreName.LAKE:
-            return sum_removed_object_bytes(connection, since - _MOVE_MARGIN)
-        return sum_moved_rows(connection, since - _MOVE_MARGIN, other_datasets)
+            return sum_removed_object_bytes(connection, since)
+        return sum_moved_rows(connection, since, other_datasets)
     return 0
 
 

@@ -132,7 +132,8 @@ class BackupSteps:
             remedy = f"If it has replaced the primary, run `tiering backup {backup.store} --primary`."
             caveats.append(f"the earlier backups are of another cluster than this server. {remedy}")
         for loss in list_open_losses(self.catalogue.vault, backup.store, backup.source):
-            caveats.append(f"{loss}. If that is intended, run `tiering backups accept-loss {backup.store}`.")
+            command = f"tiering backups accept-loss {backup.store}"
+            caveats.append(f"{loss}. Restore it (docs/runbooks/alerts.md) or, if that is intended, run `{command}`.")
         return [f"{backup.store}/{backup.source}: {caveat}" for caveat in caveats]
 
     def _record_losses(self, store: StoreName, source: str) -> None:

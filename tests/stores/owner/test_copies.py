@@ -160,6 +160,7 @@ def test_no_command_of_a_copy_changes_a_shared_store(production):
         staging.refusal(*words)
     assert staging.tiering("take-over", "--confirm", "yes").code == 2
     assert "take-over --confirm" not in staging.ok("take-over").err
+    staging.set_policy(("datasets:", "backup_strategy: {mongodb: {full: every 1h, retention: 1d}}\ndatasets:"))
     remarks = staging.tiering("doctor", "--json").json["remarks"]
     [owner] = [remark for remark in remarks if remark["topic"] == "owner"]
     assert owner["verdict"] == "problem"

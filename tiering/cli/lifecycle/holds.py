@@ -74,7 +74,7 @@ def hold_lift(subject: Subject, reason: Reason, begin: Begin = None, as_json: Js
 
     with open_current_stores() as stores:
         problems = lift_hold(stores, *_find_hold(stores, subject, begin), reason, actor())
-    document = {"lifted": subject, "reason": reason}
+    document = {"lifted": f"{subject} from {begin}" if begin else subject, "reason": reason}
     output.emit(document | {"warnings": problems}, as_json, output.record_table("", document))
     if problems:
         output.note("The hold is lifted. The next sweep writes the missing records.")

@@ -96,8 +96,15 @@ def sum_swept_since(connection: Connection, since: datetime) -> tuple[int, int]:
 
 def sum_moved_rows(connection: Connection, since: datetime, except_datasets: list[str]) -> int:
     """Add up the rows of the moves that have advanced since a time, and that can take rows out of a database."""
-    statement = """SELECT coalesce(sum(row_count), 0) FROM tiering.move
-                   WHERE changed_at >= %s AND transition <> 'archive' AND dataset <> ALL(%s)"""
+    # A unit's rows leave only once, however many transitions they have passed.
+    statement = """
+        WITH by_transition AS (
+            SELECT dataset, begin_at, sum(row_count) AS row_count FROM tiering.move
+            WHERE (changed_at >= %s OR details ->> 'unsettled' = 'true')
+              AND transition <> 'archive' AND dataset <> ALL(%s)
+            GROUP BY dataset, begin_at, transition)
+        SELECT coalesce(sum(row_count), 0)
+        FROM (SELECT max(row_count) AS row_count FROM by_transition GROUP BY dataset, begin_at) units"""
     return int(fetch_value(connection, statement, (since, except_datasets)))
 
 
