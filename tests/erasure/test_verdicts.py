@@ -9,6 +9,7 @@ from bson import Binary, DBRef, ObjectId
 from tests.support.setups.few_datasets import without_mongo
 from tests.twin.subjects import COLD, OBJECT_IDS, UUIDS, WARM, SubjectCollection, SubjectTable
 from tests.twin.tenants import YOUNG_DAY, time_of
+from tiering.erasure.plan import UNTIL_QUERIED
 
 slow = pytest.mark.slow
 ANN = "7000001"
@@ -232,6 +233,18 @@ def test_a_subject_that_was_filled_after_the_move_is_outstanding(open_table):
     site.sql("ALTER TABLE orders ADD buyer bigint GENERATED ALWAYS AS (person) STORED")
     site.declare(subject="buyer")
     assert outstanding_places(site.erase(ANN).json) == ["orders"]
+
+
+@slow
+def test_only_another_erasure_completes_one_whose_query_failed(open_table):
+    site = open_table(subject="person")
+    site.erase(ANN)
+    failure = {"store": "dataset", "place": "orders", "text": "a query of it fails", "until": UNTIL_QUERIED}
+    edit = json.dumps({"complete": False, "outstanding": [failure]})
+    site.sql("UPDATE tiering.erasure SET certificate = certificate || %s::jsonb", (edit,))
+    site.reconcile()
+    assert outstanding_places(site.last_certificate()) == ["orders"]
+    assert site.erase(ANN).json["complete"]
 
 
 def test_a_row_that_a_trigger_keeps_is_not_certified(open_table):

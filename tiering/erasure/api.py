@@ -20,6 +20,7 @@ from tiering.erasure.identities import require_definitions, resolve_people
 from tiering.erasure.locator import RowLocator
 from tiering.erasure.plan import (
     SCAN_MEGABYTES_PER_SECOND,
+    UNTIL_QUERIED,
     DataSubject,
     OutstandingPlace,
     RunningErasure,
@@ -380,7 +381,7 @@ def _finish_erasures(
     for old_certificate in certificates:
         old_places = [OutstandingPlace(**item) for item in old_certificate["outstanding"]]
         if missing_places is not None:
-            outstanding = list(missing_places)
+            outstanding = [*missing_places, *(item for item in old_places if item.until == UNTIL_QUERIED)]
         else:
             outstanding = [item for item in old_places if item.store != "region"]
         # A region that is no longer configured was not purged, so it stays outstanding.

@@ -227,6 +227,10 @@ class OutstandingPlace:
     until: str
 
 
+UNTIL_QUERIED = "`tiering query` can read it, and the erasure is repeated"
+"""What ends a failed verification. `reconcile` cannot, because it does not have the ID to query for."""
+
+
 def parse_unit_begin(key: str) -> datetime | None:
     """Return the start of the unit that a lake object's key names; None for a compacted file or any other key."""
     match = _UNIT_KEY.search(key)

@@ -25,7 +25,14 @@ from tiering.erasure.documents import list_servers
 from tiering.erasure.identities import resolve_people
 from tiering.erasure.lake import list_missing_objects
 from tiering.erasure.locator import RowLocator
-from tiering.erasure.plan import SCAN_MEGABYTES_PER_SECOND, DataSubject, OutstandingPlace, PersonRows, RunningErasure
+from tiering.erasure.plan import (
+    SCAN_MEGABYTES_PER_SECOND,
+    UNTIL_QUERIED,
+    DataSubject,
+    OutstandingPlace,
+    PersonRows,
+    RunningErasure,
+)
 from tiering.erasure.regions import other_regions
 from tiering.erasure.search import list_unsearched
 from tiering.erasure.stores import mongo as erasure_mongo
@@ -161,7 +168,7 @@ class TraceSearch:
                 # A server's message can quote a value, and the certificate must not.
                 log.warning("cannot query dataset=%s cause=%s", name, exc.cause)
                 text = f"a query of it fails with {type(exc).__name__}"
-                failure = OutstandingPlace("dataset", name, text, "`tiering query` can read it")
+                failure = OutstandingPlace("dataset", name, text, UNTIL_QUERIED)
                 self._unsearched += list_missing_objects(self._stores, [column.dataset]) or [failure]
                 continue
             names.add(name)
