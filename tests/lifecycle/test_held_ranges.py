@@ -121,7 +121,7 @@ def test_a_held_hour_stops_an_erasure_in_its_unit_only(new_york, transitions):
     new_york.ok("erase", "--user", "person-3", "--reason", "a request")
 
     assert new_york.ids() == [1, 2, 4]
-    assert "legal hold" in refused.err
+    assert "legal hold" in refused.out
 
 
 @pytest.mark.slow
