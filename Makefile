@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow durations check format docs site lock bench faults soak scale matrix lowest engines client installed image clean moved
+.PHONY: help demo up down status test test-all test-slow guards durations check format docs site lock bench faults soak scale matrix lowest engines client installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -29,8 +29,13 @@ FULL ?=
 KEEP ?=
 # Number of mover kills in `make faults`; the other campaigns scale with it (1000 is full size). Empty: the default.
 N ?=
-# Minutes after which `make test-slow` starts no further test.
+# Minutes of two cores that `make test-slow` spends on the changed code, by the recorded costs.
 BUDGET ?= 10
+# One of the 8 parts of all tests, for `make test-all`, `test-slow`, `durations` and `guards`.
+SHARD ?=
+SHARDED := $(if $(SHARD),--shard $(SHARD))
+# Minutes after which `make test-slow` starts no further test. Empty: never.
+DEADLINE ?=
 # Minutes for which `make soak` writes, before its final checks.
 MINUTES ?= 20
 # For `make scale`: the size of its database, a directory with three times that space, and its operations (empty: the lifecycle).
@@ -38,7 +43,7 @@ GB ?= 20
 DIR ?= /var/tmp
 ONLY ?=
 PURE := tests/test_tidy.py tests/test_doors.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
-  tests/policy $(wildcard tests/*/plan tests/*/*/plan)
+  tests/test_selection.py tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
 T ?=
 export T
@@ -151,22 +156,28 @@ if [ -z "$$T" ]; then set -- --durations=10 -n $(JOBS) --no-loadscope-reorder $(
 elif [ -e "$${T%%::*}" ]; then set -- "$$T"
 else set -- -k "$$T"
 fi
-$(PY) -m pytest -q "$$@"
+exec $(PY) -m tests.support.reaper $(PY) -m pytest -q "$$@"
 endef
 
-test: $(TEST_STAMP) ## test every feature on real servers, with fixed seeds (T=path_or_feature)
+test: $(TEST_STAMP) ## test moves, backups, recovery and their guards on real servers (T=path_or_feature)
 	@[ -e "$${T%%::*}" ] && marks= || marks='not slow'  # an explicit path includes its slow tests
-	$(PYTEST) $(STOP_HANGS) -m "$$marks"
+	$(PYTEST) $(STOP_HANGS) -m "$$marks" $(if $(T),,--quick)
 
-test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature)
+test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature, SHARD=1 to 8)
 	@export SEED="$${SEED:-random}"
-	$(PYTEST)
+	$(PYTEST) $(SHARDED)
 
-test-slow: $(TEST_STAMP) ## run slow tests for BUDGET minutes, recently changed features first; list the rest
-	@$(PYTEST) $(STOP_HANGS) --budget $(BUDGET)
+test-slow: $(TEST_STAMP) ## run the tests of the changed code for about BUDGET minutes, and also a SHARD if one is given
+	@$(PYTEST) $(STOP_HANGS) $(SHARDED) --changed $$(awk 'BEGIN {print 120 * $(BUDGET)}') $(if $(DEADLINE),--deadline=$(DEADLINE))
+
+guards: $(TEST_STAMP) ## disable each guard, and check that a test fails (ONLY=path); SHARD=k or T=path first finds such tests
+	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"
+	$(VENV)/bin/tiering servers install >/dev/null
+	$(if $(SHARD)$(T),$(PY) -m tests.guards record -n $(JOBS) --no-loadscope-reorder $(SHARDED) $(T))
+	exec $(PY) -m tests.guards disable $(ONLY)
 
 durations: $(TEST_STAMP) ## run all tests, and record their cost in tests/durations.tsv (T=folder_or_file)
-	@$(PYTEST) --record-durations
+	@$(PYTEST) $(SHARDED) --record-durations
 
 bench: $(TEST_STAMP) ## run or resume the benchmarks (FULL=1: full size); writes build/bench.json
 	@$(VENV)/bin/tiering servers install >/dev/null

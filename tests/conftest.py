@@ -32,7 +32,7 @@ from tiering.cli.output import PIPE_COLUMNS
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
-pytest_plugins = ["tests.support.budget", "tests.support.durations"]
+pytest_plugins = ["tests.support.durations", "tests.support.selection"]
 _numbers = itertools.count(1)
 
 PREFECT_TESTS = ("tests/flows/", "tests/history/test_histories.py", "tests/twin/")
@@ -67,10 +67,9 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Sort the selected tests by their recorded durations. A budget has an order of its own."""
+    """Sort the selected tests by their recorded durations."""
     yield
-    if config.getoption("--budget") is None:
-        sort_longest_first(items, config.rootpath, _group_of)
+    sort_longest_first(items, config.rootpath, _group_of)
 
 
 def pytest_runtest_teardown() -> None:

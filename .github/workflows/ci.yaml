@@ -32,3 +32,5 @@ jobs:
           path: ~/.cache/tiering
           key: servers-${{ hashFiles('tiering/embedded/install/locks/*.json') }}
       - run: bash .ci/run
+        env:
+          CHANGED_SINCE: ${{ github.event.pull_request.base.sha || github.event.before }}

@@ -126,10 +126,11 @@ class Recorder:
         for (name, kind), cost in self._costs.items():
             if kind != "fixture":  # its cost is part of the test that first needed it
                 _add(totals[file_of(name), kind], cost.cpu, cost.elapsed)
-        measured_files = {file for file, _ in totals}
+        # With `-m`, a file's other kind of tests still exists, although it was not measured.
+        measured_files = set() if session.config.option.markexpr else {file for file, _ in totals}
         for (file, kind), cost in read_costs(root / TOTALS).items():
             if file not in measured_files and (root / file).exists():
-                totals[file, kind] = cost
+                totals.setdefault((file, kind), cost)
         write_costs(root / TOTALS, totals)
 
 
