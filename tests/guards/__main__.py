@@ -1,8 +1,8 @@
 """Check that a test fails when a guard is disabled. The results are kept in tests/guards/guards.tsv.
 
     python -m tests.guards record PYTEST_ARGUMENT...   run tests, and record the cheapest that make each guard true
-    python -m tests.guards disable [TEXT]              run them without their guard; only guards with TEXT in their
-                                                       name or as their state
+    python -m tests.guards disable [STATE|TEXT]...     run them without their guard; only guards in one of the states,
+                                                       and with one of the texts in their name
 
 A guard is `unreached`, `reached`, `missed` or `noticed`. If no test can notice it, write `excused` and the reason in
 the file. `disable` exits with 1 while any chosen guard is neither noticed nor excused.
@@ -28,6 +28,7 @@ ROOT = Path(__file__).parents[2]
 TABLE = ROOT / "tests" / "guards" / "guards.tsv"
 TREE = ROOT / "build" / "guards"
 SETTLED_STATES = ("noticed", "excused")
+STATES = {"unreached", "reached", "missed", *SETTLED_STATES}
 TESTS_MAX = 3
 SOURCE_CHECKS = ("tests/test_tidy.py", "tests/test_doors.py", "tests/guards")
 """They read the source, which the probes have changed."""
@@ -69,10 +70,15 @@ def record(entries: Sequence[Entry], arguments: Sequence[str]) -> int:
     return code
 
 
-def disable(entries: Sequence[Entry], text: str) -> int:
-    chosen = {number: entry for number, entry in enumerate(entries) if text in entry.name or text == entry.state}
+def disable(entries: Sequence[Entry], words: Sequence[str]) -> int:
+    states = STATES.intersection(words) or STATES
+    texts = set(words) - STATES or {""}
+    chosen = {}
+    for number, entry in enumerate(entries):
+        if entry.state in states and any(text in entry.name for text in texts):
+            chosen[number] = entry
     if not chosen:
-        sys.exit(f"no guard matches {text!r}")
+        sys.exit(f"no guard matches {' '.join(words)!r}")
     trials = []
     files = set()
     for number, entry in chosen.items():
@@ -80,7 +86,7 @@ def disable(entries: Sequence[Entry], text: str) -> int:
             trials.append((number, entry.name, entry.evidence))
             files |= {file for file in map(file_of, entry.evidence) if (TREE / file).exists()}
     (TREE / TRIALS).write_text(json.dumps(trials))
-    code = run_pytest(TREE, ["-p", "tests.guards.trials", *sorted(files)]) if trials else 0
+    code = run_pytest(TREE, ["-p", "tests.guards.trials", "--tb=short", *sorted(files)]) if trials else 0
     for number, witness in read_rows(TREE / RESULTS):
         entry = entries[int(number)]
         entry.state = "noticed" if witness else "missed"
@@ -100,7 +106,7 @@ def main(action: str = "", *arguments: str) -> int:
     entries = read_entries(guards)
     copy_tree(ROOT, TREE)
     add_probes(TREE, guards)
-    code = record(entries, arguments) if action == "record" else disable(entries, " ".join(arguments))
+    code = record(entries, arguments) if action == "record" else disable(entries, arguments)
     TABLE.write_text("".join("\t".join((entry.state, entry.name, *entry.evidence)) + "\n" for entry in entries))
     counts = Counter(entry.state for entry in entries)
     print(f"{len(entries)} guards: " + ", ".join(f"{count} {state}" for state, count in sorted(counts.items())))

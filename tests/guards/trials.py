@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import signal
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -14,10 +16,29 @@ TRIALS = "guard-trials.json"
 RESULTS = "guard-results.tsv"
 
 
-def passes(item: pytest.Item) -> bool:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--trial-seconds", type=int, default=300, help="fail a test that hangs without its guard")
+
+
+def find_failure(item: pytest.Item) -> str | None:
     """Run a test, and tear down its module's fixtures, which a disabled guard may have damaged."""
     next_item = SimpleNamespace(listchain=lambda: [item.session])
-    return not any(report.failed for report in runtestprotocol(item, log=False, nextitem=next_item))
+    signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test did not end"))
+    signal.alarm(item.config.option.trial_seconds)
+    try:
+        reports = runtestprotocol(item, log=False, nextitem=next_item)
+    finally:
+        signal.alarm(0)
+    return next((report.longreprtext for report in reports if report.failed), None)
+
+
+@cache
+def passes_with_guards(item: pytest.Item) -> bool:
+    """A test that fails anyway, as when it needs an earlier test, notices nothing."""
+    failure = find_failure(item)
+    if failure is not None:
+        print(f"{item.nodeid} also fails with its guard:\n{failure}", flush=True)
+    return failure is None
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -29,13 +50,15 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
         witness = ""
         for item in filter(None, map(items.get, tests)):
             switch.touch()
-            has_passed = passes(item)
+            failure = find_failure(item)
             switch.unlink()
-            # A test that also fails with the guard, as when it needs an earlier test, has noticed nothing.
-            if not has_passed and passes(item):
+            if failure is not None and passes_with_guards(item):
                 witness = item.nodeid
+                message = next((line for line in failure.splitlines() if line.startswith("E ")), "")
+                print(f"noticed: {name}\n    {message[1:200].strip()}", flush=True)
                 break
-        print(f"{'noticed' if witness else 'MISSED'}: {name}", flush=True)
+        else:
+            print(f"MISSED: {name}", flush=True)
         with (tree / RESULTS).open("a", encoding="utf-8") as file:
             file.write(f"{number}\t{witness}\n")
     return True
