@@ -107,3 +107,10 @@ def test_another_table_of_the_same_name_is_left_alone(site, catalog, run_with_ca
 def test_the_lakes_own_catalog_is_refused(site, run_with_catalog):
     run_with_catalog(site, "lake", "unregister", "tiering", code=2)
     assert site.sql("SELECT table_namespace, table_name FROM tiering.iceberg_tables") == [TABLE]
+
+
+@pytest.mark.usefixtures("catalog")
+def test_an_entry_is_replaced_or_removed_only_if_needed(site, run_with_catalog):
+    for command, result in (("unregister", "absent"), ("register", "registered"), ("register", "unchanged")):
+        [table] = run_with_catalog(site, "lake", command, "theirs")["tables"]
+        assert table["result"] == result
