@@ -43,7 +43,7 @@ def simple_bucket(module_settings):
     """A bucket that is configured as lacking create-only writes."""
     settings = module_settings.model_copy(update={"s3_url": f"{module_settings.s3_url}?create_only=none"})
     bucket = on_seaweed(settings).with_name(settings.backup_bucket)
-    bucket.delete([stat.key for stat in bucket.list()])
+    bucket.delete([stat.key for stat in (*bucket.list(), *bucket.list(_LOCK_PREFIX))])
     return bucket
 
 

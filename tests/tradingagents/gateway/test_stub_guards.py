@@ -12,6 +12,7 @@ from tiering import errors
 from tiering.model import Unit
 from tiering.stores.postgres.connection import execute, fetch
 from tiering.stores.scratch_database import scratch_database
+from tiering.tradingagents.gateway import api
 from tiering.tradingagents.gateway.guard import StubGuard
 from tiering.tradingagents.gateway.keeper import StubKeeper
 from tiering.tradingagents.gateway.rebuild import RebuildOptions, StubRebuild
@@ -70,9 +71,12 @@ def test_a_collection_that_lost_its_stubs_keeps_their_record(world, server):
     world.trim(BARS)
     record = StubRecord(world.stores.warm)
     names = set(record.names(NAME))
+    world.stop()
     world.stubs.drop()
 
-    assert "gateway rebuild" in world.trim(BARS)[0].problem
+    window = api.windows_of(world.settings)[NAME]
+    result = api._trim_collection(server, Originals(world.stores), window, api.Protection(NOW, ""), NOW, quiet)
+    assert "gateway rebuild" in result.problem
     with pytest.raises(errors.PermanentError):
         StubGuard(server, quiet).prepare_change(NAME)
     with pytest.raises(errors.PermanentError):
