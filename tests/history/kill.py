@@ -1,4 +1,4 @@
-"""Run a command in a process that is killed just before its n-th change to a store.
+"""Run a command in a process that is killed, or overtaken by another operation, just before its n-th change.
 
 The process reaches each server through a relay that dies with it, so the request at which it dies is never sent. A
 change is the commit of a PostgreSQL transaction that has written, a MongoDB write, or an S3 request that is no read.
@@ -20,6 +20,8 @@ from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 
 SERVERS = ("hot_pg_url", "hot_mongo_url", "s3_url")
+PAUSE_SECONDS_MAX = 5
+_PAUSED = "paused"
 _SQL_WRITE = re.compile(rb"\b(INSERT INTO|UPDATE \S+ (\w+ )?SET|DELETE FROM|ALTER TABLE|DROP TABLE|FROM STDIN)\b")
 _CHANGE = re.compile(
     rb"^(PUT|POST|DELETE) /|[\x02\x10](insert|update|delete|drop|renameCollection|commitTransaction)\0"
@@ -31,6 +33,14 @@ def run_killed(world, words, change):
     return _run_forked(world, words, change)[0]
 
 
+def run_overtaken(world, words, change, other):
+    """Pause a command before a change, call `other`, and return the command's result.
+
+    If `other` waits for a lock that the command holds, both go on. If the command has fewer changes, it is not called.
+    """
+    return _run_forked(world, words, change, other)[0]
+
+
 def count_changes(world, words):
     """Run a command that must succeed, and return the number of its changes."""
     result, count = _run_forked(world, words, None)
@@ -38,15 +48,20 @@ def count_changes(world, words):
     return count
 
 
-def _run_forked(world, words, change):
+def _run_forked(world, words, change, other=None):
     # A fork has the imports and the compiled kernels already. The relays' ports give it connections of its own.
     forks = multiprocessing.get_context("fork")
     results, theirs = forks.Pipe(duplex=False)
-    process = forks.Process(target=_run, args=(world, words, change, theirs))
+    resumed = forks.Event() if other else None
+    process = forks.Process(target=_run, args=(world, words, change, theirs, resumed))
     process.start()
     theirs.close()
     try:
-        return results.recv()
+        message = results.recv()
+        if message == _PAUSED:
+            _overtake(other, resumed)
+            message = results.recv()
+        return message
     except EOFError:
         process.join()
         assert process.exitcode == -signal.SIGKILL, f"tiering {words} crashed"
@@ -56,8 +71,23 @@ def _run_forked(world, words, change):
         process.join()
 
 
-def _run(world, words, change, results):
-    wire = Tripwire()
+def _overtake(other, resumed):
+    # Each order of the two is valid, so the timer decides only which one is tested.
+    timer = threading.Timer(PAUSE_SECONDS_MAX, resumed.set)
+    timer.start()
+    try:
+        other()
+    finally:
+        timer.cancel()
+        resumed.set()
+
+
+def _run(world, words, change, results, resumed):
+    def pause():
+        results.send(_PAUSED)
+        resumed.wait()
+
+    wire = Tripwire(pause) if resumed else Tripwire()
     wire.arm(change)
     settings = (world.site.directory / ".env").read_text()
     for name in SERVERS:

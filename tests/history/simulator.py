@@ -16,7 +16,7 @@ from flows.sweep import sweep
 from tests.history import operations as op
 from tests.history.client import BEFORE_A_REPLAY, ClientOperations
 from tests.history.flow_calls import MOVE_FLOWS
-from tests.history.kill import run_killed
+from tests.history.kill import run_killed, run_overtaken
 from tests.history.model import MIRROR, Key, Model, Violation, require
 from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, LAKE, WARM_MONGO, WARM_PG
 from tests.history.regional_world import RegionalEnvironment
@@ -203,6 +203,15 @@ class Simulator(ClientOperations):
         self._kill_at = change
         getattr(self, type(operation).__name__.lower())(**vars(operation))
         self._kill_at = None
+
+    def overtake(self, move, change, other):
+        """Run another operation before a change of a move, and return whether the move had that many."""
+        calls = []
+        words = "run", move.transition, "--dataset", move.dataset, *self._at(), "--json"
+        ran = run_overtaken(self.world, words, change, lambda: calls.append(self.step(other)))
+        self._result_of("run", ran)
+        self._check_rows(move.dataset)
+        return bool(calls)
 
     # -- holds and erasure --------------------------------------------------------------------------------------
 
