@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import socket
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -62,6 +63,26 @@ def test_transaction_timeout_is_lifted_and_options_apply(fresh_settings, select)
     shown = "current_setting('transaction_timeout'), current_setting('work_mem'), current_setting('TimeZone')"
     options = "options=-c%20work_mem%3D7MB%20--timezone%3DJapan&keepalives=1&keepalives_idle=9"
     assert select(f"{url}?{options}", shown) == ("0", "7MB", "UTC")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["any", "read-write", "prefer-standby"])
+def test_client_gets_past_a_silent_host(settings, role):
+    async def select_one(url):
+        database = AsyncPostgres(SecretStr(url), "hot")
+        try:
+            return (await database.fetch("SELECT 1", seconds=60))[0][0]
+        finally:
+            await database.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = settings.hot_pg_url.get_secret_value().replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
+        assert asyncio.run(select_one(f"{url}?target_session_attrs={role}&connect_timeout=5")) == 1
+
+
+def test_a_host_of_a_list_needs_no_port(settings, select):
+    url = settings.hot_pg_url.get_secret_value().replace("@", "@%2Fno%2Fsuch%2Fsocket,")
+    assert select(url, "1") == (1,)
 
 
 @pytest.mark.parametrize("parameter", ["require_auth=scram-sha-256", "gssencmode=require", "connect_timeout=soon"])

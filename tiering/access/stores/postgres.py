@@ -28,6 +28,7 @@ from tiering.access.stores.postgres_login import connection_arguments, open_sess
 from tiering.lifecycle import CLIENT_NAME
 from tiering.stores.login import log_in_async
 from tiering.stores.postgres.connection import READ_ONLY, classify_sqlstate
+from tiering.stores.postgres.urls import member_urls
 
 AsyncConnection: TypeAlias = asyncpg.Connection
 
@@ -255,7 +256,7 @@ class AsyncPostgres:
         arguments = connection_arguments(self._url, self.name)
         arguments["server_settings"]["application_name"] = CLIENT_NAME  # whatever the URL says
         try:
-            async with asyncio.timeout(arguments["timeout"]):
+            async with asyncio.timeout(arguments["timeout"] and arguments["timeout"] * len(member_urls(self._url))):
                 connection = await self._connect(**arguments)
         except (TimeoutError, asyncpg.PostgresError, *_CONNECTION_ERRORS) as exc:
             raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _HINT) from exc

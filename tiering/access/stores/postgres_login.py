@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import asyncpg
 from pydantic import SecretStr
@@ -15,7 +16,7 @@ from tiering.errors import SettingsError
 from tiering.lifecycle import CLIENT_NAME
 from tiering.stores.postgres import startup
 from tiering.stores.postgres.connection import EXTEND_SEARCH_PATH, SESSION_SETTINGS, map_errors
-from tiering.stores.postgres.urls import parse_options, parse_url, system_ca_file
+from tiering.stores.postgres.urls import parse_options, parse_url, split_hosts, system_ca_file
 
 CONNECT_SECONDS = 2.0
 
@@ -45,6 +46,10 @@ _ALREADY_MET = {
     "sslsni": ("1",),
 }
 """The values of other parameters that describe what asyncpg does anyway."""
+
+_NEXT_HOST_ERRORS = (OSError, asyncpg.CannotConnectNowError, asyncpg.TargetServerAttributeNotMatched)
+_failed_at: dict[str, float] = {}
+"""When the latest attempt at each host failed or was cancelled."""
 
 _SET_ALL = "SELECT set_config(name, value, false) FROM unnest($1::text[], $2::text[]) AS setting (name, value)"
 
@@ -91,15 +96,7 @@ async def open_session(url: SecretStr, name: str, dsn: str, server_settings: Map
     Raises:
         SettingsError: the certificate is not trusted, or the address is that of a pooler in transaction mode.
     """
-    try:
-        connection = await asyncpg.connect(dsn, server_settings=dict(server_settings), **options)
-    except ssl.SSLCertVerificationError as exc:
-        hint = "Set sslrootcert in the URL to the CA's file; the client needs it for channel_binding=require too."
-        raise SettingsError("connect to", name, f"its certificate is not trusted: {exc.verify_message}", hint) from exc
-    except asyncpg.PostgresError as exc:
-        if startup.REJECTED_OPTIONS not in str(exc):
-            raise
-        connection = await asyncpg.connect(dsn, **options)
+    connection = await _connect_to_list(name, dsn, server_settings, options)
     try:
         missing_settings = startup.settings_after_login(connection.get_server_version().major)
         # Not `fetch`, which would leave a prepared statement on a backend that may be shared.
@@ -115,3 +112,37 @@ async def open_session(url: SecretStr, name: str, dsn: str, server_settings: Map
         connection.terminate()
         raise
     return connection
+
+
+async def _connect_to_list(name: str, dsn: str, server_settings: Mapping[str, str], options: dict[str, Any]) -> Any:
+    """Try each host with a timeout of its own. asyncpg has one for the whole list, which a silent host uses up."""
+    parameters = dict(parse_qsl(urlsplit(dsn).query))
+    hosts = split_hosts(parameters)
+    wanted_role = parameters.get("target_session_attrs")
+    if wanted_role == "prefer-standby":
+        hosts = [host | {"target_session_attrs": role} for role in ("standby", "any") for host in hosts]
+    host_dsns = [f"postgresql://?{urlencode(host)}" for host in hosts]
+    if wanted_role in ("read-write", "primary"):
+        # Only one host can match, so the order is free. A read's own timeout may be too short for a silent one.
+        host_dsns.sort(key=lambda host_dsn: _failed_at.get(host_dsn, 0.0))
+
+    for host_dsn in host_dsns:
+        try:
+            return await _connect_to_host(name, host_dsn, server_settings, options)
+        except BaseException as exc:
+            _failed_at[host_dsn] = time.monotonic()
+            if not isinstance(exc, _NEXT_HOST_ERRORS) or host_dsn == host_dsns[-1]:
+                raise
+    raise AssertionError("a URL has at least one host")
+
+
+async def _connect_to_host(name: str, dsn: str, server_settings: Mapping[str, str], options: dict[str, Any]) -> Any:
+    try:
+        return await asyncpg.connect(dsn, server_settings=dict(server_settings), **options)
+    except ssl.SSLCertVerificationError as exc:
+        hint = "Set sslrootcert in the URL to the CA's file; the client needs it for channel_binding=require too."
+        raise SettingsError("connect to", name, f"its certificate is not trusted: {exc.verify_message}", hint) from exc
+    except asyncpg.PostgresError as exc:
+        if startup.REJECTED_OPTIONS not in str(exc):
+            raise
+        return await asyncpg.connect(dsn, **options)

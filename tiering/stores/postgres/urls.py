@@ -12,11 +12,13 @@ from typing import Any
 
 import certifi
 import psycopg2
-from psycopg2.extensions import parse_dsn
+from psycopg2.extensions import make_dsn, parse_dsn
 from pydantic import SecretStr
 
 from tiering.errors import SettingsError
 
+DEFAULT_PORT = "5432"
+_ADDRESS_PARAMETERS = ("host", "hostaddr", "port")
 _URL_HINT = (
     "Write postgresql://user:password@host:port/database, with libpq's parameters only; "
     "in a password write % / @ : as %25 %2F %40 %3A."
@@ -42,6 +44,36 @@ def parse_url(url: SecretStr, name: str) -> dict[str, Any]:
         # asyncpg does not know this value, and the OpenSSL in psycopg2's wheel searches its build directory.
         parameters["sslrootcert"] = system_ca_file()
     return parameters
+
+
+def split_hosts(parameters: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the parameters for each host of a list. As in libpq, a single port applies to all.
+
+    Raises:
+        SettingsError: the lists differ in length.
+    """
+    lists = {name: str(parameters[name]).split(",") for name in _ADDRESS_PARAMETERS if parameters.get(name)}
+    host_count = len(lists.get("hostaddr") or lists.get("host") or [""])
+    if ports := [port or DEFAULT_PORT for port in lists.get("port", ())]:
+        lists["port"] = ports * host_count if len(ports) == 1 else ports
+    if any(len(values) != host_count for values in lists.values()):
+        cause = "its lists of hosts and ports differ in length"
+        raise SettingsError("read settings", "a PostgreSQL URL", cause, "Write host1:port1,host2:port2.")
+    hosts = [dict(parameters) for _ in range(host_count)]
+    for name, values in lists.items():
+        for host, value in zip(hosts, values, strict=True):
+            host[name] = value
+    return hosts
+
+
+def member_urls(url: SecretStr) -> dict[str, SecretStr]:
+    """Return a URL for each `host:port` of a URL. Those of a list reach their server, primary or not."""
+    hosts = split_hosts(parse_url(url, "PostgreSQL"))
+    urls = {}
+    for host in hosts:
+        address = f"{host.get('hostaddr') or host.get('host', '')}:{host.get('port') or DEFAULT_PORT}"
+        urls[address] = SecretStr(make_dsn(**host | {"target_session_attrs": "any"})) if len(hosts) > 1 else url
+    return urls
 
 
 def system_ca_file() -> str:
