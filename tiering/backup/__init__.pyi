@@ -85,11 +85,11 @@ from .stores.postgres.programs import find_programs as find_programs
 from .stores.postgres.programs import major_version as major_version
 from .stores.postgres.scratch_databases import recreate_database as recreate_database
 from .stores.postgres.scratch_databases import require_scratch_server as require_scratch_server
-from .stores.postgres.wal import ServerPosition as ServerPosition
 from .stores.postgres.wal import WalServer as WalServer
-from .stores.postgres.wal import WalStream as WalStream
 from .stores.postgres.wal import addresses_of as addresses_of
 from .stores.postgres.wal import parse_segment_name as parse_segment_name
+from .stores.postgres.wal_stream import ServerPosition as ServerPosition
+from .stores.postgres.wal_stream import WalStream as WalStream
 from .stores.redis.append_only import require_aof_files as require_aof_files
 from .vault.chunking import gear_table as gear_table
 from .vault.chunking import split_chunks as split_chunks

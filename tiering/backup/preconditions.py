@@ -18,7 +18,8 @@ from tiering.backup.stores.mongo.oplog import OplogCursor
 from tiering.backup.stores.postgres.dump_programs import try_dump
 from tiering.backup.stores.postgres.dump_snapshot import describe_database
 from tiering.backup.stores.postgres.external_configuration import read_external_configuration
-from tiering.backup.stores.postgres.wal import WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AlreadyExists
 from tiering.model.backup import PLATFORM, StoredObject, StoreName

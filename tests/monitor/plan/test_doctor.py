@@ -98,7 +98,7 @@ UNHEALTHY = {
     "two WAL senders": (
         check_postgres("pg", PostgresFacts(180001, programs=18, wal_senders=2)),
         DoctorVerdict.LIMIT,
-        "3 of max_wal_senders",
+        "4 of max_wal_senders",
     ),
     "no bucket": (check_bucket("b", "lake", BucketFacts(False)), DoctorVerdict.PROBLEM, "tiering install"),
 }

@@ -50,7 +50,8 @@ from tiering.backup.primary import confirm_primary, find_primary
 from tiering.backup.source_inventory import compare_with_source
 from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect_server
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
-from tiering.backup.stores.postgres.wal import WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.embedded import LocalScratchPostgres, find_postgres_bin
 from tiering.errors import BadArgument, HeldError, NotFound, VerificationError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName, lsn_number, lsn_text

@@ -9,6 +9,7 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.take import take_postgres_backup
+from tiering.backup.postgres.wal.members import advance_standby_slots
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.sources import choose_source
@@ -18,6 +19,7 @@ from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.operators.patroni import Patroni, open_patroni
 
+STANDBY_SLOT_SECONDS = 10.0
 PATRONI_RETRY_SECONDS = 60.0
 SHUTDOWN_SECONDS = 5.0
 """How long shutdown waits for a running full backup. Retention deletes what an abandoned one has stored."""
@@ -57,6 +59,7 @@ class WalArchiveService(Service):
         stop_threads = threading.Event()
         watcher = threading.Thread(target=self._watch.run, args=(stop_threads,), name="watch", daemon=True)
         watcher.start()
+        threading.Thread(target=self._advance_standby_slots, args=(stop_threads,), name="members", daemon=True).start()
         if self._patroni:
             threading.Thread(
                 target=self._declare_slot, args=(self._patroni, stop_threads), name="slot", daemon=True
@@ -92,6 +95,19 @@ class WalArchiveService(Service):
                 except TieringError as exc:
                     self._report(f"{self.source}: Patroni may drop replication slot {self._receiver.slot}: {exc}")
                     stop.wait(PATRONI_RETRY_SECONDS)
+
+    def _advance_standby_slots(self, stop: threading.Event) -> None:
+        receiver = self._receiver
+        reported: list[str] = []
+        while not stop.wait(STANDBY_SLOT_SECONDS):
+            if receiver.is_streaming:
+                problems = advance_standby_slots(
+                    self._url, receiver.slot, receiver.incarnation, receiver.progress.stored
+                )
+                for problem in problems:
+                    if problem not in reported:
+                        self._report(f"{self.source}: ALARM: {problem}")
+                reported = problems
 
     def _take_full(self) -> None:
         new_backup = take_postgres_backup(

@@ -27,7 +27,8 @@ from tiering.backup.stores.postgres.external_configuration import read_external_
 from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
 from tiering.backup.stores.postgres.source_reading import read_cluster
-from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.errors import StoreUnavailable
 from tiering.model.backup import HAS_ALL_BLOCKS, WAL_ENDS, Backup, BackupKind, StoreName, lsn_text
 from tiering.model.text import plural

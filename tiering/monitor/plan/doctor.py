@@ -23,7 +23,7 @@ REDIS_MIN = (7, 0)
 NEWEST_TESTED = {"PostgreSQL": (18,), "MongoDB": (8, 0), "Redis": (8,), "Valkey": (9,)}
 """The newest release series of each server in docs/reference/servers.md."""
 
-WAL_SENDERS_MIN = 3
+WAL_SENDERS_MIN = 4
 """One each for the archiver, a base backup, and that backup's WAL."""
 
 _SENDERS_REMEDY = f"Backups need {WAL_SENDERS_MIN} of max_wal_senders. Raise it, and restart the server."

@@ -22,5 +22,7 @@ def count_rows(connection: Connection, table: str, where: sql.Composable | None 
 
 def absent_standbys(connection: Connection) -> str:
     """Return `synchronous_standby_names` if no standby is connected, so that every commit would wait."""
-    statement = "SELECT current_setting('synchronous_standby_names') WHERE NOT EXISTS (SELECT FROM pg_stat_replication)"
+    # Only a receiver that reports a flush position counts. Without pg_read_all_stats, that and the state are hidden.
+    statement = """SELECT current_setting('synchronous_standby_names')
+                   WHERE NOT EXISTS (SELECT FROM pg_stat_replication WHERE flush_lsn IS NOT NULL OR state IS NULL)"""
     return str(fetch_value(connection, statement) or "")

@@ -9,7 +9,8 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import side_copy_error
 from tiering.backup.postgres.wal.archive import NEW_TIMELINE, STORE, LogArchive, store_history
-from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.errors import KeyMissing, NotFound, PermanentError
 from tiering.model.backup import lsn_number, lsn_text
 

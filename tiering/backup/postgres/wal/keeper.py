@@ -20,7 +20,8 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import WalRange
 from tiering.backup.postgres.wal.archive import STORE, stored_until
 from tiering.backup.stores.postgres.temporary_slot import TemporarySlot
-from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.errors import AlreadyExists, NotFound, TieringError, TimedOut, VerificationError
 from tiering.model.backup import lsn_text
 from tiering.stores.activity import ignore_this_thread

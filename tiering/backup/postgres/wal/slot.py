@@ -8,9 +8,12 @@ from contextlib import closing
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.plan.synchronous import is_named_standby
 from tiering.backup.postgres.wal.archive import STORE
+from tiering.backup.postgres.wal.members import drop_standby_slots
 from tiering.backup.postgres.wal.stream import APPLICATION_NAME, SLOT
-from tiering.backup.stores.postgres.wal import WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.process.waiting import wait_while
 from tiering.stores.operators.patroni import Patroni
 
@@ -50,5 +53,6 @@ def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Pat
         patroni.set_slot(SLOT, is_kept=False)
     server.drop_slot(SLOT)
     yield f"dropped the replication slot {SLOT}, which would retain WAL until the disk is full. The backups are kept."
-    if server.has_synchronous_standby(APPLICATION_NAME):
+    yield from drop_standby_slots(url, SLOT, system_id)
+    if is_named_standby(server.standby_names(), APPLICATION_NAME):
         yield f"ALARM: commits may wait for the archiver: remove {APPLICATION_NAME} from synchronous_standby_names"

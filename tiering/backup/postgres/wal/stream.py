@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -28,19 +28,15 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.archive import IN_FLIGHT_BYTES_MAX, STORE, LogArchive, store_history
+from tiering.backup.postgres.wal.feedback import ServerFeedback
+from tiering.backup.postgres.wal.members import describe_left_slot
 from tiering.backup.recent_ranges import RecentRanges
-from tiering.backup.stores.postgres.wal import (
-    HISTORY_NAME,
-    SEGMENT_NAME,
-    ServerPosition,
-    WalServer,
-    WalStream,
-    read_segment_file,
-    read_system_id,
-)
+from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, WalServer, read_segment_file, read_system_id
+from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError, TieringError, TransientError
 from tiering.model.backup import lsn_text
 from tiering.process.service import Reporter
+from tiering.stores.postgres.urls import member_urls
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +47,6 @@ BATCH_SECONDS = 0.2
 MARK_SECONDS = 30.0
 _UPLOAD_THREADS = 4
 _WAITING_MAX = IN_FLIGHT_BYTES_MAX // BATCH_BYTES
-_CONFIRM_SECONDS = 5.0
 _RETRY_SECONDS = 0.5
 
 
@@ -159,9 +154,11 @@ class WalReceiver:
         # Only the server's own timeline and its ancestors can be continued. Others belong to another branch.
         newest = max(archived & {wal_range.timeline for wal_range in path}, default=0)
         segment_bytes = self._server.segment_bytes()
+        if 0 < newest < position.timeline and len(member_urls(self.url)) == 1 and not self._server.slot(self.slot):
+            self.report(f"{self.source}: ALARM: {describe_left_slot(self.slot, 'the former primary')}")
         restart = self._ensure_slot(is_expected=bool(ranges))
         if 0 < newest < position.timeline:
-            self._write_empty_commit()  # a new timeline becomes `latest` with its first archived commit
+            self._write_empty_commit(self._server)  # a new timeline becomes `latest` with its first archived commit
         if not newest or self._is_gap_accepted:
             self._is_gap_accepted = False
             return [(position.timeline, restart - restart % segment_bytes, None)]
@@ -195,36 +192,34 @@ class WalReceiver:
         progress = self.progress
         progress.received = begins
         progress.stored = begins
-        is_synchronous = self._server.has_synchronous_standby(self.application_name)
-        confirmed_at = time.monotonic()
-        marked_at = confirmed_at
-        store = partial(self._store_range, timeline, stop)
-        with _WalUploader(store, begins, self._server.segment_bytes(), is_synchronous) as uploader:
+        marked_at = time.monotonic()
+        server = WalServer(stream.member_url)
+        segment_bytes = server.segment_bytes()
+        with (
+            _WalUploader(partial(self._store_range, timeline, stop), begins, segment_bytes) as uploader,
+            closing(ServerFeedback(stream, self.slot, segment_bytes)) as feedback,
+        ):
             while True:
                 is_finished = stop.is_set() or (ends is not None and progress.received >= ends)
                 # While the bucket is slow or unreachable, the WAL stays on the server instead of filling memory.
                 if not is_finished and uploader.has_capacity:
                     # Poll more often during uploads, if commits are waiting for the confirmation.
-                    uploader.add(stream.read(0.003 if is_synchronous and uploader.is_busy else 0.05))
-                stored = uploader.collect_stored(is_finished)
-                now = time.monotonic()
-                # An unchanged position is confirmed too, or wal_sender_timeout would end the connection in an outage.
-                if stored > progress.stored or now - confirmed_at > _CONFIRM_SECONDS:
-                    stream.confirm(stored)
-                    confirmed_at = now
+                    uploader.add(stream.read(0.003 if feedback.is_synchronous and uploader.is_busy else 0.05))
+                stored = uploader.collect_stored(is_finished, feedback.is_synchronous)
+                feedback.report(stored)
                 progress.received = uploader.received
                 progress.stored = stored
                 progress.objects = uploader.count
                 progress.server = max(stream.server_end, stored)
                 if is_finished:
                     return
-                if now - marked_at > MARK_SECONDS:
-                    marked_at = now
-                    self._write_empty_commit()
+                if time.monotonic() - marked_at > MARK_SECONDS:
+                    marked_at = time.monotonic()
+                    self._write_empty_commit(server)
 
-    def _write_empty_commit(self) -> None:
+    def _write_empty_commit(self, server: WalServer) -> None:
         try:
-            self._server.write_empty_commit()
+            server.write_empty_commit()
         except TieringError as exc:
             self.report(f"{self.source}: the periodic empty commit failed: {exc}")
 
@@ -249,12 +244,9 @@ class WalReceiver:
 class _WalUploader:
     """Batches received WAL, uploads the batches in parallel, and tracks the contiguous range that is stored."""
 
-    def __init__(
-        self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, is_synchronous: bool
-    ) -> None:
+    def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int) -> None:
         self._store = store
         self._segment_bytes = segment_bytes
-        self._at_once = is_synchronous
         self._batch = bytearray()
         self._since = 0.0
         self._waiting: deque[tuple[int, Future[None]]] = deque()
@@ -289,10 +281,10 @@ class _WalUploader:
             if len(self._batch) >= BATCH_BYTES or self.received % self._segment_bytes == 0:
                 self._submit()
 
-    def collect_stored(self, flush: bool) -> int:
+    def collect_stored(self, flush: bool, is_synchronous: bool) -> int:
         """Submit the batch if it is due, and return the LSN up to which all is stored. Re-raises upload errors."""
         # Commits wait for a synchronous receiver, so its batch is sent as soon as no upload is running.
-        is_due = time.monotonic() - self._since >= BATCH_SECONDS or (self._at_once and not self._waiting)
+        is_due = time.monotonic() - self._since >= BATCH_SECONDS or (is_synchronous and not self._waiting)
         if self._batch and (flush or is_due):
             self._submit()
 

@@ -31,7 +31,8 @@ from tiering.backup.plan.wal import (
 from tiering.backup.postgres.wal.archive import STORE
 from tiering.backup.postgres.wal.merge import merge_small_ranges
 from tiering.backup.recent_ranges import RecentRanges
-from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.errors import TieringError
 from tiering.model.backup import Backup, LogRange, lsn_number, lsn_text
 from tiering.process.service import Reporter

@@ -34,7 +34,7 @@ from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering.backup.stores.postgres.wal import connect_replication
+from tiering.backup.stores.postgres.wal_stream import connect_replication
 from tiering.errors import CorruptCopy, PermanentError
 from tiering.stores.native.compiled import compiled
 from tiering.stores.native.memory import copy_memory, load_u8

@@ -8,7 +8,7 @@ from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.stores.postgres.wal import connect_replication
+from tiering.backup.stores.postgres.wal_stream import connect_replication
 from tiering.model.servers import PostgresFacts
 from tiering.stores.postgres.connection import SESSION_SETTINGS, Postgres, fetch, fetch_one
 
@@ -46,6 +46,7 @@ _BACKUP_FUNCTIONS = [
     "pg_current_wal_flush_lsn",
     "pg_drop_replication_slot",
     "pg_logical_emit_message",
+    "pg_replication_slot_advance",
     "pg_wal_summary_contents",
 ]
 """Every role may call these, unless that was revoked."""

@@ -7,7 +7,7 @@ import secrets
 from contextlib import ExitStack
 from typing import Any
 
-from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal import ADVANCE_SLOT, WalServer
 from tiering.errors import TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.connection import execute, fetch, map_errors
@@ -20,9 +20,6 @@ _SESSION_SETTINGS = """
     SET idle_session_timeout = 0;
     SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3"""
 _CREATE = "SELECT pg_create_physical_replication_slot(%s, immediately_reserve => true, temporary => true)"
-_ADVANCE = """
-    SELECT pg_replication_slot_advance(slot_name, %s::pg_lsn) FROM pg_replication_slots
-    WHERE slot_name = %s AND restart_lsn < %s::pg_lsn"""
 _WAL_END = "SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END)"
 _NO_SLOT = "the backup has no replication slot, and fails if a checkpoint removes its WAL before that is copied: %s"
 
@@ -45,7 +42,7 @@ class TemporarySlot:
             with map_errors(_OPERATION, "server"):
                 if self._connection is None:
                     self._open()
-                execute(self._connection, _ADVANCE, (lsn_text(lsn), self._name, lsn_text(lsn)))
+                execute(self._connection, ADVANCE_SLOT, (lsn_text(lsn), self._name, lsn_text(lsn)))
                 return lsn_number(fetch(self._connection, _WAL_END)[0][0])
         except TieringError:
             self.close()  # any error drops a session's temporary slots

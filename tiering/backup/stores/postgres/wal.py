@@ -1,4 +1,4 @@
-"""Receive WAL over a physical replication slot, and parse the headers of WAL segment files.
+"""Manage physical replication slots, and parse the headers of WAL segment files.
 
 The slot makes the server retain all unconfirmed WAL, so a receiver can resume after an outage without a gap.
 """
@@ -6,7 +6,6 @@ The slot makes the server retain all unconfirmed WAL, so a receiver can resume a
 from __future__ import annotations
 
 import re
-import select
 import struct
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -15,43 +14,36 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, cast
 
-import psycopg2
 from psycopg2 import sql
-from psycopg2.extras import REPLICATION_PHYSICAL, PhysicalReplicationConnection
 from pydantic import SecretStr
 
-from tiering.errors import AccessDenied, CorruptCopy, NotFound, PermanentError, TieringError
+from tiering.errors import CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.model.text import abbreviate
 from tiering.process.waiting import wait_while
-from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, map_errors, translate_error
+from tiering.stores.postgres.connection import execute, fetch, fetch_one, map_errors
 from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track_session
 from tiering.stores.postgres.startup import open_session
-from tiering.stores.postgres.urls import parse_url
+from tiering.stores.postgres.urls import member_urls, parse_url
 
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 HISTORY_NAME = re.compile(r"([0-9A-F]{8})\.history")
 _SEGMENT_BYTES = tuple(1 << power for power in range(20, 31))
 _LONG_HEADER = struct.Struct("<HHIQI4xQII")  # magic, info, timeline, address, rest, system id, segment, block
 _LONG = 0x0002
-DEFAULT_PORT = "5432"
+_RELEASE_SECONDS = 3.0
 _RELOAD_SECONDS = 10.0
 _SETTINGS = {"statement_timeout": "0", "TimeZone": "UTC"}
+
+ADVANCE_SLOT = """
+    SELECT pg_replication_slot_advance(slot_name, %s::pg_lsn) FROM pg_replication_slots
+    WHERE slot_name = %s AND restart_lsn < %s::pg_lsn"""
 
 UNLOGGED_ROWS = "the rows of unlogged tables"
 _UNLOGGED_NAMES_MAX = 20
 _UNLOGGED = """SELECT format('%I.%s.%I', current_database(), relnamespace::regnamespace, relname) FROM pg_class
                WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1"""
-
-
-@dataclass(frozen=True, slots=True)
-class ServerPosition:
-    """A server's system identifier, timeline and flush LSN."""
-
-    system_id: str
-    timeline: int
-    flushed: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,85 +63,6 @@ class SegmentHeader:
     timeline: int
     begins: int
     segment_bytes: int
-
-
-class WalStream:
-    """A replication connection. Not thread-safe.
-
-    The user must be allowed to replicate. `application_name` identifies the connection in synchronous_standby_names.
-    """
-
-    def __init__(self, url: SecretStr, application_name: str) -> None:
-        self._connection = connect_replication(url, application_name)
-        self._cursor = self._connection.cursor()
-        self.position = 0
-        self.server_end = 0
-
-    def identify(self) -> ServerPosition:
-        """Run IDENTIFY_SYSTEM."""
-        with map_errors("stream log", "identify"):
-            self._cursor.execute("IDENTIFY_SYSTEM")
-            system_id, timeline, flushed, _ = self._cursor.fetchall()[0]
-        return ServerPosition(str(system_id), int(timeline), lsn_number(flushed))
-
-    def history(self, timeline: int) -> str:
-        """Read a timeline's history file."""
-        with map_errors("stream log", f"history of timeline {timeline}"):
-            self._cursor.execute(f"TIMELINE_HISTORY {int(timeline)}")
-            content = self._cursor.fetchall()[0][1]
-        return bytes(content).decode() if isinstance(content, bytes | memoryview) else str(content)
-
-    def start(self, slot: str | None, position: int, timeline: int) -> None:
-        """Start streaming a timeline from an LSN.
-
-        Raises:
-            NotFound: the server no longer has that WAL.
-            CommitConflict: the slot is in use.
-        """
-        try:
-            self._cursor.start_replication(
-                slot_name=slot, slot_type=REPLICATION_PHYSICAL, start_lsn=lsn_text(position), timeline=timeline,
-                decode=False, status_interval=10,
-            )  # fmt: skip
-        except psycopg2.Error as exc:
-            raise _start_error(exc, slot, position) from exc
-        self.position = position
-
-    def read(self, timeout_seconds: float) -> bytes:
-        """Return the next WAL bytes from `position`, or b"" on timeout.
-
-        Raises:
-            NotFound: the server has removed the next WAL.
-            StoreUnavailable: the connection was lost.
-        """
-        try:
-            message = self._cursor.read_message()
-            if message is None and timeout_seconds:
-                select.select([self._connection], [], [], timeout_seconds)
-                message = self._cursor.read_message()
-        except psycopg2.Error as exc:
-            raise _start_error(exc, None, self.position) from exc
-        if message is None:
-            self.server_end = max(self.server_end, self._cursor.wal_end)
-            return b""
-        if message.data_start != self.position:
-            hint = "Restart the stream. It resumes at the end of the archive."
-            cause = f"the server sent {lsn_text(message.data_start)} after {lsn_text(self.position)}"
-            raise CorruptCopy("stream log", "server", cause, hint)
-        payload = bytes(message.payload)
-        self.position += len(payload)
-        self.server_end = max(self.server_end, message.wal_end)
-        return payload
-
-    def confirm(self, stored_lsn: int) -> None:
-        """Report the archived LSN, so that the server can recycle earlier WAL and release waiting commits."""
-        with map_errors("stream log", "confirm"):
-            # Never report WAL as applied: remote_apply promises visibility on a standby, which a bucket cannot give.
-            self._cursor.send_feedback(write_lsn=stored_lsn, flush_lsn=stored_lsn, apply_lsn=0, force=True)
-
-    def close(self) -> None:
-        """Close the connection."""
-        self._connection.close()
 
 
 class WalServer:
@@ -202,6 +115,13 @@ class WalServer:
             raise NotFound("create slot", name, "it was dropped at once", "Find out what drops replication slots.")
         return slot
 
+    def advance_slot(self, name: str, lsn: int) -> None:
+        """Release a slot's WAL before an LSN. Waits briefly for a WAL sender that is ending."""
+        is_active = "SELECT FROM pg_replication_slots WHERE slot_name = %s AND active"
+        with self.open_connection("advance slot") as connection:
+            wait_while(lambda: bool(fetch(connection, is_active, (name,))), _RELEASE_SECONDS, 0.01)
+            execute(connection, ADVANCE_SLOT, (lsn_text(lsn), name, lsn_text(lsn)))
+
     def drop_slot(self, name: str) -> None:
         """Drop a replication slot if it exists."""
         with self.open_connection("drop slot") as connection:
@@ -215,10 +135,14 @@ class WalServer:
         """Return the size of a segment file."""
         return int(self._query("read settings of", "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'"))
 
-    def has_synchronous_standby(self, application_name: str) -> bool:
-        """Return whether commits wait for a synchronous standby with this name."""
-        names = self._query("read settings of", "SELECT current_setting('synchronous_standby_names')")
-        return bool(re.search(rf"(?<![\w]){re.escape(application_name)}(?![\w])|\*", str(names)))
+    def standby_names(self) -> str:
+        """Return `synchronous_standby_names`."""
+        return str(self._query("read settings of", "SELECT current_setting('synchronous_standby_names')"))
+
+    def is_standby_of(self, system_id: str) -> bool:
+        """Return whether the server replays the WAL of this cluster."""
+        statement = "SELECT CASE WHEN pg_is_in_recovery() THEN system_identifier::text END FROM pg_control_system()"
+        return bool(self._query("identify", statement) == system_id)
 
     def is_side_copy(self) -> bool:
         """Return whether the server was restored to run beside the primary."""
@@ -308,33 +232,9 @@ class WalServer:
             return dict(rows), [name for (name,) in fetch(connection, _UNLOGGED)]
 
 
-def connect_replication(url: SecretStr, application_name: str, startup_options: str = "") -> Any:
-    """Open a connection that speaks the replication protocol.
-
-    Raises:
-        AccessDenied: the user may not replicate.
-        StoreUnavailable: the server cannot be reached.
-    """
-    options = {"application_name": application_name, "connect_timeout": 10}
-    dsn: dict[str, Any] = KEEPALIVES | {"options": ""} | _dsn(url) | options
-    dsn["options"] = f"{dsn['options']} {startup_options}".strip()
-    try:
-        with map_errors("connect for replication", application_name):
-            return track_session(psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection), url)
-    except TieringError as exc:
-        if re.search("pg_hba.conf|start (WAL sender|walsender)", exc.cause):
-            hint = "The role needs REPLICATION, and a `replication` line in pg_hba.conf; `tiering doctor` prints both."
-            raise AccessDenied(exc.operation, exc.subject, exc.cause, hint) from exc
-        raise
-
-
 def addresses_of(url: SecretStr) -> frozenset[str]:
     """Return the `host:port` addresses in a URL, with the default port filled in."""
-    dsn = _dsn(url)
-    hosts = str(dsn.get("hostaddr") or dsn.get("host", "")).split(",")
-    ports = str(dsn.get("port", "")).split(",")
-    ports = ports * len(hosts) if len(ports) == 1 else ports
-    return frozenset(f"{host}:{port or DEFAULT_PORT}" for host, port in zip(hosts, ports, strict=False))
+    return frozenset(member_urls(url))
 
 
 def segment_name(timeline: int, begins: int, segment_bytes: int) -> str:
@@ -412,19 +312,3 @@ def _quote_setting(name: str, setting: str) -> sql.Composable:
 
 def _dsn(url: SecretStr) -> dict[str, Any]:
     return parse_url(url, "PostgreSQL")
-
-
-def _start_error(exc: psycopg2.Error, slot: str | None, position: int) -> Exception:
-    message = " ".join(str(exc).split())
-    lost_wal_texts = (
-        "has already been removed",
-        "can no longer",
-        "cannot read from replication slot",
-        "is ahead of the WAL",
-        "not in this server's history",
-        "invalidated",
-    )
-    if any(words in message for words in lost_wal_texts):
-        hint = "Take a new full backup. The missing WAL cannot be recovered."
-        return NotFound("stream log", lsn_text(position), message, hint)
-    return translate_error(exc, "stream log", slot or lsn_text(position))

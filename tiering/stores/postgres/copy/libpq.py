@@ -1,9 +1,6 @@
 """Run COPY through libpq's C functions, on a connection that psycopg2 opened.
 
-psycopg2 handles authentication, TLS and settings; the rows never become Python objects. The functions come from the
-same libpq that psycopg2 loaded, resolved through its extension module.
-
-Source: https://www.psycopg.org/docs/connection.html#connection.pgconn_ptr
+psycopg2 handles authentication, TLS and settings; the rows never become Python objects.
 """
 
 from __future__ import annotations
@@ -15,12 +12,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
-import psycopg2
-import psycopg2._psycopg
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.errors import StoreUnavailable, TieringError
+from tiering.stores.postgres import pq
 from tiering.stores.postgres.connection import SESSION_SETTINGS, classify_sqlstate, map_errors
 from tiering.stores.postgres.copy import receive
 
@@ -34,35 +30,9 @@ _CONNECTION_OK = 0
 _SQLSTATE = ord("C")
 _PRIMARY = ord("M")
 
-_lib = ctypes.CDLL(psycopg2._psycopg.__file__)
-_pointer = ctypes.c_void_p
-_text = ctypes.c_char_p
-_int = ctypes.c_int
-
-
-def _bind_function(name: str, result: object, *arguments: object) -> ctypes._NamedFuncPointer:
-    function = getattr(_lib, name)
-    function.restype = result
-    function.argtypes = arguments
-    return function  # type: ignore[no-any-return]
-
-
-_send_query = _bind_function("PQsendQuery", _int, _pointer, _text)
-_is_busy = _bind_function("PQisBusy", _int, _pointer)
-_consume_input = _bind_function("PQconsumeInput", _int, _pointer)
-_result_status = _bind_function("PQresultStatus", _int, _pointer)
-_result_field = _bind_function("PQresultErrorField", _text, _pointer, _int)
-_command_tuples = _bind_function("PQcmdTuples", _text, _pointer)
-_get_result = _bind_function("PQgetResult", _pointer, _pointer)
-_clear_result = _bind_function("PQclear", None, _pointer)
-_status = _bind_function("PQstatus", _int, _pointer)
-_error_message = _bind_function("PQerrorMessage", _text, _pointer)
-_put_copy_data = _bind_function("PQputCopyData", _int, _pointer, _pointer, _int)
-_put_copy_end = _bind_function("PQputCopyEnd", _int, _pointer, _text)
-
 _KERNEL_FUNCTIONS = {
-    receive.GET: _lib.PQgetCopyData,
-    receive.FREE: _lib.PQfreemem,
+    receive.GET: pq.get_copy_data,
+    receive.FREE: pq.free_memory,
     receive.POLL: ctypes.CDLL(None).poll,
 }
 
@@ -85,7 +55,7 @@ class CopyStream:
         """Return the `source` array for the kernels in `receive.py`."""
         slots = np.zeros(receive.SOURCE_SIZE, np.int64)
         for slot, function in _KERNEL_FUNCTIONS.items():
-            slots[slot] = ctypes.cast(function, _pointer).value or 0
+            slots[slot] = ctypes.cast(function, ctypes.c_void_p).value or 0
         slots[receive.CONNECTION] = self.address
         slots[receive.WATCHED] = self.socket | select.POLLIN << 32
         return slots
@@ -98,39 +68,39 @@ class CopyStream:
         """
         self.statement = statement
         self.is_done = False
-        if not _send_query(self.address, statement.encode()):
+        if not pq.send_query(self.address, statement.encode()):
             raise self.error(None)
         while True:
             result = self._wait_result()
             try:
-                status = _result_status(result)
+                status = pq.result_status(result)
                 if status == (_COPY_OUT if is_out else _COPY_IN):
                     return
                 if status != _TUPLES_OK:  # BASE_BACKUP first returns its start position
                     raise self.error(result)
             finally:
-                _clear_result(result)
+                pq.clear_result(result)
 
     def _wait_result(self) -> int | None:
         """Wait for a result in Python, which handles signals, rather than in libpq."""
         poller = select.poll()  # `select.select` rejects descriptors from 1,024 up
         poller.register(self.socket, select.POLLIN)
-        while _is_busy(self.address):
+        while pq.is_busy(self.address):
             poller.poll()
-            if not _consume_input(self.address):
+            if not pq.consume_input(self.address):
                 raise self.error(None)
-        return _get_result(self.address)  # type: ignore[no-any-return]
+        return pq.get_result(self.address)  # type: ignore[no-any-return]
 
     def put(self, address: int, length: int) -> None:
         """Send COPY IN data in pieces that libpq accepts; StoreUnavailable if the connection broke."""
         chunk_bytes = 1 << 30
         for begin in range(0, length, chunk_bytes):
-            if _put_copy_data(self.address, address + begin, min(chunk_bytes, length - begin)) != 1:
+            if pq.put_copy_data(self.address, address + begin, min(chunk_bytes, length - begin)) != 1:
                 raise self.error(None)
 
     def end_input(self) -> None:
         """End a COPY IN stream; StoreUnavailable if the connection broke."""
-        if _put_copy_end(self.address, None) != 1:
+        if pq.put_copy_end(self.address, None) != 1:
             raise self.error(None)
 
     def finish(self) -> int:
@@ -141,17 +111,17 @@ class CopyStream:
         """
         rows: int | None = None
         failure: TieringError | None = None
-        while result := _get_result(self.address):
+        while result := pq.get_result(self.address):
             try:
-                if _result_status(result) in (_COMMAND_OK, _TUPLES_OK):
-                    rows = int(_command_tuples(result) or b"0")
+                if pq.result_status(result) in (_COMMAND_OK, _TUPLES_OK):
+                    rows = int(pq.command_tuples(result) or b"0")
                 else:
                     failure = failure or self.error(result)
-                    if _result_status(result) in (_COPY_OUT, _COPY_IN):
+                    if pq.result_status(result) in (_COPY_OUT, _COPY_IN):
                         break  # still streaming: only closing the connection ends it
             finally:
-                _clear_result(result)
-        if failure is None and (rows is None or _status(self.address) != _CONNECTION_OK):
+                pq.clear_result(result)
+        if failure is None and (rows is None or pq.status(self.address) != _CONNECTION_OK):
             failure = self.error(None)
         if failure is not None:
             raise failure
@@ -161,9 +131,9 @@ class CopyStream:
 
     def error(self, result: int | None) -> TieringError:
         """Return the mapped error of a result, or of the connection if there is no result."""
-        state = _result_field(result, _SQLSTATE) if result else None
-        is_broken = _status(self.address) != _CONNECTION_OK
-        message = (_result_field(result, _PRIMARY) if result and state else None) or _error_message(self.address)
+        state = pq.result_field(result, _SQLSTATE) if result else None
+        is_broken = pq.status(self.address) != _CONNECTION_OK
+        message = (pq.result_field(result, _PRIMARY) if result and state else None) or pq.error_message(self.address)
         cause = " ".join((message or b"the connection broke").decode(errors="replace").split())
         if is_broken and not state:
             return StoreUnavailable(

@@ -1,0 +1,29 @@
+"""Decide from `synchronous_standby_names` whether the WAL archiver may report a flush position.
+
+PostgreSQL takes every WAL receiver that matches the setting and reports one for a synchronous standby.
+
+Source: https://www.postgresql.org/docs/18/runtime-config-replication.html#GUC-SYNCHRONOUS-STANDBY-NAMES
+"""
+
+from __future__ import annotations
+
+import re
+
+_NAME = re.compile(r'"((?:[^"]|"")*)"|([^\s,"]+)')
+_METHOD = re.compile(r"\s*(?:any|first)?\s*\d+\s*\((.*)\)\s*", re.IGNORECASE | re.DOTALL)
+
+
+def is_named_standby(standby_names: str, application_name: str) -> bool:
+    """Return whether the setting has this very name. `*` is no consent: Patroni sets it in order to block commits."""
+    if with_method := _METHOD.fullmatch(standby_names):
+        standby_names = with_method[1]
+    names = [bare or quoted.replace('""', '"') for quoted, bare in _NAME.findall(standby_names)]
+    return application_name.lower() in map(str.lower, names)
+
+
+def may_report_flush(standby_names: str, application_name: str) -> bool:
+    """Return whether a flush position cannot release a commit that waits for another standby.
+
+    A list of other names is not safe either: if it became `*`, the position that was already reported would count.
+    """
+    return not standby_names.strip() or is_named_standby(standby_names, application_name)

@@ -1,0 +1,88 @@
+"""Report the archiver's progress to the server, without standing in for a standby and without delaying a shutdown."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from tiering.backup.plan.synchronous import is_named_standby, may_report_flush
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal_stream import WalStream
+from tiering.errors import StoreUnavailable, TransientError
+
+SHUTDOWN_SECONDS = 8.0
+"""How long a server that shuts down may wait for its last WAL to be stored. The slot keeps the rest."""
+
+_REPORT_SECONDS = 1.0
+_ADVANCE_SECONDS = 2.0
+
+
+class ServerFeedback:
+    """Reports the stored LSN of one stream, and keeps its slot at or before that LSN.
+
+    A second, idle replication connection reads `synchronous_standby_names`. It also reveals a shutdown, in which
+    PostgreSQL ends idle WAL senders at once, but waits for the others until their receivers have confirmed everything.
+    """
+
+    def __init__(self, stream: WalStream, slot: str, segment_bytes: int) -> None:
+        self._stream = stream
+        self._slot = slot
+        self._segment_bytes = segment_bytes
+        self._watcher = WalStream(stream.member_url, "tiering watch")
+        self._reported_lsn = 0
+        self._reported_at = -math.inf
+        self._slot_lsn = 0
+        self._advanced_at = time.monotonic()
+        self._disconnect_at: float | None = None
+        self.is_synchronous = False
+
+    def report(self, stored_lsn: int) -> None:
+        """Report a new LSN at once, and an unchanged one every second, or wal_sender_timeout would end the stream.
+
+        Raises:
+            StoreUnavailable: the stream was closed, because the server waits for it to shut down.
+        """
+        now = time.monotonic()
+        if stored_lsn == self._reported_lsn and now - self._reported_at < _REPORT_SECONDS:
+            return
+        self._reported_lsn = stored_lsn
+        self._reported_at = now
+        if self._disconnect_at is not None and now > self._disconnect_at:
+            self._stream.close()
+            cause = "it seems to be shutting down, and must not wait for the backup location"
+            raise StoreUnavailable("stream WAL from", "the server", cause, "The replication slot keeps the WAL.")
+
+        # The setting is read after the WAL was stored, so it is at least as new as every commit in that WAL.
+        standby_names = self._read_standby_names()
+        if standby_names is None:
+            self._stream.confirm(stored_lsn, is_flushed=False)
+            return
+        self.is_synchronous = is_named_standby(standby_names, self._stream.application_name)
+        is_flushed = may_report_flush(standby_names, self._stream.application_name)
+        self._stream.confirm(stored_lsn, is_flushed=is_flushed)
+        if is_flushed:
+            self._slot_lsn = stored_lsn
+        elif now - self._advanced_at > _ADVANCE_SECONDS:
+            self._advance_slot(stored_lsn)
+
+    def close(self) -> None:
+        """Close the second connection."""
+        self._watcher.close()
+
+    def _read_standby_names(self) -> str | None:
+        """Return None once the server has ended the second connection."""
+        if self._disconnect_at is None:
+            try:
+                return self._watcher.read_standby_names()
+            except TransientError:
+                self._disconnect_at = time.monotonic() + SHUTDOWN_SECONDS
+        return None
+
+    def _advance_slot(self, stored_lsn: int) -> None:
+        """Without a flush position, only SQL advances a slot, and only while no stream uses it."""
+        if stored_lsn // self._segment_bytes == self._slot_lsn // self._segment_bytes:
+            return  # the server could not remove another file
+        with self._stream.paused():
+            WalServer(self._stream.member_url).advance_slot(self._slot, stored_lsn)
+        self._slot_lsn = stored_lsn
+        self._advanced_at = time.monotonic()
