@@ -23,7 +23,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard
 from tiering.regions.lease import RegionLease
-from tiering.regions.stores.fence import PostgresFence
+from tiering.regions.stores.fence import PostgresFence, WriteFence
 from tiering.regions.stores.witness import PlainRecords
 
 NOW = datetime(2026, 12, 21, 2, tzinfo=UTC)
@@ -34,7 +34,7 @@ SHUT = "shut"
 
 
 @dataclass(frozen=True)
-class FileFence:
+class FileFence(WriteFence):
     """A reference fence: a file records whether the region may write.
 
     As in PostgreSQL, fencing defeats a process that was paused while it lifted the fence: it holds the replaced file.

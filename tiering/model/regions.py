@@ -169,6 +169,7 @@ class SwitchPlan:
         silent: the unreachable stores of the old region, each with the cause.
         warnings: what is wrong with the cache. The failover goes on without it.
         manual: the databases that a person has to promote.
+        fencing_obstacle: why the old region's guard cannot fence it.
     """
 
     to: str
@@ -182,6 +183,7 @@ class SwitchPlan:
     silent: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     manual: tuple[str, ...] = ()
+    fencing_obstacle: str = ""
 
     @property
     def outlook(self) -> str:
@@ -195,6 +197,8 @@ class SwitchPlan:
     def notes(self) -> list[str]:
         """What else the approver should know."""
         notes = [f"The cache may lose its keys and sessions, or be unavailable: {text}" for text in self.warnings]
+        if self.fencing_obstacle:
+            notes.append(f"Stop the servers of {self.old} first, and keep them off: {self.fencing_obstacle}")
         return notes + [f"You will be asked to promote {store}. Do not promote it earlier." for store in self.manual]
 
     def is_confirmed_by(self, phrase: str) -> bool:
@@ -212,7 +216,10 @@ class SwitchPlan:
         lines = [f"## Fail over from {self.old} to {self.to}", "", markdown(self.outlook)]
         lines += [line for note in self.notes for line in ("", markdown(note))]
         if not self.is_sure:
-            lines += ["", f"**{self.old} has no guard: make sure that its servers are off and stay off.**"]
+            lines += [
+                "",
+                f"**{self.old} has no guard that can fence it: make sure that its servers are off and stay off.**",
+            ]
         lines += ["", "| store | replicated up to |", "|---|---|"]
         lines += [
             f"| {markdown(store)} | {format_time(at, TimeStyle.SECOND) if at else 'nothing has arrived'} |"

@@ -30,6 +30,9 @@ def check_replication(settings: Settings) -> Iterator[DoctorRemark]:
         try:
             lease.require_exclusive()
             yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.OK, "it enforces conditional writes")
+            if obstacle := lease.read_fencing_obstacle():
+                remedy = "Correct that. Until then, a failover needs your word that the old primary is stopped."
+                yield DoctorRemark("regions", "fence", DoctorVerdict.PROBLEM, obstacle, remedy)
         except errors.TieringError as exc:
             yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
     for region in (name for name in regions.places if name != regions.own):

@@ -32,7 +32,7 @@ from tiering.regions.config import load_all_region_settings, open_lease, read_re
 from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import TTL, RegionLease, Tenure
 from tiering.regions.plan.abort import JournalEntry, PromotionEvent
-from tiering.regions.plan.failover import plan_failover, refuse_if_lossy, split_brain_refusals
+from tiering.regions.plan.failover import plan_failover, refuse_if_lossy, require_stopped_primary, split_brain_refusals
 from tiering.regions.preflight import complete_plan
 from tiering.regions.reconcile import reconcile_region
 from tiering.regions.status import collect_status
@@ -82,7 +82,10 @@ class Failover:
         status = self.status(self.policy.names)
         plan = plan_failover(self.policy, status, self.to, old_region, is_guarded=is_guarded, is_begun=is_begun)
         plan = replace(plan, approved_by=self.unfinished_approver(tenure) if tenure else "")
-        plan = plan if is_begun else self.preflight(plan)
+        if is_begun:
+            plan = replace(plan, phrase=approval.get("phrase", plan.phrase))
+        else:
+            plan = require_stopped_primary(self.preflight(plan), self.lease.read_fencing_obstacle())
         self.end_step(Step.LOOK, started_at)
         return plan
 
@@ -207,7 +210,9 @@ class FailoverRun:
             epoch += 1  # the journal belongs to the epoch that this failover will acquire
         self._journal = FailoverJournal(self._lease.witness, epoch)
         approval = {"by": self._approved_by, "to": self._to, "old": old_region, "at": self._now.isoformat()}
-        record = self._journal.record_once("approved", lambda: approval | {"has_entries": True})
+        record = self._journal.record_once(
+            "approved", lambda: approval | {"has_entries": True, "phrase": self._plan.phrase}
+        )
         if record["to"] != self._to:
             hint = f"Resume that failover with `tiering failover --to {record['to']}`, or add --abort."
             raise errors.HeldError("fail over to", self._to, f"{record['by']} approved {record['to']}", hint)
@@ -303,6 +308,11 @@ class FailoverRun:
                 self._failover.report(f"waiting until {tenure.region} is fenced or its lease expires")
             time.sleep(RETRY_SECONDS)
             tenure = self._require_tenure()
+
+        if obstacle := self._lease.read_fencing_obstacle():
+            if not self._plan.fencing_obstacle:
+                raise errors.HeldError("fence", old_region, obstacle, "Stop its servers, then run this again.")
+            self._failover.report(f"{old_region} counts as fenced only because {self._approved_by} says it is stopped")
 
         # An expired lease does not prove that the guard has fenced its region, so the servers are checked too.
         if refusals := split_brain_refusals(self._failover.status([old_region]), old_region):
@@ -463,8 +473,9 @@ def open_switch(
     policy = failover.policy
     to = failover.to
     if not plan.refusals and (not approved_by or confirm != plan.phrase):
-        warning = "" if plan.is_sure else f" {plan.old} has no guard: make sure that its servers are off and stay off."
-        hint = f"Add --approve NAME --confirm {plan.phrase!r}.{warning}"
+        hint = f"Add --approve NAME --confirm {plan.phrase!r}."
+        if not plan.is_sure:
+            hint += f" {plan.old} has no guard that can fence it: make sure that its servers are off and stay off."
         raise errors.HeldError("fail over to", to, "it is not approved", hint)
     with ExitStack() as exit_stack:
         candidate = exit_stack.enter_context(open_candidate(settings, policy, to, is_planned=plan.is_planned))

@@ -28,7 +28,7 @@ from functools import partial
 from typing_extensions import override
 
 from tiering.backup import addresses_of
-from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError
+from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError, TransientError
 from tiering.model.regions import Decide
 from tiering.process.service import Reporter, Service
 from tiering.regions.config import RegionConfiguration, read_regions
@@ -41,6 +41,7 @@ from tiering.settings import RegionSettings, Settings, load_region_settings, loa
 
 RENEW_EVERY = timedelta(seconds=5)
 FENCE_AFTER = timedelta(seconds=30)
+_RIGHTS_CHECK_SECONDS = 30.0
 _RETRY_SECONDS = 1.0
 _DEADLINE_FORMAT = struct.Struct("<d")
 
@@ -111,6 +112,8 @@ class LeaseGuard:
 
     def run(self, stop: threading.Event) -> None:
         """Renew the lease periodically until stopped."""
+        # In a thread, because a slow store must not delay the renewals.
+        threading.Thread(target=self._watch_rights, args=(stop,), name="fencing rights", daemon=True).start()
         while not stop.is_set():
             self.check()
             stop.wait(self._config.renew_every.total_seconds())
@@ -148,6 +151,36 @@ class LeaseGuard:
         if tenure and tenure.region == config.region:
             with suppress(TieringError):
                 config.lease.confirm_fenced(tenure)
+
+    def check_rights(self, tenure: Tenure) -> None:
+        """Record in the lease whether the region could be fenced, so that no failover relies on an expiry in vain."""
+        config = self._config
+        obstacles = []
+        is_complete = True
+        for fence in config.fences:
+            try:
+                if cause := fence.fencing_obstacle():
+                    obstacles.append(f"{fence.name}: {cause}")
+            except TransientError:
+                is_complete = False  # a store that is down keeps its last verdict
+            except TieringError as exc:
+                obstacles.append(f"{fence.name}: {exc.cause}")
+
+        is_recorded = bool(config.lease.read_fencing_obstacle())
+        if obstacles and not is_recorded:
+            obstacle = f"the guard of {config.region} cannot fence {'; '.join(obstacles)}"
+            config.report(f"ALARM: {obstacle}")
+            config.lease.record_fencing_obstacle(tenure, obstacle)
+        elif is_recorded and is_complete and not obstacles:
+            config.report(f"the guard of {config.region} can fence again")
+            config.lease.record_fencing_obstacle(tenure, "")
+
+    def _watch_rights(self, stop: threading.Event) -> None:
+        while not stop.wait(_RETRY_SECONDS):
+            if tenure := self._tenure:
+                with suppress(TieringError):  # the witness is unreachable
+                    self.check_rights(tenure)
+                stop.wait(_RIGHTS_CHECK_SECONDS)
 
     def _act_as_primary(self, tenure: Tenure, started_at: float) -> None:
         config = self._config

@@ -13,6 +13,7 @@ The lease only records the decision; `stores/fence.py` stops the writes.
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -36,6 +37,7 @@ from tiering.stores.epochs import BEAT, CLOSED, HELD, EpochLog, RecordStore
 TTL = timedelta(seconds=45)
 SUBJECT = "region"
 _FENCED = "fenced"
+_CANNOT_FENCE = "cannot-fence"
 _PROBE = "probe/conditional-write"
 _HINT = "`tiering regions` shows which region is the primary."
 
@@ -201,6 +203,25 @@ class RegionLease:
     def confirm_fenced(self, tenure: Tenure) -> None:
         """Record that the holder of a revoked tenure has stopped writing, so the successor need not wait."""
         _epoch_log(self.witness).put_once(tenure.epoch, _FENCED, b"{}", "")
+
+    def record_fencing_obstacle(self, tenure: Tenure, obstacle: str) -> None:
+        """Record why the holder's guard could not fence its region. An empty text removes the record."""
+        epochs = _epoch_log(self.witness)
+        if obstacle:
+            epochs.put_once(tenure.epoch, _CANNOT_FENCE, json.dumps({"cause": obstacle}).encode(), "")
+        else:
+            self.witness.discard([epochs.epoch_prefix(tenure.epoch) + _CANNOT_FENCE])
+
+    def read_fencing_obstacle(self) -> str:
+        """Return why the end of the latest tenure would not stop its region's writes; empty if none is recorded."""
+        epochs = _epoch_log(self.witness)
+        epoch, objects = epochs.newest_epoch()
+        if _CANNOT_FENCE not in objects or _FENCED in objects:
+            return ""
+        try:
+            return str(epochs.read(epoch, _CANNOT_FENCE)["cause"])
+        except NotFound:  # the guard has just removed it
+            return ""
 
     def renew(self, tenure: Tenure) -> bool:
         """Renew the lease. The renewal counts from the time before this call.

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -15,7 +16,8 @@ from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.model.watched import Sample, Series
 from tiering.policy.regions import parse_regions
-from tiering.regions.config import load_all_region_settings
+from tiering.regions.config import load_all_region_settings, open_lease
+from tiering.regions.lease import TTL
 from tiering.regions.plan.status import StoreObservation, evaluate_regions
 from tiering.regions.servers import mongo_servers, open_elasticache, open_promoter, postgres_servers
 from tiering.regions.stores.mongo import RegionMembers, election_obstacle
@@ -44,7 +46,12 @@ def collect_status(settings: Settings, policy: RegionPolicy, only: Sequence[str]
     """Collect the status of all regions, or of those in `only`."""
     with open_probes(settings, policy) as probes:
         selection = {name: stores for name, stores in probes.items() if not only or name in only}
-        return poll_regions(policy, selection, datetime.now(UTC))
+        status = poll_regions(policy, selection, datetime.now(UTC))
+    if not only and (lease := open_lease(policy, load_all_region_settings(settings, policy), TTL)):
+        with suppress(errors.TieringError):  # `doctor` and the failover check the witness
+            if obstacle := lease.read_fencing_obstacle():
+                return replace(status, problems=(*status.problems, obstacle))
+    return status
 
 
 @contextmanager

@@ -48,6 +48,14 @@ def plan_failover(
     return SwitchPlan(to, old, reached, tuple(refusals), is_guarded, phrase, is_planned, "", silent, warnings)
 
 
+def require_stopped_primary(plan: SwitchPlan, fencing_obstacle: str) -> SwitchPlan:
+    """Make the approver state that the old region is stopped, if its guard cannot fence it."""
+    if plan.is_planned or not fencing_obstacle:
+        return plan
+    phrase = f"{plan.old} is stopped and {plan.to} replaces it"
+    return replace(plan, is_guarded=False, phrase=phrase, fencing_obstacle=fencing_obstacle)
+
+
 def refuse_if_lossy(plan: SwitchPlan) -> SwitchPlan:
     """Add a refusal to a plan that may lose data, unless that failover has already started."""
     if plan.is_planned or plan.approved_by or plan.refusals:

@@ -99,11 +99,7 @@ class PostgresFence(WriteFence):
             _await_read_only(connection, self.name, TIMEOUT_SECONDS)
 
             # The setting is only a default for new transactions, so open transactions could still write.
-            execute(
-                connection,
-                """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-                   WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()""",
-            )
+            execute(connection, _END_CLIENT_SESSIONS)
 
     @override
     def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
@@ -211,6 +207,12 @@ def _await_read_only(connection: Connection, name: str, seconds: float) -> None:
 
 
 _MAY_ALTER = "SELECT current_setting('allow_alter_system', true), current_setting('is_superuser')::boolean"
+# Without pg_read_all_stats, other roles' sessions have no type.
+_IS_CLIENT = "coalesce(backend_type = 'client backend', datname IS NOT NULL AND usesysid IS NOT NULL)"
+# An ordinary role fails at the first superuser's session, so all others are terminated before that.
+_END_CLIENT_SESSIONS = f"""
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity LEFT JOIN pg_roles r ON r.oid = usesysid
+WHERE {_IS_CLIENT} AND pid <> pg_backend_pid() ORDER BY rolsuper NULLS FIRST"""
 _SUPERUSER_SESSIONS = """SELECT FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
                          WHERE rolsuper AND backend_type = 'client backend'"""
 _TO_TERMINATE = {"pg_signal_backend": "pg_has_role('pg_signal_backend', 'USAGE')"}
@@ -230,10 +232,10 @@ WHERE datname IS NOT NULL AND pid <> pg_backend_pid() AND coalesce(backend_start
       AND usesysid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper)"""
 _HAS_OUR_FENCE = f"""SELECT 1 FROM pg_file_settings
                WHERE name = 'default_transaction_read_only' AND setting = '{_FENCE_VALUE}'"""
-_STATE = """SELECT pg_is_in_recovery(), current_setting('default_transaction_read_only') = 'on'
+_STATE = f"""SELECT pg_is_in_recovery(), current_setting('default_transaction_read_only') = 'on'
                     AND EXISTS (SELECT 1 FROM pg_file_settings WHERE name = 'default_transaction_read_only')
-                    AND NOT EXISTS (SELECT 1 FROM pg_stat_activity a WHERE backend_type = 'client backend'
-                                    AND backend_start < pg_conf_load_time() AND pid <> pg_backend_pid())"""
+                    AND NOT EXISTS (SELECT 1 FROM pg_stat_activity WHERE {_IS_CLIENT} AND pid <> pg_backend_pid()
+                                    AND coalesce(backend_start < pg_conf_load_time(), true))"""
 
 
 class RedisFence(WriteFence):
