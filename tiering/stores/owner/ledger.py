@@ -61,13 +61,18 @@ def _read_identity(connection: Connection) -> LedgerFacts:
     parameters = connection.info.dsn_parameters
     hosts = parameters.get("host") or parameters.get("hostaddr", "")
     addresses = [canonical_address(hosts, parameters.get("port", ""))]
+    claim = OwnerClaim.from_json(claim_json, "the row of tiering.installation") if claim_json else None
+    if claim and "," in hosts:
+        # A host was added to the list or replaced, and a known one has accepted the connection. A URL with that host
+        # alone stays a new address, because a standby is often split off to become a copy.
+        member = canonical_address(connection.info.host, str(connection.info.port))
+        addresses += [known for known in claim.database.addresses if member in known.split(",")]
     # An embedded server keeps its folder when its port changes.
     if folder:
         addresses.append(f"folder {folder}")
     database = DatabaseIdentity(
-        name, oid, system_id, tuple(addresses), started_at, side_copy == "on", recovery_id or ""
+        name, oid, system_id, tuple(dict.fromkeys(addresses)), started_at, side_copy == "on", recovery_id or ""
     )
-    claim = OwnerClaim.from_json(claim_json, "the row of tiering.installation") if claim_json else None
     return LedgerFacts(database, claim, bool(may_read and may_write), is_standby)
 
 

@@ -1,0 +1,34 @@
+"""The hosts of a cluster change, while a standby that was split off is a copy."""
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from pydantic import SecretStr
+
+from tests.lifecycle.few_datasets import prepared_bars
+from tiering.stores.owner.ledger import read_facts, record_claim
+from tiering.stores.postgres.connection import Postgres
+
+
+@pytest.mark.parametrize(
+    ("known_hosts", "more_hosts", "is_owner"),
+    [
+        pytest.param("{},old:5432", "127.0.0.1:1", True, id="a host was replaced"),
+        pytest.param("{}", "127.0.0.1:1", True, id="a host was added"),
+        pytest.param("{},old:5432", "", False, id="one host alone"),
+        pytest.param("localhost:1,old:5432", "127.0.0.1:1", False, id="an unknown host responds"),
+    ],
+)
+def test_the_owner_after_a_switchover(request, known_hosts, more_hosts, is_owner):
+    with prepared_bars(request) as bars:
+        ledger = bars.stores.warm
+        facts = read_facts(ledger, ledger)
+        known_address = known_hosts.format(facts.database.addresses[0])
+        owner = replace(facts.database, addresses=(known_address,), started_at="1")
+        assert record_claim(ledger, replace(facts.claim, database=owner), facts.claim)
+        server, _, name = ledger.url.get_secret_value().rpartition("/")
+        url = f"{server},{more_hosts}/{name}" if more_hosts else f"{server}/{name}"
+
+        with closing(Postgres(SecretStr(url), "ledger")) as database:
+            assert read_facts(database, database).database.continues_owner(owner) == is_owner
