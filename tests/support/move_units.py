@@ -10,7 +10,8 @@ from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Tier, Transition
 from tiering.stores.opening import Stores
 
-NOW = datetime(2040, 1, 1, tzinfo=UTC)
+NOW = datetime(max(2040, datetime.now(UTC).year + 2), 1, 1, tzinfo=UTC)
+"""Later than every row, and than the objects that the servers stamp with the real time."""
 
 
 def cool(stores: Stores, name: str = "originals", tier: Tier = Tier.COLD) -> None:

@@ -21,8 +21,6 @@ from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import join_entries, merge_entries, parse_entry
 
-NOW = datetime(2030, 1, 1, tzinfo=UTC)
-
 
 @pytest.fixture(params=["7ade208", "647879d"])
 def points(request, tmp_path):
@@ -69,7 +67,9 @@ def like(found, expected):
 def test_every_recorded_point_is_restored(points, catalogue, urls):
     first = catalogue.entries(StoreName.MONGODB)[0].backup
     for point in points.values():
-        restore_server(catalogue, point["at"], urls[1], now=NOW, is_approved=True, backup_id=first.backup_id)
+        restore_server(
+            catalogue, point["at"], urls[1], now=datetime.now(UTC), is_approved=True, backup_id=first.backup_id
+        )
         assert_holds(urls[1], point)
 
 
@@ -79,8 +79,8 @@ def test_every_backup_is_verified_by_a_test_restore(points, catalogue, urls):
         assert "embedded" in entry.backup.facts
         with MongoServer(urls[1]) as server:
             drop_user_databases(server)
-        MongoBackups(catalogue).verify(entry.backup, NOW)
-        MongoBackups(catalogue, scratch_server=lambda _: nullcontext(urls[1])).prove(entry.backup, NOW)
+        MongoBackups(catalogue).verify(entry.backup, datetime.now(UTC))
+        MongoBackups(catalogue, scratch_server=lambda _: nullcontext(urls[1])).prove(entry.backup, datetime.now(UTC))
         assert_holds(urls[1], points["alter"])
     assert [entry.state for entry in catalogue.entries(StoreName.MONGODB)] == [BackupState.PROVEN] * 2
 
@@ -103,5 +103,7 @@ def test_a_transaction_that_was_archived_after_later_entries_is_replayed_in_orde
                 *place, str(at), str(at.following), join_entries([one for one in entries if one[0] == at])
             )
     assert late
-    restore_server(catalogue, points["contend"]["at"], urls[1], now=NOW, is_approved=True, backup_id=first.backup_id)
+    restore_server(
+        catalogue, points["contend"]["at"], urls[1], now=datetime.now(UTC), is_approved=True, backup_id=first.backup_id
+    )
     assert_holds(urls[1], points["contend"])
