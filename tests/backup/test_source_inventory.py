@@ -67,7 +67,6 @@ def test_a_base_backup_without_a_tables_rows_fails(world, kind):
     assert_fails(world.backups, backup, r"public\.hidden has 0 of")
 
 
-@pytest.mark.slow
 def test_verify_fails_a_base_backup_that_has_lost_a_part(world):
     backup = world.backup()
     world.catalogue.vault.discard([backup.objects[-1].name])

@@ -81,7 +81,6 @@ def test_a_flipped_bit_is_found_by_the_deep_check(world: InstalledTable) -> None
     assert codes(world, deep=True) == {FindingCode.WRONG_HASH}
 
 
-@pytest.mark.slow
 def test_detached_and_unknown_warm_partitions(world: InstalledTable) -> None:
     with world.stores.warm.transaction("break", "a partition") as connection:
         warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
@@ -93,7 +92,6 @@ def test_detached_and_unknown_warm_partitions(world: InstalledTable) -> None:
     assert codes(world) == {FindingCode.MISSING_TABLE, FindingCode.UNKNOWN_PARTITION}
 
 
-@pytest.mark.slow
 def test_deep_check_finds_rows_deleted_externally(world: InstalledTable) -> None:
     warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
     with world.stores.warm.transaction("break", "a partition") as connection:
@@ -103,7 +101,6 @@ def test_deep_check_finds_rows_deleted_externally(world: InstalledTable) -> None
     assert codes(world, deep=True) == {FindingCode.WRONG_ROWS}
 
 
-@pytest.mark.slow
 def test_file_only_in_iceberg_or_only_in_the_ledger(world: InstalledTable) -> None:
     record = cold(world)
     world.stores.lake.publish(world.stores.lake.stage(world.dataset.name, remove=[record.location]))

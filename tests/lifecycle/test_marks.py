@@ -186,7 +186,6 @@ def test_client_refuses_a_range_that_only_the_abandoned_history_moved(site):
     assert len(run(read(days_ago(2)))) == 1
 
 
-@pytest.mark.slow
 def test_divergence_lasts_until_settled_even_if_the_store_catches_up(site):
     site.call(marks.advance_marks)
     with undone.in_mongo(site):

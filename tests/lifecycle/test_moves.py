@@ -288,7 +288,6 @@ def test_merge_that_damages_older_rows_does_not_replace_the_warm_unit(world: Ins
     assert world.rows() == rows
 
 
-@pytest.mark.slow
 def test_a_hold_keeps_superseded_copies_from_the_sweep(world: InstalledTable) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))

@@ -310,7 +310,6 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: InstalledTable
         saved_plans.apply_plan(world.stores, stale, NOW, OWNER)
 
 
-@pytest.mark.slow
 def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: InstalledTable) -> None:
     document = sealed(world)
     before = moved(world)

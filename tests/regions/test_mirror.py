@@ -153,7 +153,6 @@ def test_appended_objects_are_copied_without_a_full_listing(pair: BucketPair) ->
     assert mirror.done.rounds == 1
 
 
-@pytest.mark.slow
 def test_deletion_waits_for_the_undo_window_and_is_cancelled_by_a_restore(pair: BucketPair) -> None:
     for key in ("a", "b", "c"):
         put(pair.source, key)
@@ -181,7 +180,6 @@ def test_objects_that_were_not_mirrored_are_not_deleted(pair: BucketPair) -> Non
     assert [stat.key for stat in pair.target.list("b/")] == ["b/written-there"]
 
 
-@pytest.mark.slow
 def test_empty_source_does_not_empty_the_target(pair: BucketPair) -> None:
     put(pair.source, "a")
     mirror = BucketMirror(pair, timedelta(0), None)
@@ -192,7 +190,6 @@ def test_empty_source_does_not_empty_the_target(pair: BucketPair) -> None:
     assert [stat.key for stat in pair.target.list()] == ["a"]
 
 
-@pytest.mark.slow
 def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: BucketPair) -> None:
     source, target = (replace(one, bucket=f"{one.bucket}-locked") for one in (pair.source, pair.target))
     for bucket in (source, target):

@@ -49,7 +49,6 @@ def test_a_killed_cursor_is_not_excused_by_the_drop_of_another_collection(catalo
     assert not catalogue.entries()
 
 
-@pytest.mark.slow
 def test_verify_fails_a_dump_that_has_lost_a_part(catalogue, target_url, shop):
     backup = take(catalogue, target_url)
     catalogue.vault.discard([part.name for part in backup.objects if "/queue." in part.name])
