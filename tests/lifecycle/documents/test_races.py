@@ -208,7 +208,7 @@ def test_document_that_moved_to_another_unit_is_visible_only_there(world: Instal
     first = world.news(days_ago(300), 40)
     second = world.news(days_ago(290), 10)
     moved = first[3]
-    alone = world.news(days_ago(310), 1)[0]
+    alone = world.news(days_ago(310), 1)[0] | {"sentiment_score": 0.5}  # with only a text, its unit is quarantined
     world.insert([*first, *second, alone])
     world.run(Transition.HOT_TO_WARM)
     for article in (moved, alone):  # the date is corrected by a new write while the old version is warm
