@@ -110,6 +110,13 @@ def test_a_persons_earliest_and_later_rows_are_found(events, trash):
         assert len(postgres.times_after(connection, EVENTS, table, [ANN], BEGIN)) == 2
 
 
+def test_a_persons_later_document_does_not_hide_an_earlier_one(module_settings):
+    with closing(MongoDatabase(module_settings.hot_mongo_url, "hot")) as server:
+        server.database.returned.insert_many({"at": at, "person": "ann"} for at in (END, BEGIN, END + DAY))
+        column = SubjectColumn(replace(EVENTS, hot="mongodb"), "person")
+        assert {at for _, at in mongo.iter_subjects(server, "returned", column, TimeField("at"))} == {BEGIN}
+
+
 def test_every_copy_is_searched_in_the_order_of_moves_and_no_other_table(events):
     copies = ["tiering_stage.events_1", "warm.events_1", "tier_trash.events_1"]
     for table in (*copies, "warm.events_log_1", "warm.eventslog", "app.events_1"):

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.lifecycle.few_datasets import SmallInstallation
+from tests.support.damage import flip_bit
 from tests.support.setups.installation import NOW, days_ago
 
 
@@ -67,3 +68,16 @@ def test_an_unknown_object_stays_while_a_unit_of_its_dataset_is_missing(site):
     site.s3().delete_object(Bucket=bucket, Key=key)
     site.sweep_at_once()
     assert site.lake_keys("lake/market_bars/") == [renamed]
+
+
+def test_an_unknown_object_stays_while_a_unit_of_its_dataset_is_damaged(site):
+    (key,) = site.lake_keys("lake/market_bars/")
+    bucket = site.setting("lake_bucket")
+    intact_key = key.replace("-g1-", "-g2-")
+    site.s3().copy_object(Bucket=bucket, Key=intact_key, CopySource={"Bucket": bucket, "Key": key})
+    flip_bit(site, key, column="")
+    site.tiering("scrub")
+
+    site.sweep_at_once()
+
+    assert intact_key in site.lake_keys("lake/market_bars/")

@@ -108,6 +108,12 @@ def test_planted_defect_fails_the_drill_with_its_code(world: DrillPlatform, defe
     assert check_planted(defect, report) == "", markdown_of(report)
 
 
+def test_a_quick_drill_of_tier_1_passes(world: DrillPlatform) -> None:
+    report = run_drill(patient(world.kit()), 1, Incident.COMPLETE_OUTAGE, seed=11, is_quick=True)
+    assert report.passed, markdown_of(report)
+    assert report.points[0].pick is Pick.LATEST
+
+
 @pytest.mark.slow
 def test_tier_1_is_recovered_within_its_objectives_without_leaking_secrets(
     world: DrillPlatform, caplog: pytest.LogCaptureFixture

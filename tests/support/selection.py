@@ -43,10 +43,10 @@ def read_quick_files(root: Path) -> set[str]:
     files = set()
     for line in (root / QUICK_FILE).read_text().splitlines():
         if pattern := line.partition("#")[0].strip():
-            paths = list(root.glob(pattern))
-            if not paths:
+            matches = {path.relative_to(root).as_posix() for path in root.glob(pattern.removeprefix("!"))}
+            if not matches:
                 raise pytest.UsageError(f"{QUICK_FILE}: {pattern} matches no file")
-            files |= {path.relative_to(root).as_posix() for path in paths}
+            files = files - matches if pattern.startswith("!") else files | matches
     return files
 
 

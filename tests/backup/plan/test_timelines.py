@@ -78,6 +78,13 @@ def test_the_refusal_names_every_branch():
         timelines.choose(None, "7")
 
 
+def test_the_time_between_a_lost_primary_and_its_restore_is_refused():
+    """The restore has every archived commit, but the primary may have had later ones."""
+    timelines = Timelines("postgresql/main", [line(1, 0, 30), line(2, 60, 90, 1, 30, continues=True)])
+    with pytest.raises(NotFound):
+        timelines.choose(at(45))
+
+
 def test_a_promoted_standby_takes_over_without_a_gap_even_if_its_clock_is_behind():
     for begins, ends in ((40, 90), (20, 25)):
         promoted = line(2, begins, ends, 1, 30, continues=True, is_promotion=True)

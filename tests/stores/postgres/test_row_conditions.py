@@ -1,5 +1,7 @@
 """Rows leave and return with exactly their own children, and never while a writer has one of them."""
 
+from dataclasses import replace
+
 import pytest
 from psycopg2.sql import SQL
 
@@ -66,6 +68,15 @@ def test_a_returning_row_takes_neither_a_newer_version_nor_a_namesakes_children(
     orders.call(move_back)
     assert orders.column("SELECT other_id FROM app.orders ORDER BY id") == [7, None]
     assert ids_in(orders, "app.lines") == [10, 20]
+
+
+def test_a_row_without_a_key_returns_beside_an_equal_one(orders):
+    orders.run("ALTER TABLE app.orders DROP CONSTRAINT orders_pkey CASCADE")
+    orders.run(f"INSERT INTO {SEALED_ORDERS} TABLE app.orders")
+    with orders.transaction("return", "rows") as connection:
+        keyless = transfer.read_members(connection, replace(ORDERS, append_only=True, children=()), SEALED_ORDERS)
+        transfer.move_rows_back(connection, list(keyless), SQL(f"DELETE FROM {SEALED_ORDERS} RETURNING *"))
+    assert ids_in(orders, "app.orders") == [1, 1, 2, 2]
 
 
 @pytest.mark.parametrize("obstacle", [
