@@ -22,6 +22,7 @@ from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal_stream import WalStream
 from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.errors import TransientError
 
 pytestmark = pytest.mark.slow
 
@@ -138,6 +139,25 @@ def test_under_a_wildcard_the_slot_follows_the_archive(world):
         restart = slots.slot("tiering").restart
         [(_, archived_end)] = archived_spans(world, receiver)
     assert restart <= archived_end
+
+
+def test_the_archiver_resumes_without_a_wait_if_its_second_connection_is_ended(world):
+    set_standbys(world, "tiering")
+    world.told.clear()
+    with world.streaming():
+        await_report(world)
+        world.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'tiering watch'")
+        wait_until(lambda: world.told)
+        world.insert(0, 1)
+    assert "shutting down" not in world.told[0]
+
+
+def test_a_slot_that_is_still_in_use_is_a_transient_error(world):
+    with world.streaming() as receiver, closing(WalStream(world.url, "tiering")) as second:
+        with pytest.raises(TransientError):
+            WalServer(world.url).advance_slot("tiering", receiver.progress.stored)
+        with pytest.raises(TransientError):
+            second.start("tiering", receiver.progress.stored, 1)
 
 
 def test_postgres_restarts_while_the_bucket_is_away(world, tmp_path):

@@ -26,10 +26,11 @@ from tiering.embedded.certificates import make_certificate
 from tiering.embedded.processes import chown_to_nobody
 from tiering.embedded.state import write_private
 from tiering.model import State, Transition
+from tiering.model.secret import LiveSecret
 from tiering.query.api import query
 from tiering.stores.postgres.connection import Postgres, execute, fetch_one, fetch_value
 from tiering.stores.postgres.read_only_engine import open_connector
-from tiering.stores.postgres.urls import format_options, parse_options
+from tiering.stores.postgres.urls import format_options, member_urls, parse_options
 
 IS_ENCRYPTED = "ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
 IGNORED = ", ".join(["options", *connection_arguments(SecretStr("postgresql://"), "hot")["server_settings"]])
@@ -78,6 +79,13 @@ def test_client_gets_past_a_silent_host(settings, role):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = settings.hot_pg_url.get_secret_value().replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
         assert asyncio.run(select_one(f"{url}?target_session_attrs={role}&connect_timeout=5")) == 1
+
+
+def test_the_url_of_one_host_follows_a_rotated_password():
+    passwords = ["old"]
+    urls = member_urls(LiveSecret(lambda: f"postgresql://user:{passwords[-1]}@a,b:1/db"))
+    passwords.append("new")
+    assert parse_dsn(urls["b:1"].get_secret_value())["password"] == "new"
 
 
 def test_a_host_of_a_list_needs_no_port(settings, select):

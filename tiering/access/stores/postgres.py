@@ -255,8 +255,9 @@ class AsyncPostgres:
         """
         arguments = connection_arguments(self._url, self.name)
         arguments["server_settings"]["application_name"] = CLIENT_NAME  # whatever the URL says
+        attempts_max = 2 * len(member_urls(self._url))  # with prefer-standby, a host may be tried twice
         try:
-            async with asyncio.timeout(arguments["timeout"] and arguments["timeout"] * len(member_urls(self._url))):
+            async with asyncio.timeout(arguments["timeout"] and arguments["timeout"] * attempts_max):
                 connection = await self._connect(**arguments)
         except (TimeoutError, asyncpg.PostgresError, *_CONNECTION_ERRORS) as exc:
             raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _HINT) from exc

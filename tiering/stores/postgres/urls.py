@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import certifi
@@ -16,6 +17,7 @@ from psycopg2.extensions import make_dsn, parse_dsn
 from pydantic import SecretStr
 
 from tiering.errors import SettingsError
+from tiering.model.secret import part_of
 
 DEFAULT_PORT = "5432"
 _ADDRESS_PARAMETERS = ("host", "hostaddr", "port")
@@ -70,10 +72,15 @@ def member_urls(url: SecretStr) -> dict[str, SecretStr]:
     """Return a URL for each `host:port` of a URL. Those of a list reach their server, primary or not."""
     hosts = split_hosts(parse_url(url, "PostgreSQL"))
     urls = {}
-    for host in hosts:
+    for number, host in enumerate(hosts):
         address = f"{host.get('hostaddr') or host.get('host', '')}:{host.get('port') or DEFAULT_PORT}"
-        urls[address] = SecretStr(make_dsn(**host | {"target_session_attrs": "any"})) if len(hosts) > 1 else url
+        urls[address] = part_of(url, partial(_member_dsn, number)) if len(hosts) > 1 else url
     return urls
+
+
+def _member_dsn(number: int, url: str) -> str:
+    host = split_hosts(parse_url(SecretStr(url), "PostgreSQL"))[number]
+    return make_dsn(**host | {"target_session_attrs": "any"})
 
 
 def system_ca_file() -> str:

@@ -40,7 +40,8 @@ class ServerFeedback:
         """Report a new LSN at once, and an unchanged one every second, or wal_sender_timeout would end the stream.
 
         Raises:
-            StoreUnavailable: the stream was closed, because the server waits for it to shut down.
+            StoreUnavailable: the stream was closed, because the server waits for it to shut down, or has ended the
+                second connection.
         """
         now = time.monotonic()
         if stored_lsn == self._reported_lsn and now - self._reported_at < _REPORT_SECONDS:
@@ -70,13 +71,23 @@ class ServerFeedback:
         self._watcher.close()
 
     def _read_standby_names(self) -> str | None:
-        """Return None once the server has ended the second connection."""
+        """Return None while the server shuts down."""
         if self._disconnect_at is None:
             try:
                 return self._watcher.read_standby_names()
             except TransientError:
+                if self._accepts_connections():  # no shutdown, and commits may be waiting for a new stream
+                    self._stream.close()
+                    raise
                 self._disconnect_at = time.monotonic() + SHUTDOWN_SECONDS
         return None
+
+    def _accepts_connections(self) -> bool:
+        try:
+            WalStream(self._stream.member_url, "tiering check").close()
+        except TransientError:
+            return False
+        return True
 
     def _advance_slot(self, stored_lsn: int) -> None:
         """Without a flush position, only SQL advances a slot, and only while no stream uses it."""

@@ -20,6 +20,8 @@ from tiering.stores.operators.patroni import Patroni
 DROP = f"SELECT pg_drop_replication_slot('{SLOT}')"
 RELEASE_SECONDS = 3.0
 """How long the server may take to notice that this installation's receiver has disconnected."""
+_RECONNECT_SECONDS = 1.0
+"""How long a running archiver may leave its slot unused in order to advance it."""
 
 
 def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Patroni | None = None) -> Iterator[str]:
@@ -35,6 +37,7 @@ def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Pat
         return slot is not None and slot.is_active
 
     wait_while(is_slot_active, RELEASE_SECONDS, 0.1)
+    wait_while(lambda: not is_slot_active(), _RECONNECT_SECONDS, 0.1)
     slot = server.slot(SLOT)
     if slot is None:
         return

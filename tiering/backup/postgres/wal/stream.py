@@ -154,8 +154,10 @@ class WalReceiver:
         # Only the server's own timeline and its ancestors can be continued. Others belong to another branch.
         newest = max(archived & {wal_range.timeline for wal_range in path}, default=0)
         segment_bytes = self._server.segment_bytes()
-        if 0 < newest < position.timeline and len(member_urls(self.url)) == 1 and not self._server.slot(self.slot):
-            self.report(f"{self.source}: ALARM: {describe_left_slot(self.slot, 'the former primary')}")
+        if 0 < newest < position.timeline and len(member_urls(self.url)) == 1:
+            self.report(
+                f"{self.source}: the timeline has changed; {describe_left_slot(self.slot, 'the former primary')}"
+            )
         restart = self._ensure_slot(is_expected=bool(ranges))
         if 0 < newest < position.timeline:
             self._write_empty_commit(self._server)  # a new timeline becomes `latest` with its first archived commit

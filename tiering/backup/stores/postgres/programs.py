@@ -142,10 +142,7 @@ class PgTools:
         params = parse_url(url, "PostgreSQL")
         password = {"PGPASSWORD": params.pop("password", "")}
         dsn = make_dsn(**{key: value for key, value in params.items() if key != "dbname"})
-        # With a slot, pg_basebackup reports a flush position, and so could count as a synchronous standby.
-        self.run(
-            "pg_basebackup", "-d", dsn, "-w", "-X", "stream", "--no-slot", "-c", "fast", "-D", into, secrets=password
-        )
+        self.run("pg_basebackup", "-d", dsn, "-w", "-X", "stream", "-c", "fast", "-D", into, secrets=password)
         (into / "standby.signal").unlink(missing_ok=True)
 
     def combine_backups(self, links: Sequence[Path], target: Path) -> None:

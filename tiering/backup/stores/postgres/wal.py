@@ -17,7 +17,7 @@ from typing import Any, cast
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tiering.errors import CorruptCopy, NotFound, PermanentError, TieringError
+from tiering.errors import CommitConflict, CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.model.text import abbreviate
 from tiering.process.waiting import wait_while
@@ -116,10 +116,15 @@ class WalServer:
         return slot
 
     def advance_slot(self, name: str, lsn: int) -> None:
-        """Release a slot's WAL before an LSN. Waits briefly for a WAL sender that is ending."""
+        """Release a slot's WAL before an LSN. Waits briefly for a WAL sender that is ending.
+
+        Raises:
+            CommitConflict: the slot is still in use.
+        """
         is_active = "SELECT FROM pg_replication_slots WHERE slot_name = %s AND active"
         with self.open_connection("advance slot") as connection:
-            wait_while(lambda: bool(fetch(connection, is_active, (name,))), _RELEASE_SECONDS, 0.01)
+            if wait_while(lambda: bool(fetch(connection, is_active, (name,))), _RELEASE_SECONDS, 0.01):
+                raise CommitConflict("advance slot", name, "a WAL sender is using it", "It will be retried.")
             execute(connection, ADVANCE_SLOT, (lsn_text(lsn), name, lsn_text(lsn)))
 
     def drop_slot(self, name: str) -> None:

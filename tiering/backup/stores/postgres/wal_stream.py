@@ -19,10 +19,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import psycopg2
+from psycopg2.errorcodes import OBJECT_IN_USE
 from psycopg2.extras import REPLICATION_PHYSICAL, PhysicalReplicationConnection
 from pydantic import SecretStr
 
-from tiering.errors import AccessDenied, CorruptCopy, NotFound, StoreUnavailable, TieringError
+from tiering.errors import AccessDenied, CommitConflict, CorruptCopy, NotFound, StoreUnavailable, TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres import pq
 from tiering.stores.postgres.connection import KEEPALIVES, map_errors, translate_error
@@ -227,4 +228,7 @@ def _stream_error(exc: psycopg2.Error, slot: str | None, position: int) -> Excep
     if any(words in message for words in lost_wal_texts):
         hint = "Take a new full backup. The missing WAL cannot be recovered."
         return NotFound("stream log", lsn_text(position), message, hint)
+    if exc.pgcode == OBJECT_IN_USE:
+        hint = "The WAL sender of a broken connection ends within seconds. Otherwise stop the other archiver."
+        return CommitConflict("stream log", slot or lsn_text(position), message, hint)
     return translate_error(exc, "stream log", slot or lsn_text(position))
