@@ -2,6 +2,7 @@
 
 import re
 import tempfile
+import threading
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -71,6 +72,9 @@ def test_an_obstacle_after_the_approval_stops_the_failover(lease, failover):
         run_until_fenced(failover, plan)
 
     assert lease.primary() != "west"
+    second_plan = failover.plan()
+    run_until_fenced(failover, second_plan)
+    assert failover.plan().phrase == second_plan.phrase
 
 
 def test_a_manual_fence_is_neither_set_nor_lifted_by_us(settings):
@@ -97,7 +101,13 @@ def test_an_ordinary_role_fences_with_the_guides_grants(lease):
             guard.check_rights(lease.current_tenure())
             return lease.read_fencing_obstacle()
 
-        assert "GRANT pg_signal_backend TO guard" in find_obstacle()
+        stop = threading.Event()
+        thread = threading.Thread(target=guard.run, args=(stop,), daemon=True)
+        thread.start()
+        obstacle = wait_until(lease.read_fencing_obstacle)
+        stop.set()
+        thread.join()
+        assert "GRANT pg_signal_backend TO guard" in obstacle
         for grant in re.findall("^(GRANT .* TO) tiering;$", GUIDE.read_text(), re.MULTILINE):
             query(admin_url, f"{grant} guard")
         wait_until(lambda: not find_obstacle())

@@ -78,14 +78,16 @@ class Failover:
         is_begun = self.is_lease_taken(tenure)
         approval = self.approval(tenure) if is_begun and tenure else {}
         old_region = str(approval.get("old", "")) or (tenure.region if tenure else self.policy.primary)
-        is_guarded = tenure is not None and not is_begun
+        obstacle = "" if is_begun else self.lease.read_fencing_obstacle()
+        is_guarded = tenure is not None and not is_begun and not obstacle
         status = self.status(self.policy.names)
         plan = plan_failover(self.policy, status, self.to, old_region, is_guarded=is_guarded, is_begun=is_begun)
         plan = replace(plan, approved_by=self.unfinished_approver(tenure) if tenure else "")
-        if is_begun:
-            plan = replace(plan, phrase=approval.get("phrase", plan.phrase))
+        if is_begun and tenure:  # it resumes with the phrase that has approved it
+            assurance = FailoverJournal(self.lease.witness, tenure.epoch).read("stopped")
+            plan = replace(plan, phrase=assurance.get("phrase", plan.phrase))
         else:
-            plan = require_stopped_primary(self.preflight(plan), self.lease.read_fencing_obstacle())
+            plan = require_stopped_primary(self.preflight(plan), obstacle)
         self.end_step(Step.LOOK, started_at)
         return plan
 
@@ -210,9 +212,7 @@ class FailoverRun:
             epoch += 1  # the journal belongs to the epoch that this failover will acquire
         self._journal = FailoverJournal(self._lease.witness, epoch)
         approval = {"by": self._approved_by, "to": self._to, "old": old_region, "at": self._now.isoformat()}
-        record = self._journal.record_once(
-            "approved", lambda: approval | {"has_entries": True, "phrase": self._plan.phrase}
-        )
+        record = self._journal.record_once("approved", lambda: approval | {"has_entries": True})
         if record["to"] != self._to:
             hint = f"Resume that failover with `tiering failover --to {record['to']}`, or add --abort."
             raise errors.HeldError("fail over to", self._to, f"{record['by']} approved {record['to']}", hint)
@@ -312,6 +312,7 @@ class FailoverRun:
         if obstacle := self._lease.read_fencing_obstacle():
             if not self._plan.fencing_obstacle:
                 raise errors.HeldError("fence", old_region, obstacle, "Stop its servers, then run this again.")
+            self._journal.record_once("stopped", lambda: {"by": self._approved_by, "phrase": self._plan.phrase})
             self._failover.report(f"{old_region} counts as fenced only because {self._approved_by} says it is stopped")
 
         # An expired lease does not prove that the guard has fenced its region, so the servers are checked too.

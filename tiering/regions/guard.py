@@ -166,14 +166,10 @@ class LeaseGuard:
             except TieringError as exc:
                 obstacles.append(f"{fence.name}: {exc.cause}")
 
-        is_recorded = bool(config.lease.read_fencing_obstacle())
-        if obstacles and not is_recorded:
-            obstacle = f"the guard of {config.region} cannot fence {'; '.join(obstacles)}"
-            config.report(f"ALARM: {obstacle}")
+        obstacle = f"the guard of {config.region} cannot fence {'; '.join(obstacles)}" if obstacles else ""
+        if (obstacle or is_complete) and obstacle != config.lease.read_fencing_obstacle():
+            config.report(f"ALARM: {obstacle}" if obstacle else f"the guard of {config.region} can fence again")
             config.lease.record_fencing_obstacle(tenure, obstacle)
-        elif is_recorded and is_complete and not obstacles:
-            config.report(f"the guard of {config.region} can fence again")
-            config.lease.record_fencing_obstacle(tenure, "")
 
     def _watch_rights(self, stop: threading.Event) -> None:
         while not stop.wait(_RETRY_SECONDS):

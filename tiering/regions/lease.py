@@ -207,10 +207,9 @@ class RegionLease:
     def record_fencing_obstacle(self, tenure: Tenure, obstacle: str) -> None:
         """Record why the holder's guard could not fence its region. An empty text removes the record."""
         epochs = _epoch_log(self.witness)
+        self.witness.discard([epochs.epoch_prefix(tenure.epoch) + _CANNOT_FENCE])
         if obstacle:
             epochs.put_once(tenure.epoch, _CANNOT_FENCE, json.dumps({"cause": obstacle}).encode(), "")
-        else:
-            self.witness.discard([epochs.epoch_prefix(tenure.epoch) + _CANNOT_FENCE])
 
     def read_fencing_obstacle(self) -> str:
         """Return why the end of the latest tenure would not stop its region's writes; empty if none is recorded."""

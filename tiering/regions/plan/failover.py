@@ -53,7 +53,7 @@ def require_stopped_primary(plan: SwitchPlan, fencing_obstacle: str) -> SwitchPl
     if plan.is_planned or not fencing_obstacle:
         return plan
     phrase = f"{plan.old} is stopped and {plan.to} replaces it"
-    return replace(plan, is_guarded=False, phrase=phrase, fencing_obstacle=fencing_obstacle)
+    return replace(plan, phrase=phrase, fencing_obstacle=fencing_obstacle)
 
 
 def refuse_if_lossy(plan: SwitchPlan) -> SwitchPlan:

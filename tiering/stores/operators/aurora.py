@@ -84,7 +84,7 @@ class Aurora(PostgresOperator):
     def fencing_obstacle(self) -> str:
         try:
             group = f"{self._name.text.partition(':cluster:')[0]}:cluster-pg:{self._own_parameter_group()}"
-        except errors.TieringError as exc:
+        except errors.PermanentError as exc:
             return f"Aurora: {exc.cause}"
         permissions = dict.fromkeys(("AddTagsToResource", "RemoveTagsFromResource"), self._name.text)
         permissions["ModifyDBClusterParameterGroup"] = group

@@ -59,7 +59,7 @@ class CloudNativePg(PostgresOperator):
     def fencing_obstacle(self) -> str:
         try:
             self._cluster.patch(_fencing_patch(True), dry_run=True)
-        except errors.TieringError as exc:
+        except errors.PermanentError as exc:
             return f"CloudNativePG: {exc.cause}"
         return ""
 
