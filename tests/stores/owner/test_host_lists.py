@@ -1,5 +1,6 @@
 """The hosts of a cluster change, while a standby that was split off is a copy."""
 
+import socket
 from contextlib import closing
 from dataclasses import replace
 
@@ -14,17 +15,18 @@ from tiering.stores.postgres.connection import Postgres
 @pytest.mark.parametrize(
     ("known_hosts", "more_hosts", "is_owner"),
     [
-        pytest.param("{},old:5432", "127.0.0.1:1", True, id="a host was replaced"),
+        pytest.param("{},localhost:2", "127.0.0.1:1", True, id="a host was replaced"),
+        pytest.param("{},localhost:{}", "127.0.0.1:1", False, id="an omitted host still runs"),
         pytest.param("{}", "127.0.0.1:1", True, id="a host was added"),
-        pytest.param("{},old:5432", "", False, id="one host alone"),
-        pytest.param("localhost:1,old:5432", "127.0.0.1:1", False, id="an unknown host responds"),
+        pytest.param("{},localhost:2", "", False, id="one host alone"),
+        pytest.param("localhost:1,localhost:2", "127.0.0.1:1", False, id="an unknown host responds"),
     ],
 )
 def test_the_owner_after_a_switchover(request, known_hosts, more_hosts, is_owner):
-    with prepared_bars(request) as bars:
+    with prepared_bars(request) as bars, socket.create_server(("127.0.0.1", 0)) as running:
         ledger = bars.stores.warm
         facts = read_facts(ledger, ledger)
-        known_address = known_hosts.format(facts.database.addresses[0])
+        known_address = known_hosts.format(facts.database.addresses[0], running.getsockname()[1])
         owner = replace(facts.database, addresses=(known_address,), started_at="1")
         assert record_claim(ledger, replace(facts.claim, database=owner), facts.claim)
         server, _, name = ledger.url.get_secret_value().rpartition("/")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import cycle
@@ -62,18 +62,30 @@ def _read_identity(connection: Connection) -> LedgerFacts:
     hosts = parameters.get("host") or parameters.get("hostaddr", "")
     addresses = [canonical_address(hosts, parameters.get("port", ""))]
     claim = OwnerClaim.from_json(claim_json, "the row of tiering.installation") if claim_json else None
-    if claim and "," in hosts:
-        # A host was added to the list or replaced, and a known one has accepted the connection. A URL with that host
-        # alone stays a new address, because a standby is often split off to become a copy.
+    if claim and "," in hosts and addresses[0] not in claim.database.addresses:
         member = canonical_address(connection.info.host, str(connection.info.port))
-        addresses += [known for known in claim.database.addresses if member in known.split(",")]
+        addresses += _find_former_lists(claim.database.addresses, addresses[0], member)
     # An embedded server keeps its folder when its port changes.
     if folder:
         addresses.append(f"folder {folder}")
     database = DatabaseIdentity(
-        name, oid, system_id, tuple(dict.fromkeys(addresses)), started_at, side_copy == "on", recovery_id or ""
+        name, oid, system_id, tuple(addresses), started_at, side_copy == "on", recovery_id or ""
     )
     return LedgerFacts(database, claim, bool(may_read and may_write), is_standby)
+
+
+def _find_former_lists(known_addresses: Sequence[str], address: str, member: str) -> list[str]:
+    """Return the known addresses from which a new list of hosts has grown. `member` has accepted the connection.
+
+    A standby is often split off to become a copy, so every host that the new list omits must be gone.
+    """
+    former_lists = [known for known in known_addresses if member in known.split(",")]
+    known_hosts = set()
+    for known in known_addresses:
+        if "," in known:
+            known_hosts.update(known.split(","))
+    omitted_hosts = known_hosts - set(address.split(","))
+    return former_lists if former_lists and not any(map(is_listening, omitted_hosts)) else []
 
 
 def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
