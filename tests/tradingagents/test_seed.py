@@ -85,6 +85,13 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: I
     assert seed_again() == 0
 
 
+def test_every_day_of_news_has_a_score_of_the_declared_type(world: InstalledTable) -> None:
+    dataset = lifecycle.require_dataset(world.stores, "news")
+    for age in range(1, 50):
+        unit = Unit("news", NOW - timedelta(days=age), NOW - timedelta(days=age - 1))
+        assert isinstance(make_document(dataset, unit, 0, NOW, (3, 3), 7)["sentiment_score"], float)
+
+
 @pytest.mark.slow
 def test_documents_have_the_schema_drift_of_the_platform(world: InstalledTable) -> None:
     dataset = lifecycle.require_dataset(world.stores, "news")

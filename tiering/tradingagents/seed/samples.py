@@ -75,6 +75,10 @@ def news(draw: DocumentSampler) -> Document:
     """An article of 1 to 4 KB. General market news has no symbol."""
     scores: list[float | Decimal] = [round(draw.rng.uniform(-1, 1), 3), 0, 1, Decimal("0.25")]
     score = draw.rng.choice(scores)
+    # A small unit whose scores all had another type than the declared one would fail its checkpoint.
+    is_first = draw.number == 0
+    if is_first:
+        score = float(score)
     article: Document = {
         "symbol": None if draw.chance(0.1) else draw.symbol,
         "title": f"{draw.name()}：{draw.text(40)}",
@@ -95,7 +99,7 @@ def news(draw: DocumentSampler) -> Document:
     if draw.number % 50 == 7:
         # A document whose date is a string belongs to no unit. It never moves, and is reported.
         article["publish_time"] = draw.at.strftime("%Y-%m-%d %H:%M:%S")
-    if draw.chance(0.2):
+    if draw.chance(0.2) and not is_first:
         del article["sentiment_score"], article["sentiment"]
     return article
 
