@@ -71,3 +71,10 @@ def test_merging_the_oplog_between_two_checks_shows_no_gap(tmp_path):
             assert 10 <= oplog.merge_small_ranges(catalogue, *OPLOG[1:], 2, since=merge_horizon(ends)) < 60
             [run] = catalogue.poll_covered_ranges(*OPLOG, (0, "60,0"), merge_horizon)
             assert (run.begins, run.ends) == ("60,0", ends)
+
+
+def test_a_single_range_of_the_oplog_is_not_merged(tmp_path):
+    catalogue = Catalogue(Vault(DirectoryObjects(tmp_path), Keyring(KEY)))
+    name = catalogue.put_log(*OPLOG, 0, "60,0", "120,0", bson.encode({"op": "n", "ts": bson.Timestamp(60, 0)}))
+    assert oplog.merge_small_ranges(catalogue, *OPLOG[1:], 2) == 0
+    assert [span.stored.name for span in catalogue.logs(*OPLOG)] == [name]

@@ -4,7 +4,7 @@
     python -m tests.guards disable [STATE|TEXT]...     run them without their guard; only guards in one of the states,
                                                        and with one of the texts in their name
 
-A guard is `unreached`, `reached`, `missed` or `noticed`. If no test can notice it, write `excused` and the reason in
+A guard is `unreached`, `reached`, `missed` or `noticed`. If it protects no data, write `excused` and the reason in
 the file. `disable` exits with 1 while any chosen guard is neither noticed nor excused.
 """
 

@@ -1,4 +1,4 @@
-"""Every guard has a test that noticed its removal, or a reason why none can."""
+"""Every guard has a test that noticed its removal, or a reason why it needs none."""
 
 import pytest
 

@@ -1,5 +1,6 @@
 """The directory that holds backups: the contract of an object store, and what only a file system can do to it."""
 
+import hashlib
 import io
 import os
 import random
@@ -151,3 +152,15 @@ def test_full_disk_is_store_full_and_leaves_nothing(store):
     with pytest.raises(errors.StoreFull, match="Free or add space"):
         store.put_new("x", ToFullDisk(), 1, "")
     assert [path.name for path in store.root.rglob("*") if path.is_file()] == [MARKER]
+
+
+def test_a_lock_is_refused_instead_of_ignored(store):
+    with pytest.raises(errors.PermanentError, match="cannot lock"):
+        store.put_new("a/x", io.BytesIO(), 0, hashlib.sha256().hexdigest(), locked_until=datetime.now(UTC))
+    assert list(store.list("a/")) == []
+
+
+def test_a_truncated_file_does_not_become_an_object(store):
+    with pytest.raises(errors.CorruptCopy):
+        store.put_new("a/x", io.BytesIO(b"da"), 4, hashlib.sha256(b"data").hexdigest())
+    assert list(store.list("a/")) == []

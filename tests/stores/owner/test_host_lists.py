@@ -7,9 +7,15 @@ from dataclasses import replace
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.few_datasets import prepared_bars
+from tests.support.setups.document_dataset import open_news
 from tiering.stores.owner.ledger import read_facts, record_claim
 from tiering.stores.postgres.connection import Postgres
+
+
+@pytest.fixture(scope="module")
+def stores(module_settings):
+    with open_news(module_settings) as news:
+        yield news.stores
 
 
 @pytest.mark.parametrize(
@@ -22,9 +28,9 @@ from tiering.stores.postgres.connection import Postgres
         pytest.param("localhost:1,localhost:2", "127.0.0.1:1", False, id="an unknown host responds"),
     ],
 )
-def test_the_owner_after_a_switchover(request, known_hosts, more_hosts, is_owner):
-    with prepared_bars(request) as bars, socket.create_server(("127.0.0.1", 0)) as running:
-        ledger = bars.stores.warm
+def test_the_owner_after_a_switchover(stores, known_hosts, more_hosts, is_owner):
+    with socket.create_server(("127.0.0.1", 0)) as running:
+        ledger = stores.warm
         facts = read_facts(ledger, ledger)
         known_address = known_hosts.format(facts.database.addresses[0], running.getsockname()[1])
         owner = replace(facts.database, addresses=(known_address,), started_at="1")

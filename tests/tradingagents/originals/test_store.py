@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import random
+from datetime import timedelta
 from typing import Any
 
 import bson
 import pytest
 
 from tests.support.move_units import NOW, cool
+from tests.support.setups.small_vault import open_catalogue
 from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
 from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
+from tiering.lifecycle.integrity import declare_divergence
 from tiering.model import Tier
 from tiering.policy.parser import parse_policies
+from tiering.tradingagents.originals.confidential import PREFIX
 from tiering.tradingagents.originals.plan import CollectionLayout
+from tiering.tradingagents.originals.retention import discard_unused
 from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.stubs.plan.manifest import pack_refs, unpack_refs
 
@@ -64,3 +69,14 @@ def test_an_erased_person_is_neither_recalled_nor_kept_again(store: Originals) -
 def test_a_policy_cannot_expire_originals(retention: str) -> None:
     with pytest.raises(errors.PolicyError, match="only copy"):
         parse_policies(POLICIES.read_text().replace(", retention: –", retention), "policies.yaml")
+
+
+def test_an_object_that_no_row_names_stays_until_a_restore_is_reconciled(store: Originals, tmp_path) -> None:
+    vault = open_catalogue(tmp_path).vault
+    store.confidential.vault = vault
+    vault.put(f"{PREFIX}only-copy", b"a document")
+    declare_divergence(store.stores, "a restore")
+
+    assert discard_unused(store, timedelta(0), NOW) == 0
+
+    assert vault.read(f"{PREFIX}only-copy") == b"a document"
