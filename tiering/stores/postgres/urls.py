@@ -80,7 +80,7 @@ def member_urls(url: SecretStr) -> dict[str, SecretStr]:
 
 def _member_dsn(number: int, url: str) -> str:
     host = split_hosts(parse_url(SecretStr(url), "PostgreSQL"))[number]
-    return make_dsn(**host | {"target_session_attrs": "any"})
+    return str(make_dsn(**host | {"target_session_attrs": "any"}))
 
 
 def system_ca_file() -> str:
