@@ -21,7 +21,8 @@ def stores(module_settings):
 @pytest.mark.parametrize(
     ("known_hosts", "more_hosts", "is_owner"),
     [
-        pytest.param("{},localhost:2", "127.0.0.1:1", True, id="a host was replaced"),
+        pytest.param("{},localhost:2", "127.0.0.1:1", False, id="an omitted host is unreachable"),
+        pytest.param("{},localhost:2", "127.0.0.1:1,127.0.0.1:2", True, id="a third host was added"),
         pytest.param("{},localhost:{}", "127.0.0.1:1", False, id="an omitted host still runs"),
         pytest.param("{}", "127.0.0.1:1", True, id="a host was added"),
         pytest.param("{},localhost:2", "", False, id="one host alone"),

@@ -77,7 +77,7 @@ def _read_identity(connection: Connection) -> LedgerFacts:
 def _find_former_lists(known_addresses: Sequence[str], address: str, member: str) -> list[str]:
     """Return the known addresses from which a new list of hosts has grown. `member` has accepted the connection.
 
-    A standby is often split off to become a copy, so every host that the new list omits must be gone.
+    A standby is often split off to become a copy, and may not reach its former peers. So no host may be omitted.
     """
     former_lists = [known for known in known_addresses if member in known.split(",")]
     known_hosts = set()
@@ -85,7 +85,7 @@ def _find_former_lists(known_addresses: Sequence[str], address: str, member: str
         if "," in known:
             known_hosts.update(known.split(","))
     omitted_hosts = known_hosts - set(address.split(","))
-    return former_lists if former_lists and not any(map(is_listening, omitted_hosts)) else []
+    return [] if omitted_hosts else former_lists
 
 
 def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
