@@ -14,6 +14,7 @@ from tiering import errors
 from tiering.model import Unit
 from tiering.stores.bson.batches import RawBatch, document_ids, documents_by_key
 from tiering.stores.bson.keys import id_key
+from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
@@ -49,7 +50,7 @@ class InsertJournal:
         self._bypasses_validator = server.bypasses_validator(collection)
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
         with map_errors("read", COLLECTION):
-            self._entries.create_index("unit")
+            self._entries.create_index("unit", **majority_quorum(server.database))
             self._returned = {digest for entry in self._entries.find(self._of) for digest in entry["ids"]}
 
     def without_returned(self, batch: RawBatch) -> RawBatch:

@@ -11,6 +11,7 @@ import pymongo
 from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.collection import Collection
+from pymongo.database import Database
 from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.model.secret import LiveSecret
@@ -29,6 +30,15 @@ def mean_document_bytes(collection: Collection[Any]) -> int:
     with suppress(OperationFailure):
         return int(collection.database.command("collStats", collection.name).get("avgObjSize", 0))
     return 0
+
+
+def majority_quorum(database: Database[Any]) -> dict[str, Any]:
+    """Return the option with which `createIndexes` waits for a majority, and not for every voting member.
+
+    A standalone server rejects the option.
+    """
+    hello = database.command("hello")
+    return {"commitQuorum": "majority"} if "setName" in hello or hello.get("msg") == "isdbgrid" else {}
 
 
 class LazyClient:

@@ -29,7 +29,7 @@ from tiering.model import TimeFormat
 from tiering.model.document_time import Filter, TimeField
 from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.policy.spans import EARLIEST, LATEST
-from tiering.stores.mongo.client import LazyClient, mean_document_bytes
+from tiering.stores.mongo.client import LazyClient, majority_quorum, mean_document_bytes
 from tiering.stores.mongo.errors import bad_url_error, is_duplicate_id, map_errors
 from tiering.stores.mongo.indexes import MARKER_INDEX, Index, find_ambiguous, find_missing, time_index
 from tiering.stores.ports import BeforeWrite
@@ -175,7 +175,7 @@ class MongoDatabase:
     def mark_as_own(self, collection: str) -> None:
         """Record a collection as ours. One that does not exist is created in the same operation."""
         with map_errors("prepare", collection):
-            self.writable_collection(collection).database.command("createIndexes", collection, indexes=[MARKER_INDEX])
+            self._build_indexes(collection, [MARKER_INDEX])
 
     def _insert_target(self, collection: str) -> Collection[dict[str, Any]]:
         """Return a collection to write to. Trash is created by its first write, and needs its marker then."""
@@ -203,7 +203,7 @@ class MongoDatabase:
                 database.command("create", collection, allowable_errors=[_NAMESPACE_EXISTS])
                 existing = self.indexes(collection)
             if missing := find_missing(wanted, existing):
-                database.command("createIndexes", collection, indexes=missing)
+                self._build_indexes(collection, missing)
             for index in find_ambiguous(existing):
                 database.command("dropIndexes", collection, index=index["name"], allowable_errors=[_INDEX_NOT_FOUND])
 
@@ -222,9 +222,12 @@ class MongoDatabase:
         for index in (spec for spec in indexes if spec["name"] not in existing_names and list(spec["key"]) != ["_id"]):
             lookup_index = {name: value for name, value in index.items() if name not in _SKIPPED_INDEX_OPTIONS}
             with map_errors("prepare", collection):
-                self.writable_collection(collection).database.command(
-                    {"createIndexes": collection, "indexes": [lookup_index]}, allowable_errors=_INDEX_CONFLICTS
-                )
+                self._build_indexes(collection, [lookup_index], _INDEX_CONFLICTS)
+
+    def _build_indexes(self, collection: str, indexes: Sequence[Index], ignored_codes: Sequence[int] = ()) -> None:
+        database = self.writable_collection(collection).database
+        command = {"createIndexes": collection, "indexes": indexes, **majority_quorum(database)}
+        database.command(command, allowable_errors=ignored_codes)
 
     def newest_time(self, collection: str, time_field: TimeField) -> datetime | None:
         """Return the newest time of a document. Undated ones are ignored."""

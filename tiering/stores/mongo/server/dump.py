@@ -15,6 +15,7 @@ from pymongo.read_concern import ReadConcern
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, document_ids
 from tiering.stores.bson.edit import Element
+from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.errors import DUPLICATE_KEY, map_errors
 from tiering.stores.mongo.remove import Replacement, id_filter, id_groups, ids_filter, iter_raw_batches
 from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace
@@ -165,7 +166,8 @@ def create_indexes(
         if "collation" in options:  # listed without one, an index is binary; created without, it inherits one
             specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
         with map_errors("build indexes", namespace):
-            server.database(database).command("createIndexes", name, indexes=specs)
+            handle = server.database(database)
+            handle.command("createIndexes", name, indexes=specs, **majority_quorum(handle))
 
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:

@@ -22,6 +22,7 @@ from bson import ObjectId
 from pymongo import IndexModel, WriteConcern
 from pymongo.collection import Collection
 
+from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.errors import map_errors
 from tiering.tradingagents.gateway.plan.id_runs import entries_for, pack_ids, unpack_ids
 from tiering.tradingagents.gateway.plan.stubs import DATE, INTEGER, OBJECT_ID, TEXT, Document, StubSummary
@@ -82,7 +83,7 @@ class GatewayState:
         indexes = [IndexModel("tokens"), IndexModel("ids"), IndexModel(_BY_USE), IndexModel(_SUMMARIES)]
         indexes.append(IndexModel("todo", sparse=True))
         with self._open("create the indexes of") as stubs:
-            stubs.create_indexes(indexes)
+            stubs.create_indexes(indexes, **majority_quorum(stubs.database))
 
     def record(self) -> dict[str, Any]:
         """Read the gateway's document; it is empty if no gateway has ever run."""
