@@ -6,6 +6,7 @@ The versions of an `_id` go from the oldest to the newest: cold, warm, hot. Only
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 
@@ -39,10 +40,11 @@ from tiering.lifecycle.lake import is_deep_archived, publish_object, require_rea
 from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
-from tiering.model.document_time import TimeField
+from tiering.model.document_time import Filter, TimeField
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.query import connect_to_files, map_errors, open_engine, quote_literal
 from tiering.stores.bson.batches import RawBatch, document_digests, document_keys
+from tiering.stores.bson.columns import ID_COLUMN
 from tiering.stores.bson.id_texts import comparable_texts, is_among
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import format_id, parse_id
@@ -51,7 +53,11 @@ from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.units import read_units
+from tiering.stores.mongo.versions import exclude_object_ids_after, read_greatest_object_id
 from tiering.stores.opening import Stores
+from tiering.stores.parquet.search import read_bounds
+
+_AFTER_ALL_HEX = "g"
 
 
 def _trash_collection(context: MoveContext) -> DatasetCollection:
@@ -79,11 +85,10 @@ class DocumentDeletion(DeletionEffects):
             [key for batch in _find_by_ids(hot_collection(stores, dataset), keys) for key in document_keys(batch)]
         )
         finder = ConflictFinder(stores, dataset, [span])
-        units = {record.unit for record in finder.records if overlaps_any(record.unit.begin, record.unit.end, [span])}
-        if units:
-            conflicting_keys |= {
-                pair.key for pair in finder.find_all_pairs() if pair.unit in units and finder.is_open(pair)
-            }
+        records = [record for record in finder.records if overlaps_any(record.unit.begin, record.unit.end, [span])]
+        if units := {record.unit for record in records}:
+            pairs = finder.find_all_pairs(_exclude_newer_ids(stores, dataset, records))
+            conflicting_keys |= {pair.key for pair in pairs if pair.unit in units and finder.is_open(pair)}
         if conflicting_keys:
             hint = f"Nothing was deleted. {conflict_hint(dataset.name)}"
             raise errors.DocumentConflict("delete from", dataset.name, conflict_cause(len(conflicting_keys)), hint)
@@ -205,11 +210,9 @@ class DocumentDeletion(DeletionEffects):
         )  # the policy may have changed since
         stored_ids: set[bytes] = set()
         if record and record.tier is Tier.COLD:
-            stored_ids = {
-                key
-                for batch in read_file_batches(context.stores, context.dataset, record)
-                for key in document_keys(batch)
-            }
+            deleted_ids = {key for batch in place.read(context.unit) for key in document_keys(batch)}
+            for batch in read_file_batches(context.stores, context.dataset, record):
+                stored_ids |= deleted_ids.intersection(document_keys(batch))
             stored_ids -= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
         count = 0
         for batch in place.read_undated() if plan.is_undated(context.unit) else place.read(context.unit):
@@ -220,6 +223,20 @@ class DocumentDeletion(DeletionEffects):
             ):
                 count += hot.documents.insert_missing(hot.collection, missing_batch)
         return [count]
+
+
+def _exclude_newer_ids(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> Filter:
+    """Return a filter without the ObjectIds above all in these units. They grow with time, so few hot ones remain."""
+    warm = warm_collection(stores, dataset)
+    greatest_id = read_greatest_object_id(warm.documents, warm.collection)
+    for record in (record for record in records if record.tier is Tier.COLD):
+        with (
+            suppress(errors.NotFound, errors.CorruptCopy, errors.InDeepArchive),  # the search skips such a file too
+            stores.objects.open(stores.key(record.location)) as file,
+        ):
+            for bounds in read_bounds(file, ID_COLUMN):
+                greatest_id = max(greatest_id, bounds[1] if bounds else _AFTER_ALL_HEX)
+    return exclude_object_ids_after(greatest_id)
 
 
 def _find_by_ids(place: DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:

@@ -16,6 +16,7 @@ from tiering.stores.bson.id_texts import HAS_NUMBER, comparable_texts, is_among
 
 IDS_AT_ONCE = 500_000
 
+_NUMBER_TYPE = quote_literal(r'^\{"\$number(\w+)": "[^"]*"\}$')
 _HAS_NUMBER = f"starts_with(_id, '{{') AND regexp_matches(_id, {quote_literal(HAS_NUMBER)})"
 
 
@@ -28,13 +29,18 @@ def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequ
     late, sealed, superseded = (_table(scan, place) for place in ("late", "sealed", "superseded"))
     time = quote_identifier(scan.dataset.time_column)
     with duck.map_errors("read", scan.dataset.name):
+        newer_types = _list_number_types(engine, f"SELECT _id FROM {late} UNION ALL SELECT _id FROM {sealed}")
+        newer_types |= _list_number_types(engine, f"FROM {superseded}")
+        if not newer_types:
+            return None
+        # Integers of one type have one spelling, so the usual numeric `_id`s need not be held in memory.
+        if newer_types | _list_number_types(engine, _select_cold(scan, files)) in ({"Int"}, {"Long"}):
+            return None
         newer = engine.execute(
             f"""FROM (SELECT _id, true AS is_hot, '-infinity'::TIMESTAMPTZ AS begins, 'infinity'::TIMESTAMPTZ AS ends
                       FROM {late} UNION ALL SELECT _id, false, '-infinity', 'infinity' FROM {sealed}
                       UNION ALL SELECT _id, false, begins, ends FROM {superseded}) WHERE {_HAS_NUMBER}"""
         ).to_arrow_table()
-        if not newer.num_rows:
-            return None
         newer = _with_keys(newer)
         hot_keys = newer.filter(newer["is_hot"])["key"].combine_chunks()
         warm = _select_matching(engine, f"SELECT _id, {time} AS instant FROM {sealed}", hot_keys)
@@ -56,12 +62,18 @@ def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequ
 
 
 def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequence[str]) -> pa.Table:
-    """Return the `_id` and time of the other moved documents that a hot one hides."""
+    """Return the `_id` and time of the moved documents that a hot one with the same spelling hides."""
     time = quote_identifier(scan.dataset.time_column)
     moved = f"SELECT _id, {time} AS instant FROM {_table(scan, 'sealed')} UNION ALL {_select_cold(scan, files)}"
-    hot = f"SELECT _id FROM {_table(scan, 'late')} WHERE NOT ({_HAS_NUMBER})"
+    hot = f"SELECT _id FROM {_table(scan, 'late')}"
     with duck.map_errors("read", scan.dataset.name):
         return engine.execute(f"FROM ({moved}) WHERE _id IN ({hot})").to_arrow_table()
+
+
+def _list_number_types(engine: duck.Connection, select: str) -> set[str]:
+    """Return the types of the `_id`s that are numbers, and "" for any other that may have several spellings."""
+    statement = f"SELECT DISTINCT regexp_extract(_id, {_NUMBER_TYPE}, 1) FROM ({select}) WHERE {_HAS_NUMBER}"
+    return {name for (name,) in engine.execute(statement).fetchall()}
 
 
 def _table(scan: DatasetScan, place: str) -> str:

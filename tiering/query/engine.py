@@ -98,6 +98,7 @@ class DatasetScan(ABC):
         value_bounds: filters on other columns. A row that fails them is still needed if it hides an older version.
         summary: what can be fetched instead of the rows that pass all filters, and neither hide nor are hidden.
         is_piecewise: read each block range of a table in a snapshot of its own, and hide no older version.
+        shows_exact: the statement names `_exact`.
     """
 
     dataset: Dataset
@@ -111,6 +112,7 @@ class DatasetScan(ABC):
     summary: AggregateSummary | None = None
     is_piecewise: bool = False
     row_filter: RowFilter | None = None
+    shows_exact: bool = False
 
     @staticmethod
     @abstractmethod

@@ -118,7 +118,10 @@ class DocumentScan(DatasetScan):
     @property
     @override
     def pushed_bounds(self) -> tuple[BoundFilter, ...]:
-        return tuple(bound for bound in self.bounds if bound.column == self.dataset.time_column)
+        from tiering.query.stores.mongo_filters import choose_bounds  # imports MongoDB's driver
+
+        time_bounds = [bound for bound in self.bounds if bound.column == self.dataset.time_column]
+        return (*time_bounds, *choose_bounds(self))
 
     @override
     def superseded_tests(self, engine: duck.Connection) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -10,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 from tiering import errors
-from tiering.model import Column, Dataset, Kind
+from tiering.model import Column, Dataset, Form, Kind
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan, quote_literal
 from tiering.query.kinds import scan_class_of
@@ -38,12 +39,14 @@ def plan_scan(
     # The rows in which a column's value is unknown must be seen, to warn of them.
     kinds = {c.name: c.kind for c in columns if not c.unknown_until}
     filters = [condition for condition in need.filters if condition.column in kinds]
-    bounds = [bound for condition in filters if (bound := _evaluate_filter(engine, condition, kinds[condition.column]))]
+    evaluate = _evaluate_document_filter if dataset.form is Form.DOCUMENTS else _evaluate_filter
+    bounds = [bound for condition in filters if (bound := evaluate(engine, condition, kinds[condition.column]))]
     scan = scan_class_of(dataset)(
         dataset,
         scan_columns,
         tuple(bound for bound in bounds if bound.column in dataset.key),
         wants_exact=True,
+        shows_exact=need.wants_exact,
         only_for_identity=frozenset(dataset.key) - used_names,
         value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
     )
@@ -80,6 +83,19 @@ def _evaluate_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kin
     if kind in _TRUNCATING_KINDS and operator in ("<", ">"):
         operator += "="
     return BoundFilter(condition.column, operator, tuple(values))
+
+
+def _evaluate_document_filter(engine: duck.Connection, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
+    """Like `_evaluate_filter`, with the further constants that MongoDB compares as DuckDB does."""
+    if kind is Kind.FLOAT8:
+        values = tuple(_evaluate_constants(engine, condition.values, "({})::DOUBLE"))
+        is_safe = all(value is not None and math.isfinite(value) for value in values)
+    elif kind is Kind.BOOL:
+        values = tuple(_evaluate_constants(engine, condition.values, _UNCHANGED))
+        is_safe = all(isinstance(value, bool) for value in values)
+    else:
+        return _evaluate_filter(engine, condition, kind)
+    return BoundFilter(condition.column, condition.operator, values) if is_safe else None
 
 
 def _is_comparable(kind: Kind, operator: str, value: object) -> bool:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 from bson import ObjectId
 
+from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.keys import OBJECT_ID
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.remove import Replacement, binary_collation, same_document_filter
+from tiering.stores.mongo.remove import Replacement, binary_collation, iter_raw_batches, same_document_filter
 
 
 def may_have_any(server: MongoDatabase, collection: str, keys: Sequence[bytes]) -> bool:
@@ -22,6 +25,28 @@ def may_have_any(server: MongoDatabase, collection: str, keys: Sequence[bytes]) 
     span = {"$gte": ObjectId(least[1:]), "$lte": ObjectId(greatest[1:])}
     with map_errors("query", collection):
         return server.database[collection].find_one({"_id": span}, {"_id": 1}) is not None
+
+
+def read_greatest_object_id(server: MongoDatabase, collection: str) -> str:
+    """Return a collection's greatest `_id` among the ObjectIds, in hex; zeros if it has none."""
+    least = ObjectId(bytes(12))
+    with map_errors("query", collection):
+        document = server.database[collection].find_one({"_id": {"$gte": least}}, {"_id": 1}, sort=[("_id", -1)])
+    return str(document["_id"] if document else least)
+
+
+def exclude_object_ids_after(text: str) -> dict[str, Any]:
+    """Return a filter that leaves out the ObjectIds whose hex sorts after a text, if that is an ObjectId's too."""
+    return {"_id": {"$not": {"$gt": ObjectId(text)}}} if re.fullmatch("[0-9a-f]{24}", text) else {}
+
+
+def read_first(
+    server: MongoDatabase, collection: str, query: Mapping[str, Any], fields: Sequence[str], count: int
+) -> Iterator[RawBatch]:
+    """Read at most `count` documents that match a filter, only with `fields` if given."""
+    source = server.database[collection]
+    with map_errors("read", collection), closing(source.find_raw_batches(query, fields or None, limit=count)) as cursor:
+        yield from map(RawBatch.from_bytes, iter_raw_batches(cursor))
 
 
 def replace_unchanged(server: MongoDatabase, collection: str, key: bytes, old: bytes, new: bytes) -> bool:

@@ -1,0 +1,191 @@
+"""Load a query's documents from the hot and the warm collection, reading only those that can affect its answer.
+
+The server applies the conditions. A document that fails them still hides an older version that passes, so the `_id`s of
+the passing ones are looked up afterwards. If those are too many, the collection is read without the conditions instead.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from datetime import datetime
+from itertools import chain
+
+import numpy as np
+import pyarrow as pa
+
+from tiering.lifecycle.documents import DatasetCollection, hot_collection, warm_collection
+from tiering.model import EXACT_COLUMN, Tier, TimeFormat
+from tiering.policy.spans import merge_ranges
+from tiering.query.engine import BoundFilter, DatasetScan, Progress, quote_identifier
+from tiering.query.staging import append_batches, fill_table, wrap_in_view
+from tiering.query.stores import duck, mongo_filters
+from tiering.stores.arrow.types import arrow_schema
+from tiering.stores.bson.batches import RawBatch
+from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN
+from tiering.stores.bson.text import parse_id
+from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.mongo.versions import read_first
+from tiering.stores.opening import Stores
+
+IDS_AT_ONCE = 10_000
+LOOKUP_COST = 4
+"""About how many documents can be read in order in the time that it takes to look up one."""
+LATE_DOCUMENTS_MAX = 100
+"""Bounds the search for conflicts that fail the conditions. The others are reported after the next daily check."""
+
+_WANTED = '"wanted ids"'
+_PASSING = '"passing ids"'
+
+
+class DocumentSources:
+    """Fills the relations `late` (hot) and `sealed` (warm) of one scan. `span` is None if its time is unbounded."""
+
+    def __init__(
+        self, engine: duck.Connection, stores: Stores, scan: DatasetScan, span: tuple[datetime, datetime] | None
+    ) -> None:
+        self._engine = engine
+        self._scan = scan
+        self._span = span
+        self._hot = hot_collection(stores, scan.dataset)
+        self._warm = warm_collection(stores, scan.dataset)
+        self._bounds = mongo_filters.choose_bounds(scan)
+        self._fields = mongo_filters.choose_projection(scan)
+        self._is_by_id = any(bound.column == ID_COLUMN for bound in self._bounds)
+
+    @property
+    def lacks_versions(self) -> bool:
+        """Whether the conditions can leave out one version of a document and pass another."""
+        return bool(self._bounds or self._span) and not self._is_by_id
+
+    def load_hot(self, progress: Progress) -> None:
+        """Load the hot documents that may pass the conditions."""
+        self._fill("late", self._read(self._hot, self._span, self._bounds), progress)
+
+    def load_warm(self, moved: Sequence[UnitRecord], progress: Progress) -> None:
+        """Load the warm documents of these units that may pass the conditions."""
+        if self._bounds and moved:
+            batches = self._within_units(moved, self._read(self._warm, self._span, self._bounds))
+        else:
+            batches = self._read_warm_units(moved)
+        self._fill("sealed", batches, progress)
+
+    def load_other_versions(self, moved: Sequence[UnitRecord], progress: Progress) -> None:
+        """Add the versions that the conditions have left out. The view must exist, and be defined again afterwards."""
+        hot_count = self._hot.documents.estimated_count(self._hot.collection)
+        if not self._bounds and hot_count <= LOOKUP_COST * sum(record.row_count for record in moved):
+            self._load_hot_ids_outside_span()
+            return
+        self._list_passing_ids()
+        late = self._relation("late")
+        wanted_count = self._want_ids(f"FROM {_PASSING} EXCEPT SELECT _id FROM {late}")
+        if self._bounds and hot_count < LOOKUP_COST * wanted_count:
+            self._fill("late", self._read(self._hot, self._span), progress)
+            self._load_hot_ids_outside_span()
+        else:
+            self._merge_into("late", chain(self._look_up(self._hot, wanted_count), self._read_late_documents(moved)))
+        if not self._bounds:
+            return
+
+        # A warm version hides a cold one, and may be in conflict with a hot one.
+        sealed = self._relation("sealed")
+        wanted_count = self._want_ids(f"(FROM {_PASSING} UNION SELECT _id FROM {late}) EXCEPT SELECT _id FROM {sealed}")
+        if sum(record.row_count for record in moved if record.tier is Tier.WARM) < LOOKUP_COST * wanted_count:
+            self._fill("sealed", self._read_warm_units(moved), progress)
+        else:
+            self._merge_into("sealed", self._within_units(moved, self._look_up(self._warm, wanted_count)))
+
+    def _read(
+        self, place: DatasetCollection, span: tuple[datetime, datetime] | None, bounds: Sequence[BoundFilter] = ()
+    ) -> Iterator[pa.RecordBatch]:
+        if span and span[0] >= span[1]:
+            return iter(())
+        filters = [mongo_filters.build_filter(self._scan, bound) for bound in bounds]
+        if span and not self._is_by_id:
+            filters.append(place.time_field.filter(*span))
+        order = place.time_field.name if span and not bounds else ""
+        where = {"$and": filters} if filters else {}
+        return typed_batches(self._scan, place.documents.read_matching(place.collection, where, order, self._fields))
+
+    def _read_warm_units(self, moved: Sequence[UnitRecord]) -> Iterator[pa.RecordBatch]:
+        for span in _ranges_of(moved):
+            yield from self._read(self._warm, span)
+        if moved and not self._span:  # a warm document is undated if it was updated in place
+            yield from typed_batches(self._scan, self._warm.read_undated())
+
+    def _within_units(self, moved: Sequence[UnitRecord], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Keep what `_read_warm_units` would return. The other documents are trash, or the copy of an open move."""
+        edges = pa.array(chain.from_iterable(_ranges_of(moved)), pa.timestamp("us", "UTC")).to_numpy()
+        for batch in batches:
+            times = batch[self._scan.dataset.time_column].to_numpy(zero_copy_only=False)
+            is_inside = np.searchsorted(edges, times, side="right") % 2 == 1
+            yield batch.filter(np.where(np.isnat(times), self._span is None, is_inside))
+
+    def _load_hot_ids_outside_span(self) -> None:
+        if self._span:
+            is_outside = {"$nor": [self._hot.time_field.filter(*self._span)]}
+            batches = self._hot.documents.read_matching(self._hot.collection, is_outside, fields=[ID_COLUMN])
+            append_batches(self._engine, self._scan, "late", typed_batches(self._scan, batches), lambda *_: None)
+
+    def _read_late_documents(self, moved: Sequence[UnitRecord]) -> Iterator[pa.RecordBatch]:
+        """Read late and undated ones. A condition can match their combination with a moved one, and neither alone."""
+        hot = self._hot
+        if not self._bounds or self._scan.dataset.late == "replace":
+            return
+        filters = [hot.time_field.filter(moved[0].unit.begin, moved[-1].unit.end)]
+        if hot.time_field.format is not TimeFormat.ISO:  # no index finds undated text
+            filters.append(hot.time_field.undated_filter())
+        for where in filters:
+            batches = read_first(hot.documents, hot.collection, where, self._fields, LATE_DOCUMENTS_MAX)
+            yield from typed_batches(self._scan, batches)
+
+    def _list_passing_ids(self) -> None:
+        scan = self._scan
+        condition, values = replace(scan, bounds=scan.pushed_bounds).condition
+        select = f"SELECT _id FROM {quote_identifier(scan.dataset.name)} WHERE {condition}"
+        with duck.map_errors("read", scan.dataset.name):
+            self._engine.execute(f"CREATE OR REPLACE TEMP TABLE {_PASSING} AS {select}", values)
+
+    def _want_ids(self, select: str) -> int:
+        """Keep the `_id`s for `_look_up` in DuckDB, which can spill them, and count them."""
+        numbered = f"SELECT _id, row_number() OVER () AS number FROM ({select})"
+        with duck.map_errors("read", self._scan.dataset.name):
+            return int(self._engine.execute(f"CREATE OR REPLACE TEMP TABLE {_WANTED} AS {numbered}").fetchall()[0][0])
+
+    def _look_up(self, place: DatasetCollection, wanted_count: int) -> Iterator[pa.RecordBatch]:
+        for start in range(0, wanted_count, IDS_AT_ONCE):
+            select = f"SELECT _id FROM {_WANTED} WHERE number > {start:d} AND number <= {start + IDS_AT_ONCE:d}"
+            with duck.map_errors("read", self._scan.dataset.name):
+                ids = [parse_id(text) for (text,) in self._engine.execute(select).fetchall()]
+            yield from typed_batches(self._scan, place.documents.find_batches(place.collection, ids, self._fields))
+
+    def _merge_into(self, place: str, batches: Iterable[pa.RecordBatch]) -> None:
+        """Add documents once each. A lookup by another spelling of its `_id` finds one that is already loaded."""
+        if self._fill(f"more {place}", batches, lambda *_: None):
+            more = self._relation(f"more {place}")
+            clauses = f"WHERE _id NOT IN (SELECT _id FROM {more}) UNION ALL SELECT DISTINCT ON (_id) * FROM {more}"
+            with duck.map_errors("read", self._scan.dataset.name):
+                wrap_in_view(self._engine, f"{self._scan.dataset.name} {place}", clauses)
+
+    def _fill(self, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
+        return fill_table(self._engine, self._scan, place, batches, progress)
+
+    def _relation(self, place: str) -> str:
+        return quote_identifier(f"{self._scan.dataset.name} {place}")
+
+
+def _ranges_of(records: Sequence[UnitRecord]) -> Sequence[tuple[datetime, datetime]]:
+    return merge_ranges((record.unit.begin, record.unit.end) for record in records)
+
+
+def typed_batches(scan: DatasetScan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:
+    """Convert documents to the columns of a scan."""
+    names = [*arrow_schema(scan.columns).names]
+    for batch in filter(len, batches):
+        rows, _ = to_lake_batch(batch, scan.dataset)
+        if MD5_COLUMN in names:
+            hashes = [hashlib.md5(document, usedforsecurity=False).hexdigest() for document in batch.documents()]
+            rows = rows.append_column(MD5_COLUMN, pa.array(hashes, pa.string()))
+        yield rows.select([name for name in names if name != EXACT_COLUMN] + [EXACT_COLUMN])

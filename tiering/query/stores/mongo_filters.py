@@ -1,0 +1,114 @@
+"""Translate a scan's conditions and columns into a MongoDB filter and projection.
+
+DuckDB still evaluates the statement, so a filter may match too much, as it does for an array's elements or under a
+collation. It must match every document whose typed column (`stores/bson/typed.py`) passes.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from bson import Binary, ObjectId
+
+from tiering.model import Field, Kind
+from tiering.model.document_time import Filter, time_field
+from tiering.query.engine import BoundFilter, DatasetScan
+from tiering.stores.bson import edit
+from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN, RAW_COLUMN
+from tiering.stores.bson.keys import DECIMAL, OBJECT_ID
+from tiering.stores.bson.text import parse_key
+from tiering.stores.mongo.remove import ids_filter
+
+CHARACTERS_MAX = 1 << 20
+"""Longer lists of values are not sent, because a command has at most 16 MiB."""
+
+_BINARY = 5
+_ID_TYPES = (OBJECT_ID, edit.STRING, edit.INT32, edit.INT64, edit.DOUBLE, DECIMAL, edit.DATE, _BINARY, edit.DOCUMENT)
+_OBJECT_ID_TEXT = re.compile("[0-9a-f]{24}")
+_PLAIN_PATH = re.compile(r"[^.$\0]+(\.[^.$\0]+)*")
+_OPERATORS = {"<": "$lt", "<=": "$lte", ">": "$gt", ">=": "$gte"}
+_ORDERED_KINDS = (Kind.INT8, Kind.FLOAT8, Kind.DECIMAL, Kind.TIMESTAMPTZ)
+_KINDS_OF_TYPE = {
+    "string": (Kind.TEXT,),
+    "objectId": (Kind.TEXT,),
+    "number": (Kind.INT8, Kind.FLOAT8, Kind.DECIMAL),
+    "bool": (Kind.BOOL,),
+    "date": (Kind.TIMESTAMPTZ,),
+    "binData": (Kind.UUID,),
+    "object": (),
+    "timestamp": (),
+}
+"""The BSON types that have a range of their own in an index, and the columns that hold them."""
+
+
+def choose_bounds(scan: DatasetScan) -> list[BoundFilter]:
+    """Choose what the server evaluates besides the time. `_id` comes alone, so that it finds every version."""
+    fields = {field.name: field for field in scan.dataset.fields}
+    chosen = []
+    characters = 0
+    for bound in (*scan.bounds, *scan.value_bounds):
+        characters += len(repr(bound.values))
+        if characters > CHARACTERS_MAX:
+            break
+        if bound.column == ID_COLUMN and bound.operator == "=" and all(map(_is_plain_id, bound.values)):
+            return [bound]
+        field = fields.get(bound.column)
+        if field and _PLAIN_PATH.fullmatch(field.path) and (bound.operator == "=" or field.kind in _ORDERED_KINDS):
+            chosen.append(bound)
+    return chosen
+
+
+def build_filter(scan: DatasetScan, bound: BoundFilter) -> Mapping[str, Any]:
+    """Return the filter for one of the chosen bounds."""
+    if bound.column == ID_COLUMN:
+        return ids_filter(list(map(parse_key, bound.values)))
+    field = next(field for field in scan.dataset.fields if field.name == bound.column)
+    tests = _value_tests(field, bound)
+    if not scan.shows_exact:  # the query warns of values that it takes for NULL, so it must meet them
+        tests += [{"$type": name} for name, kinds in _KINDS_OF_TYPE.items() if field.kind not in kinds]
+    return {"$or": [{field.path: test} for test in tests]}
+
+
+def choose_projection(scan: DatasetScan) -> list[str]:
+    """List the top-level fields from which the scan's columns come; none if it needs whole documents."""
+    names = {column.name for column in scan.columns}
+    paths = [ID_COLUMN, time_field(scan.dataset).name]
+    paths += [field.path for field in scan.dataset.fields if scan.shows_exact or field.name in names]
+    if names & {RAW_COLUMN, MD5_COLUMN} or not all(map(_PLAIN_PATH.fullmatch, paths)):
+        return []
+    return sorted({path.partition(".")[0] for path in paths})
+
+
+def _is_plain_id(text: str) -> bool:
+    """Return whether a text is that of an `_id` which the server cannot take for an operator, or reject."""
+    try:
+        key = parse_key(text)
+    except ValueError:
+        return False
+    if key[0] == edit.DOCUMENT and any(name.startswith(b"$") for name in edit.split_fields(key[1:])):
+        return False
+    return key[0] in _ID_TYPES and "$bson" not in text
+
+
+def _value_tests(field: Field, bound: BoundFilter) -> list[Filter]:
+    values = [stored for value in bound.values for stored in _stored_forms(field.kind, value)]
+    if bound.operator == "=":
+        return [{"$in": values}]
+    if field.kind is Kind.TIMESTAMPTZ and bound.operator == "<":  # the driver rounds down to milliseconds
+        return [{"$lte": values[0]}]
+    tests: list[Filter] = [{_OPERATORS[bound.operator]: values[0]}]
+    if field.kind is Kind.FLOAT8 and bound.operator in (">", ">="):  # in SQL, NaN is the greatest number
+        tests.append({"$eq": math.nan})
+    return tests
+
+
+def _stored_forms(kind: Kind, value: Any) -> list[Any]:
+    if kind is Kind.UUID:
+        return [Binary.from_uuid(UUID(value))]
+    if kind is Kind.TEXT and _OBJECT_ID_TEXT.fullmatch(value):
+        return [value, ObjectId(value)]
+    return [value]
