@@ -188,19 +188,18 @@ def test_restored_server_starts_a_new_incarnation(source: SecretStr, into: Secre
     assert differences(state_of(client), state_of(MongoClient(into.get_secret_value()))) == []
 
 
-def test_concurrent_backup_and_rename_are_refused(source: SecretStr, catalogue: Catalogue) -> None:
+def test_concurrent_backup_and_endless_renames_are_refused(source: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
     with catalogue.lease(StoreName.MONGODB, "main", "another", now()), pytest.raises(errors.LeaseHeld):
         backup_mongo.take_mongo_backup(catalogue, source, "main", now())
-    renamed = []
 
-    def rename_once(_: int, what: str) -> None:
-        if not renamed and what == "trading.t":
-            renamed.append(client["trading"]["t"].rename("u"))
+    def rename(_: int, what: str) -> None:
+        name = what.removeprefix("trading.")
+        client["trading"][name].rename(f"{name}t")
 
     with pytest.raises(errors.CommitConflict, match="renamed"):
-        backup_mongo.take_mongo_backup(catalogue, source, "main", now(), rename_once)
+        backup_mongo.take_mongo_backup(catalogue, source, "main", now(), rename)
     assert catalogue.entries(StoreName.MONGODB) == []
 
 

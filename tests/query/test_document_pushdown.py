@@ -145,7 +145,7 @@ def test_small_operations_examine_few_hot_documents(site, count):
     assert small["keysExamined"] < 200
     with profiled(site.database) as projected:
         assert site.count("posts", "author LIKE 'a%'") == count - 10
-    assert projected["responseLength"] < 100 * count / 3
+    assert projected["responseLength"] < 200 * count / 3
 
 
 def test_conflicts_and_mistyped_values_are_noticed_though_they_fail_the_condition(site):

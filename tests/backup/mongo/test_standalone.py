@@ -148,11 +148,22 @@ def test_only_the_backups_themselves_are_recovery_points(database, backups, take
 
 
 @pytest.mark.slow
-def test_rename_during_the_backup_publishes_nothing(database, backups, take):
-    for name in "ab":
+def test_a_collection_that_is_renamed_or_replaced_is_dumped_again(database, backups, take, url):
+    for name in "abd":
+        database[name].insert_one({})
+    take(lambda: (database.b.rename("c"), database.d.aggregate([{"$out": "a"}])))
+    expected = contents(database)
+    database.client.drop_database(database)
+    restore(backups, url)
+    assert contents(database) == expected
+
+
+@pytest.mark.slow
+def test_rename_of_our_collection_during_the_backup_publishes_nothing(database, backups, take):
+    for name in ("a", "warm_a"):
         database[name].insert_one({})
     with pytest.raises(errors.CommitConflict, match="dropped or renamed"):
-        take(lambda: database.b.rename("c"))
+        take(lambda: database.warm_a.rename("c"))
     assert backups.catalogue.all_entries() == []
 
 

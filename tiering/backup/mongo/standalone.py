@@ -15,12 +15,14 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
 from tiering.backup.interface import side_copy_error
 from tiering.backup.mongo.take import (
+    ROUNDS_MAX,
     DumpedCollection,
     collection_facts,
     dump_collection,
     inventory_facts,
     read_after_dump,
     restoring_error,
+    unpublished_error,
 )
 from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
@@ -28,6 +30,7 @@ from tiering.backup.stores.mongo.source_reading import GATEWAY, read_collections
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
 from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.model.text import abbreviate
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
@@ -38,6 +41,9 @@ CONSISTENCY = (
     "no oplog was used, so there is no PITR. The backup has every write from before it began, and each document is "
     "whole; of the writes during the backup it may have only some"
 )
+
+_APPLICATION_ORDER = (True, False, False)
+"""The `_dump_order` of a collection that is not ours."""
 
 LOCK_ATTEMPTS = 300
 """Each attempt waits for two seconds."""
@@ -55,7 +61,7 @@ def take_backup(
 
     Raises:
         LeaseHeld: another backup of this server is running.
-        CommitConflict: a collection was dropped or renamed during the dump, or the server was restored. Retry.
+        CommitConflict: a collection of ours was dropped, one kept being replaced, or the server was restored. Retry.
     """
     source = server.name
     backup_id = new_backup_id(BackupKind.FULL, now)
@@ -95,18 +101,30 @@ def take_backup(
 def _dump_collections(
     catalogue: Catalogue, server: MongoServer, prefix: str, progress: Progress
 ) -> tuple[ServerInventory, list[DumpedCollection]]:
+    """Dump every collection. If one was dropped, renamed or replaced meanwhile, also dump those that are new."""
     inventory = read_inventory(server)
-    shapes = sorted(inventory.shapes, key=_dump_order)
-    collections = [shape for shape in shapes if shape.kind == "collection"]
-    dumps = [dump_collection(catalogue, server, prefix, shape, progress, by_id=True) for shape in collections]
-
-    # Without an oplog, only the UUID shows that a collection was dropped and created again under the same name.
-    final_uuids = {shape.namespace: shape.uuid for shape in read_inventory(server).shapes}
-    for shape, dump in zip(collections, dumps, strict=True):
-        if dump.is_gone or final_uuids.get(shape.namespace) != shape.uuid:
-            cause = f"{shape.namespace} was dropped or renamed during the backup, or its cursor was lost"
-            raise CommitConflict("back up", server.name, cause, "No backup was published. Retry.")
-    return inventory, dumps
+    dumps: dict[tuple[str, str], DumpedCollection] = {}
+    for number in range(ROUNDS_MAX):
+        # Without an oplog, only the UUID shows that a collection was dropped and created again under the same name.
+        shapes = sorted(inventory.shapes, key=_dump_order)
+        collections = {(shape.namespace, shape.uuid): shape for shape in shapes if shape.kind == "collection"}
+        for key, shape in collections.items():
+            if key not in dumps:
+                dumps[key] = dump_collection(
+                    catalogue, server, prefix, shape, progress, by_id=True, round_number=number
+                )
+        final_inventory = read_inventory(server)
+        final_keys = {(shape.namespace, shape.uuid) for shape in final_inventory.shapes}
+        dumps = {key: dump for key, dump in dumps.items() if key in final_keys and not dump.is_gone}
+        changed = [shape for key, shape in collections.items() if key not in dumps]
+        if not changed:
+            return inventory, list(dumps.values())
+        # The documents of one of ours may have returned to a collection that was dumped before.
+        if any(_dump_order(shape) != _APPLICATION_ORDER for shape in changed):
+            break
+        inventory = final_inventory
+    names = abbreviate([shape.namespace for shape in changed])
+    raise unpublished_error(server.name, f"{names} was dropped or renamed during the backup, or its cursor was lost")
 
 
 def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:

@@ -5,6 +5,9 @@ at one cluster time, `ends`. The archived oplog (`oplog.py`) continues from ther
 MongoDB keeps only five minutes of history, which a large dump outlasts. Users and roles are not backed up: they are
 created when a server is set up. The fact `left_out` names them, and whatever else a backup lacks.
 
+Replay goes by name, so a backup lists each collection under the name that it had at the start. One that is renamed
+meanwhile is dumped again. One that is created meanwhile, as by `$out`, comes from the oplog alone.
+
 Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`, `oplog.bson.…`.
 """
 
@@ -12,7 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, cast
 from uuid import uuid4
@@ -25,16 +28,28 @@ from tiering.backup.mongo.window import OplogWindow
 from tiering.backup.plan.source_inventory import SourceReading, is_short
 from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.collection_history import CollectionHistory
 from tiering.backup.stores.mongo.source_reading import read_collections
 from tiering.backup.stores.mongo.staging import ABORT_COMMAND
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, hash_batches
-from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
+from tiering.stores.mongo.server.connection import (
+    ADMIN_DATABASE,
+    CollectionShape,
+    MongoServer,
+    OplogHistoryId,
+    is_user_collection,
+    split_namespace,
+)
 from tiering.stores.mongo.server.dump import CollectionDropped, read_documents
+from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
 
 log = logging.getLogger(__name__)
+
+ROUNDS_MAX = 5
+"""How often a collection is dumped that keeps being renamed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +70,9 @@ class DumpedCollection:
     is_gone: bool = False
 
 
+DumpsByUuid = dict[str, tuple[CollectionShape, DumpedCollection]]
+
+
 def take_mongo_backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress
 ) -> Backup:
@@ -62,7 +80,7 @@ def take_mongo_backup(
 
     Raises:
         LeaseHeld: another backup of this server is running.
-        CommitConflict: a collection was renamed during the dump, or a cursor was lost. Retry.
+        CommitConflict: a collection was renamed during each of its dumps, or a cursor was lost. Retry.
         PermanentError: the server has no oplog.
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
@@ -75,15 +93,16 @@ def take_mongo_backup(
         with OplogWindow(server, begins, catalogue.vault, prefix) as window:
             before = read_collections(server, has_oplog=True)
             inventory = read_inventory(server)
-            collections = [shape for shape in inventory.shapes if shape.kind == "collection"]
-            dumps = [dump_collection(catalogue, server, prefix, shape, progress) for shape in collections]
+            by_uuid = _dump_in_rounds(catalogue, server, prefix, inventory, window, begins, progress)
             ends = window.finish()
         if ensure_incarnation(catalogue, server, source, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
-        _check_window(source, window, collections, dumps)
+        if window.obstacle:
+            raise unpublished_error(source, f"during the dump, {window.obstacle}")
+        shapes, dumps = _rewind_to_start(source, inventory, by_uuid, window.read_history(ends))
         after = read_after_dump(server, before, dumps, has_oplog=True)
 
-        head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(inventory.shapes))
+        head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
         tail = window.objects
         last = window.written_at
         progress(sum(part.size_bytes for part in tail), layout.OPLOG)
@@ -183,12 +202,16 @@ def dump_collection(
     progress: Progress,
     *,
     by_id: bool = False,
+    after: OplogPosition | None = None,
+    round_number: int = 0,
 ) -> DumpedCollection:
     """Store a collection's documents. `by_id` reads each `_id` once, even if it is deleted and inserted meanwhile."""
     name = shape.namespace
     by_id = by_id and not shape.options.keys() & {"capped", "clusteredIndex"}  # these have an order of their own
-    stream = _DocumentStream(read_documents(server, name, by_id=by_id), lambda size: progress(size, name))
+    stream = _DocumentStream(read_documents(server, name, by_id=by_id, after=after), lambda size: progress(size, name))
     path = f"{layout.file_stem(shape.database)}/{layout.file_stem(shape.name)}.bson."
+    if round_number:
+        path += f"{round_number}."
     try:
         parts = catalogue.vault.put_stream(f"{prefix}dump/{path}", stream)
     except CollectionDropped:
@@ -205,23 +228,78 @@ def read_after_dump(
     return read_collections(server, has_oplog=has_oplog, recounted=short_names)
 
 
-def _check_window(
-    source: str, window: OplogWindow, shapes: list[CollectionShape], dumps: list[DumpedCollection]
-) -> None:
-    """Refuse a dump that its oplog cannot make consistent."""
-    if window.obstacle:
-        raise CommitConflict(
-            "back up", source, f"during the dump, {window.obstacle}", "No backup was published. Retry."
-        )
-    # Collections are dumped by name, so a renamed one may be missing, or dumped under both names.
-    if window.renamed:
-        cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
-        raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
-    # A collection may be missing from the dump only if replay drops it anyway.
-    for shape, dump in zip(shapes, dumps, strict=True):
-        if dump.is_gone and (shape.namespace, shape.uuid) not in window.dropped:
-            cause = f"the cursor on {dump.namespace} was lost, and the collection was not dropped"
-            raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
+def _dump_in_rounds(
+    catalogue: Catalogue,
+    server: MongoServer,
+    prefix: str,
+    inventory: ServerInventory,
+    window: OplogWindow,
+    since: OplogPosition,
+    progress: Progress,
+) -> DumpsByUuid:
+    """Dump every collection, and again those whose name may have meant another one, or none, when it was read."""
+    dumps: DumpsByUuid = {}
+    shapes = [shape for shape in inventory.shapes if shape.kind == "collection"]
+    for number in range(ROUNDS_MAX):
+        for shape in shapes:
+            # A restore explains a duplicate by a write under the first name, so a renamed collection must have none.
+            dump = dump_collection(
+                catalogue, server, prefix, shape, progress, by_id=number > 0, after=since, round_number=number
+            )
+            dumps[shape.uuid] = shape, dump
+        until = server.await_majority()
+        renamed_uuids = window.read_history(until).renamed_after(since) & {shape.uuid for shape in shapes}
+        if not renamed_uuids:
+            break
+        for uuid in renamed_uuids:
+            del dumps[uuid]
+        since = until
+        shapes = [shape for shape in read_inventory(server).shapes if shape.uuid in renamed_uuids]
+    return dumps
+
+
+def _rewind_to_start(
+    source: str, inventory: ServerInventory, by_uuid: DumpsByUuid, history: CollectionHistory
+) -> tuple[list[CollectionShape], list[DumpedCollection]]:
+    """List the collections and views under their names at the start. Refuse what the oplog cannot make consistent."""
+    shapes = {shape.namespace: shape for shape in inventory.shapes if shape.kind != "collection"}
+    dumps = []
+    for uuid in dict.fromkeys([*by_uuid, *_list_renamed(source, inventory, history)]):
+        shape, dump = by_uuid.get(uuid, (CollectionShape("", "", uuid=uuid), None))
+        namespace = history.first_names.get(uuid, shape.namespace)
+        if not namespace:  # the oplog creates it
+            continue
+        if uuid in history.transient:  # replay drops it, but may rename it first
+            dump = DumpedCollection(namespace, 0, 0, 0)
+        if dump is None:
+            raise unpublished_error(source, f"{namespace} was renamed during each attempt to dump it")
+        if dump.is_gone:
+            raise unpublished_error(source, f"the cursor on {namespace} was lost, and the collection was not dropped")
+        database, name = split_namespace(namespace)
+        shapes[namespace] = replace(shape, database=database, name=name)
+        dumps.append(replace(dump, namespace=namespace))
+    return [shapes[namespace] for namespace in sorted(shapes)], dumps
+
+
+def _list_renamed(source: str, inventory: ServerInventory, history: CollectionHistory) -> Iterator[str]:
+    """Yield the UUIDs of the renamed collections that belong in the backup."""
+
+    def is_saved(namespace: str) -> bool:
+        database, name = split_namespace(namespace)
+        is_listed = inventory.has_admin or database != ADMIN_DATABASE
+        return is_listed and is_user_collection(name) and namespace not in inventory.time_series
+
+    for rename in history.renames:
+        if is_saved(rename.before) != is_saved(rename.after):
+            cause = f"{rename.before} was renamed to {rename.after}, and backups leave out one of these names"
+            raise unpublished_error(source, cause)
+        if is_saved(rename.before):
+            yield rename.uuid
+
+
+def unpublished_error(source: str, cause: str) -> CommitConflict:
+    """Build the error for a dump that a concurrent change has made unusable."""
+    return CommitConflict("back up", source, cause, "No backup was published. Retry.")
 
 
 def inventory_facts(inventory: ServerInventory) -> dict[str, object]:

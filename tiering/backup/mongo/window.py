@@ -4,29 +4,29 @@ from __future__ import annotations
 
 import io
 import threading
+import time
 from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.collection_history import CollectionHistory, NameChange, parse_name_changes
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.activity import ignore_this_thread
-from tiering.stores.bson.edit import decode_string
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.entries import (
     OplogPosition,
-    is_command,
     join_entries,
     merge_entries,
-    parse_entry,
     raw_wall_time,
 )
 
 PART_BYTES = 16 << 20
 _WAIT_SECONDS = 60.0
+_POLL_SECONDS = 0.02
 
 
 class OplogWindow:
@@ -34,8 +34,6 @@ class OplogWindow:
 
     Attributes:
         objects: the parts stored so far. They hold `count` entries, of which the last was written at `written_at`.
-        renamed: the databases in which a collection was renamed.
-        dropped: the namespaces of the dropped collections, each with its UUID in hex.
         obstacle: why one of the entries cannot be replayed; empty if all can.
     """
 
@@ -47,6 +45,8 @@ class OplogWindow:
         self._cursor = OplogCursor(server, since)
         self._waiting: list[RawEntry] = []
         self._waiting_bytes = 0
+        self._name_changes: list[NameChange] = []
+        self._parsed_through = self._cursor.through
         self._is_storing = False
         self._goal: OplogPosition | None = None
         self._problem: TieringError | None = None
@@ -56,8 +56,6 @@ class OplogWindow:
         self.objects: list[StoredObject] = []
         self.count = 0
         self.written_at: datetime | None = None
-        self.renamed = set[str]()
-        self.dropped = set[tuple[str, str]]()
         self.obstacle = ""
 
     def __enter__(self) -> OplogWindow:
@@ -80,16 +78,30 @@ class OplogWindow:
         self._is_ending.set()
         ends = self._server.await_majority()
         self._goal = ends
-        while self._thread.is_alive():
-            position = self._cursor.through
-            was_storing = self._is_storing  # an outage of the object store has its own limit
-            self._thread.join(_WAIT_SECONDS)
-            if self._thread.is_alive() and self._cursor.through == position and not was_storing:
-                raise StoreUnavailable("read oplog", str(ends), f"no entry arrived for {_WAIT_SECONDS:.0f} s")
+        self._await_entries(ends)
+        self._thread.join()
         if self._problem is not None:
             raise self._problem
         self._store_part([entry for entry in self._waiting if entry[0] <= ends])
         return ends
+
+    def read_history(self, until: OplogPosition) -> CollectionHistory:
+        """Return what has happened to collections up to a committed position. Raises like `finish`."""
+        self._await_entries(until)
+        return CollectionHistory(change for change in self._name_changes if self._since < change.position <= until)
+
+    def _await_entries(self, until: OplogPosition) -> None:
+        position = self._parsed_through
+        advanced_at = time.monotonic()
+        while self._parsed_through < until:
+            if self._problem is not None:
+                raise self._problem
+            if self._parsed_through > position or self._is_storing:  # an outage of the object store has its own limit
+                position = self._parsed_through
+                advanced_at = time.monotonic()
+            elif time.monotonic() - advanced_at > _WAIT_SECONDS:
+                raise StoreUnavailable("read oplog", str(until), f"no entry arrived for {_WAIT_SECONDS:.0f} s")
+            time.sleep(_POLL_SECONDS)
 
     def _tail_oplog(self) -> None:
         ignore_this_thread()
@@ -102,12 +114,17 @@ class OplogWindow:
 
     def _read_entries(self) -> None:
         entries = self._cursor.read_entries(0)
+        for _, raw in entries:
+            self._name_changes += parse_name_changes(raw)
+        self._parsed_through = self._cursor.through
         self._waiting += entries
         self._waiting_bytes += sum(len(raw) for _, raw in entries)
         if self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():
             self._is_storing = True
-            self._store_part(self._waiting)
-            self._is_storing = False
+            try:
+                self._store_part(self._waiting)
+            finally:
+                self._is_storing = False
             self._waiting = []
             self._waiting_bytes = 0
 
@@ -118,11 +135,6 @@ class OplogWindow:
             # The dump already reflects the entry at the start position, so that entry is no obstacle.
             if position > self._since:
                 self.obstacle = self.obstacle or find_replay_obstacle(raw)
-            if position > self._since and is_command(raw, b"renameCollection"):
-                self.renamed.add(parse_entry(raw).database)
-            elif is_command(raw, b"drop"):  # dropDatabase logs one for each collection
-                entry = parse_entry(raw)
-                self.dropped.add((f"{entry.database}.{decode_string(entry.change[b'drop'])}", entry.uuid[-16:].hex()))
         prefix = f"{self._prefix}{layout.OPLOG}."
         if self.objects:
             prefix += f"{len(self.objects):05d}."

@@ -337,6 +337,7 @@ class OplogReplay:
         self._drop_namespace(new)
         # The staging collection keeps its name on the server until the swap, so only the mapping changes.
         self.contents[new] = self.contents.pop(old)
+        self.deletions[new] = self.deletions.pop(old, 0)
 
     def _add_indexes(self, namespace: str, command: Mapping[str, Any]) -> None:
         inline_spec = {key: value for key, value in command.items() if key not in ("createIndexes", "indexes")}

@@ -31,7 +31,7 @@ def find_replay_obstacle(raw: bytes) -> str:
     """Return why a raw entry cannot be replayed, or "" if it can. Writes of single documents are not parsed."""
     if raw.startswith(_KNOWN_KIND_VALUES, raw.find(_KIND_FIELD) + len(_KIND_FIELD)) and _COMMAND_NAMESPACE not in raw:
         return ""
-    return next(filter(None, map(describe_unknown, _operations_of(parse_entry(raw)))), "")
+    return next(filter(None, map(describe_unknown, operations_of(parse_entry(raw)))), "")
 
 
 def describe_unknown(entry: OplogEntry) -> str:
@@ -49,13 +49,14 @@ def is_staging_write(raw: bytes) -> bool:
     """Return whether a raw entry only writes documents of a restore that has not replaced anything yet."""
     if STAGING_PREFIX.encode() not in raw:
         return False
-    namespaces = {operation.namespace for operation in _operations_of(parse_entry(raw))}
+    namespaces = {operation.namespace for operation in operations_of(parse_entry(raw))}
     return all(is_staging_name(split_namespace(namespace)[1]) for namespace in namespaces)
 
 
-def _operations_of(entry: OplogEntry) -> Iterator[OplogEntry]:
+def operations_of(entry: OplogEntry) -> Iterator[OplogEntry]:
+    """Yield the operations of an `applyOps`, or else the entry itself."""
     if entry.kind == "c" and command_name(entry) == "applyOps":
         for operation in nested_operations(entry, entry.change[b"applyOps"]):
-            yield from _operations_of(operation)
+            yield from operations_of(operation)
     else:
         yield entry

@@ -229,7 +229,7 @@ class MongoServer:
     def oldest_transaction(self) -> OplogPosition | None:
         """Return the oplog position where the oldest open transaction starts; None if there is none."""
         with map_errors("query", self.name):
-            transaction = self.client.get_database("config")["transactions"].find_one(
+            transaction = self.database("config")["transactions"].find_one(
                 {"state": {"$in": ["prepared", "inProgress"]}, "startOpTime": {"$exists": True}},
                 sort=[("startOpTime.ts", 1)],
             )

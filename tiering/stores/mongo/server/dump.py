@@ -18,7 +18,8 @@ from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.errors import DUPLICATE_KEY, map_errors
 from tiering.stores.mongo.remove import Replacement, id_filter, id_groups, ids_filter, iter_raw_batches
-from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace
+from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace, to_bson_timestamp
+from tiering.stores.mongo.server.entries import OplogPosition
 
 BATCH_DOCUMENTS = 2000
 _WRITE_DOCUMENTS = 1000
@@ -53,16 +54,24 @@ class CollectionDropped(Exception):
     """A cursor ended early. Its collection may have been dropped, but a killed cursor gives the same errors."""
 
 
-def read_documents(server: MongoServer, namespace: str, *, by_id: bool = False) -> Iterator[RawBatch]:
+def read_documents(
+    server: MongoServer, namespace: str, *, by_id: bool = False, after: OplogPosition | None = None
+) -> Iterator[RawBatch]:
     """Read a collection in natural or `_id` order, with majority read concern. This is not a snapshot.
+
+    With `after`, the URL's read preference chooses the member, which answers once it has reached that position.
 
     Raises:
         CollectionDropped: the cursor was lost. The caller must confirm the drop.
     """
     source = server.collection(namespace).with_options(read_concern=ReadConcern("majority"))
-    with map_errors("dump", namespace):
+    hint = "_id_" if by_id else None
+    with map_errors("dump", namespace), server.client.start_session(causal_consistency=True) as session:
+        if after is not None:
+            source = source.with_options(read_preference=server.client.read_preference)
+            session.advance_operation_time(to_bson_timestamp(after))
         try:
-            with closing(source.find_raw_batches(batch_size=BATCH_DOCUMENTS, hint="_id_" if by_id else None)) as cursor:
+            with closing(source.find_raw_batches(batch_size=BATCH_DOCUMENTS, hint=hint, session=session)) as cursor:
                 for data in iter_raw_batches(cursor):
                     yield RawBatch.from_bytes(data)
         except OperationFailure as exc:

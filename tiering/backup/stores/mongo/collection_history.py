@@ -1,0 +1,69 @@
+"""Follow collections by UUID through the oplog entries that create, rename and drop them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from tiering.backup.stores.mongo.replayable import command_name, operations_of
+from tiering.stores.bson.edit import decode_string
+from tiering.stores.mongo.server.connection import UNSAVED_DATABASES
+from tiering.stores.mongo.server.entries import OplogPosition, parse_entry
+
+_COMMAND_FIELDS = (b"\x02create\0", b"\x02drop\0", b"\x02renameCollection\0")
+_UUID_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class NameChange:
+    """A collection's namespace before and after an entry. The first is empty for a creation, the second for a drop."""
+
+    position: OplogPosition
+    uuid: str
+    before: str
+    after: str
+
+
+def parse_name_changes(raw: bytes) -> Iterator[NameChange]:
+    """Yield the changes of a raw entry. `dropDatabase` logs a drop for each collection."""
+    if not any(field in raw for field in _COMMAND_FIELDS):
+        return
+    for entry in operations_of(parse_entry(raw)):
+        if entry.kind != "c" or entry.database in UNSAVED_DATABASES:
+            continue
+        uuid = entry.uuid[-_UUID_BYTES:].hex()
+        command = entry.change
+        match command_name(entry):
+            case "create":
+                yield NameChange(entry.position, uuid, "", f"{entry.database}.{decode_string(command[b'create'])}")
+            case "drop":
+                yield NameChange(entry.position, uuid, f"{entry.database}.{decode_string(command[b'drop'])}", "")
+            case "renameCollection":
+                target = decode_string(command[b"to"])
+                if len(replaced := command.get(b"dropTarget", b"")) > _UUID_BYTES:
+                    yield NameChange(entry.position, replaced[-_UUID_BYTES:].hex(), target, "")
+                yield NameChange(entry.position, uuid, decode_string(command[b"renameCollection"]), target)
+
+
+class CollectionHistory:
+    """What some changes say about each collection.
+
+    Attributes:
+        first_names: by UUID, the namespace before the changes; empty for a collection that they create.
+        transient: the UUIDs of those that they create or drop. Replay needs no dumped document of these.
+    """
+
+    def __init__(self, changes: Iterable[NameChange]) -> None:
+        self.first_names: dict[str, str] = {}
+        self.transient: set[str] = set()
+        self.renames: list[NameChange] = []
+        for change in changes:
+            self.first_names.setdefault(change.uuid, change.before)
+            if change.before and change.after:
+                self.renames.append(change)
+            else:
+                self.transient.add(change.uuid)
+
+    def renamed_after(self, position: OplogPosition) -> set[str]:
+        """Return the UUIDs of the collections that were renamed after a position, and need a dump."""
+        return {rename.uuid for rename in self.renames if rename.position > position} - self.transient
