@@ -183,18 +183,18 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
     with opened_documents(settings_of(values)) as (stores, dataset):
         from tiering.model import Unit
 
-        source = collections.hot_collection_of(stores, dataset)
+        source = collections.hot(stores, dataset)
         unit = Unit(dataset.name, *unit_bounds(NOW + timedelta(days=days), dataset.unit))
         began = time.perf_counter()
         tally = collections.DocumentTally()
-        read = tally.tally_batches(read_ahead(source.read(unit)))
+        read = tally.tally_batches(read_ahead(source.read(unit)), stores.scratch_dir)
         for _ in map_in_background(lambda batch: source.documents.insert_missing("copy", batch), read):
             pass
         source.documents.drop("copy")
         with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
             rows = (
                 to_lake_batch(batch, dataset)[0]
-                for batch in collections.DocumentTally().tally_batches(source.read(unit))
+                for batch in collections.DocumentTally().tally_batches(source.read(unit), stores.scratch_dir)
             )
             parquet.write_parquet(rows, document_columns(dataset), dataset.key, file, scratch=stores.scratch_dir)
         return {"seconds": time.perf_counter() - began, "rows": tally.fingerprint.row_count}

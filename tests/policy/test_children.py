@@ -43,7 +43,7 @@ def test_any_tree_in_any_order_is_read_parents_first():
         ("parent: t0, table: a.b, key: [id], unit: 1d", "by the rules of t0"),
         ("parent: t0, table: a.t0, key: [id]", "already used"),
         ("parent: t0, table: a.b, key: [id], acknowledge: audit", "list of names"),
-        ("class: shop, hot: mongodb, time_column: at, key: [_id], unit: 1d, replica_lag_seconds: 1", "in PostgreSQL"),
+        ("class: shop, hot: mongodb, time_column: at, key: [_id], unit: 1d, replica_lag_seconds: -1", "replica_lag"),
     ],
 )
 def test_a_bad_entry_is_refused(body, message):

@@ -66,7 +66,7 @@ def test_changed_and_new_documents_are_not_removed(server, changed_news, delete,
     removal = ConditionalRemoval(server.database.client, changed_news, time_field, journal if has_journal else None)
     delete(removal, batch_of(DOCUMENTS))
     assert changed_news.distinct("_id") == [0, 1, 2, 4]
-    assert len(journal.read_hashes("removed")) == (1 if has_journal else 0)
+    assert sum(map(len, journal.read_hashes("removed"))) == (1 if has_journal else 0)
 
 
 def test_only_the_document_that_is_being_written_stays(server, news):
@@ -112,7 +112,7 @@ def test_a_range_is_copied_and_removed_within_its_bounds(server, news):
     news.insert_many({"_id": number, "at": at} for number, at in times.items())
     server.database.copies.insert_one({"_id": 0, "is_outdated": True})
     server.database.sources.insert_many(news.find())
-    server.copy_range("sources", "copies", TIME, UNIT.begin, UNIT.end)
+    server.copy_documents("sources", "copies", batch_of(list(news.find())), TIME.filter(UNIT.begin, UNIT.end))
     server.remove_range("sources", TIME, UNIT.begin, UNIT.end)
     assert server.database.copies.distinct("_id", {"is_outdated": None}) == [0, 1, 2, 3, 4]
     assert server.database.sources.distinct("_id") == [5, 6, 7]
@@ -132,12 +132,12 @@ def test_a_range_of_ids_includes_both_ends(server, news):
 def test_a_moves_journal_has_only_its_own_documents(server, news):
     first, second, *others = document_ids(batch_of(DOCUMENTS))
     journal = MoveJournal(server, UNIT, 1)
-    journal.record_copied([first, second])
+    journal.record_copied("news", [first, second])
     journal.remove_each([first, second], lambda key: key == first)
-    MoveJournal(server, UNIT, 2).record_copied(others)
+    MoveJournal(server, UNIT, 2).record_copied("news", others)
     forget_entries([server], LATER)
-    assert journal.read_hashes("copied") == {id_hash(first), id_hash(second)}
-    assert journal.read_hashes("removed") == {id_hash(first)}
+    assert list(journal.read_hashes("copied")) == [[id_hash(first), id_hash(second)]]
+    assert list(journal.read_hashes("removed")) == [[id_hash(first)]]
 
 
 @pytest.mark.parametrize(

@@ -205,7 +205,8 @@ def _report_tables(sources: list[dict[str, Any]], after: str, currency: str) -> 
             savings.append((name, source["is_ready"], *moved_sizes, f"{source['per_month']:,.2f}"))
         findings += [(f["source"], f["is_blocking"], f"{f['text']}. {f['remedy']}".strip()) for f in source["findings"]]
     ages = [f"over {age}" for age in sources[0]["older_bytes"]]
-    headers = ["source", "ready", "leaves", "in the lake", "extra disk", "WAL", f"{currency} a month"]
+    log_names = sorted({"WAL" if source["kind"] == "table" else "oplog" for source in sources})
+    headers = ["source", "ready", "leaves", "in the lake", "extra disk", ", ".join(log_names), f"{currency} a month"]
     return [
         output.Table("size by age", ["source", "time", "rows", "size", *ages], sizes, optional=ages[:2]),
         output.Table(f"estimated saving if rows go to the lake after {after}", headers, savings),

@@ -127,7 +127,7 @@ def read_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
 def _build_receipt(record: MoveRecord) -> Receipt:
     return Receipt(
         unit=record.unit,
-        transition=record.transition,
+        transition=record.final_transition,
         state=record.state,
         row_count=record.row_count,
         bytes_before=record.bytes_before,

@@ -15,6 +15,7 @@ from tiering.lifecycle import resolve
 from tiering.lifecycle.checkpoints.trial import require_runnable_suite
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents import retire as document_retirement
+from tiering.lifecycle.documents.hot_to_cold import DocumentHotToCold, goes_directly_to_lake
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.merge import DocumentMerge
 from tiering.lifecycle.documents.rehydrate import DocumentReadCopies
@@ -70,6 +71,10 @@ class DatasetKind:
     def read_copies(self) -> ReadCopies:
         """What creates and drops the read copies of its cold units. Only for a kind that `has_rows`."""
         raise NotImplementedError
+
+    def effects_of(self, context: MoveContext) -> TransitionEffects:
+        """Return what implements a move."""
+        return self.transitions[context.record.transition]
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
@@ -205,6 +210,9 @@ class _DocumentKind(DatasetKind):
     # Documents are written to the warm collection before the commit. After a restore, a repeated move could overwrite
     # documents there that the ledger does not know.
     guarded_steps = tuple(MoveStep)
+
+    def effects_of(self, context: MoveContext) -> TransitionEffects:
+        return DocumentHotToCold() if goes_directly_to_lake(context) else super().effects_of(context)
 
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))

@@ -15,28 +15,12 @@ from tiering.lifecycle.stores import table_space
 from tiering.model import Dataset
 from tiering.model.text import format_bytes
 from tiering.stores.opening import Stores
+from tiering.stores.pacing import POLL_SECONDS, STALLED_SECONDS, Lag, wait_for_lag
 from tiering.stores.postgres.connection import Postgres
 
 log = logging.getLogger(__name__)
 
 Reading = TypeVar("Reading")
-
-POLL_SECONDS = 0.25
-
-STALLED_SECONDS = 600.0
-"""A wait fails when the lag has not shrunk for this long."""
-
-EARLY_STALLED_SECONDS = 1.0
-"""A replica's lag goes on growing while it replays a burst, so writes already pause at half the limit. They continue
-when that has not helped for this long, as with a replica that is delayed on purpose."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Lag:
-    size_bytes: int
-    cause: str
-    hint: str
-    is_over_limit: bool = True
 
 
 @dataclass(slots=True)
@@ -59,31 +43,11 @@ class WritePacer:
         """
         if time.monotonic() < self._polled_at + POLL_SECONDS:
             return
-        self._wait_for("replicas", self._find_replica_lag)
-        self._wait_for("the WAL budget", self._find_wal_lag)
+        wait_for_lag("replicas", self.subject, self._find_replica_lag, self.stalled_seconds)
+        wait_for_lag("the WAL budget", self.subject, self._find_wal_lag, self.stalled_seconds)
         self._polled_at = time.monotonic()
 
-    def _wait_for(self, name: str, find_lag: Callable[[], _Lag | None]) -> None:
-        least_bytes = float("inf")
-        shrunk_at = time.monotonic()
-        has_warned = False
-        while lag := find_lag():
-            if lag.size_bytes < least_bytes:
-                least_bytes = lag.size_bytes
-                shrunk_at = time.monotonic()
-            stalled_seconds = time.monotonic() - shrunk_at
-            if not lag.is_over_limit:
-                if stalled_seconds > EARLY_STALLED_SECONDS:
-                    return
-            elif stalled_seconds > self.stalled_seconds:
-                cause = f"{lag.cause}, and is not catching up"
-                raise errors.StoreUnavailable("write rows of", self.subject, cause, lag.hint)
-            elif not has_warned:
-                log.warning("waiting for %s subject=%s cause=%s. %s", name, self.subject, lag.cause, lag.hint)
-                has_warned = True
-            time.sleep(POLL_SECONDS)
-
-    def _find_replica_lag(self) -> _Lag | None:
+    def _find_replica_lag(self) -> Lag | None:
         if not self.replica_lag_seconds:
             return None
         seconds, size_bytes, replica = self._read("replica_lag_seconds", table_space.find_replay_lag) or (0, 0, "")
@@ -91,9 +55,9 @@ class WritePacer:
             return None
         cause = f"the replica {replica} is {seconds:.1f} s behind"
         hint = "Check that it replays WAL. For a delayed replica, raise the dataset's `replica_lag_seconds`."
-        return _Lag(size_bytes, cause, hint, seconds > self.replica_lag_seconds)
+        return Lag(size_bytes, cause, hint, seconds > self.replica_lag_seconds)
 
-    def _find_wal_lag(self) -> _Lag | None:
+    def _find_wal_lag(self) -> Lag | None:
         if not self.wal_bytes_max:
             return None
         size_bytes, reader = self._read("sweep.wal_budget", table_space.find_wal_lag) or (0, "")
@@ -103,7 +67,7 @@ class WritePacer:
         if size_bytes <= (self._read("sweep.wal_budget", table_space.read_wal_segment_bytes) or 0):
             return None
         hint = f"Check that it is receiving WAL, or raise `sweep.wal_budget` ({format_bytes(self.wal_bytes_max)})."
-        return _Lag(size_bytes, f"{reader} is {format_bytes(size_bytes)} of WAL behind", hint)
+        return Lag(size_bytes, f"{reader} is {format_bytes(size_bytes)} of WAL behind", hint)
 
     def _read(self, limit: str, read: Callable[[Connection], Reading]) -> Reading | None:
         if limit in self._unreadable_limits:

@@ -223,7 +223,7 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
 
 
 def _effects_of(context: MoveContext) -> TransitionEffects:
-    return kind_of(context.dataset).transitions[context.record.transition]
+    return kind_of(context.dataset).effects_of(context)
 
 
 def _checkpoint_of(context: MoveContext) -> Callable[[MoveContext], CheckpointReport] | None:

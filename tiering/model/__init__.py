@@ -37,6 +37,8 @@ class Form(StrEnum):
     FILES = "files"
 
 
+REPLICA_LAG_SECONDS = 10.0
+
 _FORM_BY_HOT_STORE = {"postgresql": Form.TABLE, "mongodb": Form.DOCUMENTS, "s3": Form.FILES}
 
 
@@ -251,7 +253,7 @@ class Dataset:
     parent: Dataset | None = None
     children: tuple[Dataset, ...] = ()
     acknowledge: tuple[str, ...] = ()
-    replica_lag_seconds: float = 10.0
+    replica_lag_seconds: float = REPLICA_LAG_SECONDS
     append_only: bool = False
     history_schema: str = "history"
     time_path: str = ""

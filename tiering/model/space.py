@@ -6,6 +6,10 @@ from dataclasses import dataclass
 
 from tiering.model.text import format_bytes
 
+OPLOG_ENTRY_BYTES = 120
+"""What MongoDB logs for inserting or deleting a document, besides the document: its `_id`, the collection's name and
+UUID, and a hash in our journal."""
+
 
 @dataclass(frozen=True, slots=True)
 class SpaceBudget:
@@ -13,7 +17,7 @@ class SpaceBudget:
 
     Attributes:
         disk_bytes: for the copies that moves add to the databases.
-        wal_bytes: for the WAL that an archive or replica has yet to receive. The default is half of the
+        wal_bytes: for the WAL or oplog that an archive or replica has yet to receive. The default is half of the
             `max_slot_wal_keep_size` that `tiering doctor` recommends, so that a backlog breaks no slot.
     """
 
@@ -23,7 +27,7 @@ class SpaceBudget:
 
 @dataclass(frozen=True, slots=True)
 class SpaceCost:
-    """What moves add to the databases until the sweep, to PostgreSQL's WAL, and to the lake."""
+    """What moves add to the databases until the sweep, to their WAL or oplog, and to the lake."""
 
     extra_bytes: int = 0
     wal_bytes: int = 0

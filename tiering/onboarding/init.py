@@ -19,9 +19,9 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.lifecycle import sample_table
 from tiering.lifecycle.documents import survey_collections
-from tiering.lifecycle.plan import plan_columns, refuse_taken_names
+from tiering.lifecycle.plan import CopyProfile, plan_columns, refuse_taken_names
 from tiering.lifecycle.schema import find_problems, table_layout_of
-from tiering.lifecycle.space import DOCUMENT_COPIES, read_table_profile, size_documents, size_table_rows
+from tiering.lifecycle.space import read_table_profile, size_documents, size_table_rows
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField, time_field
 from tiering.onboarding.children import find_chains, find_referring_tables
@@ -195,7 +195,7 @@ class _Inspection:
         candidate.findings += _collection_findings(server, dataset, indexes)
         paths = set[str]().union(*documents, *(index["key"] for index in indexes))
         candidate.findings += suggest_subject(paths, is_collection=True)
-        candidate.profile = DOCUMENT_COPIES
+        candidate.profile = CopyProfile(hot_copies=1, writes_oplog=server.has_transactions)  # to the trash
         with suppress(errors.PermanentError):
             candidate.sizes = size_documents(server, candidate.name, dataset)
 

@@ -235,8 +235,10 @@ def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyK
 
 def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
     """Read the keys of a table. Across the tiers, an ordinary one's rows are identified by their key and time."""
-    if dataset.hot != "postgresql" and "replica_lag_seconds" in fields:
-        raise (at / "replica_lag_seconds").error("applies only to a dataset in PostgreSQL", "Remove the key.")
+    if dataset.hot not in ("postgresql", "mongodb") and "replica_lag_seconds" in fields:
+        raise (at / "replica_lag_seconds").error(
+            "applies only to a dataset in PostgreSQL or MongoDB", "Remove the key."
+        )
     if dataset.table and dataset.key and dataset.time_column not in dataset.key:
         dataset = replace(dataset, table_key=dataset.key, key=(*dataset.key, dataset.time_column))
     lag = _read_amount(fields.get("replica_lag_seconds", dataset.replica_lag_seconds), at / "replica_lag_seconds")

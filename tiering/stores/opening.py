@@ -112,7 +112,11 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
 
         @cache
         def open_guarded_documents() -> tuple[MongoDatabase, MongoDatabase]:
+            from tiering.stores.mongo.pacer import OplogPacer
+
             hot_documents, warm_documents = open_documents(settings, exit_stack)
+            for documents in (hot_documents, warm_documents):
+                documents.pacer = OplogPacer(documents, policies)
             hot_documents.guard = ownership.guard(HOT_MONGO)
             warm_documents.guard = ownership.guard(WARM_MONGO)
             return hot_documents, warm_documents

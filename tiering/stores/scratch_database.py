@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -19,12 +20,34 @@ def scratch_database(scratch: Path | None) -> Iterator[sqlite3.Connection]:
         StoreFull: the disk is full.
         StoreUnavailable: any other disk failure.
     """
+    with (
+        temporary_directory("tiering-spool-", scratch) as private,
+        map_scratch_errors(scratch),
+        closing(_connect(Path(private))) as database,
+    ):
+        yield database
+
+
+def open_unlinked_database(scratch: Path | None, schema: str) -> sqlite3.Connection:
+    """Create a database whose file the kernel frees even after a kill. The caller closes it."""
     with temporary_directory("tiering-spool-", scratch) as private:
-        try:
-            with closing(sqlite3.connect(Path(private) / "rows.sqlite")) as database:
-                database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -8000")
-                yield database
-        except sqlite3.OperationalError as exc:
-            family = StoreFull if exc.sqlite_errorcode == sqlite3.SQLITE_FULL else StoreUnavailable
-            hint = "Set TIERING_SCRATCH_DIR to a directory with more free space, then run again."
-            raise family("spool rows in", str(Path(private).parent), str(exc), hint) from exc
+        database = _connect(Path(private))
+        database.executescript(schema)
+    return database
+
+
+@contextmanager
+def map_scratch_errors(scratch: Path | None) -> Iterator[None]:
+    """Raise StoreFull or StoreUnavailable for a failure of the disk."""
+    try:
+        yield
+    except sqlite3.OperationalError as exc:
+        family = StoreFull if exc.sqlite_errorcode == sqlite3.SQLITE_FULL else StoreUnavailable
+        hint = "Set TIERING_SCRATCH_DIR to a directory with more free space, then run again."
+        raise family("spool rows in", str(scratch or tempfile.gettempdir()), str(exc), hint) from exc
+
+
+def _connect(directory: Path) -> sqlite3.Connection:
+    database = sqlite3.connect(directory / "rows.sqlite", check_same_thread=False)
+    database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -8000")
+    return database

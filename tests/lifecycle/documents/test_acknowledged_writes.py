@@ -36,6 +36,7 @@ from tiering.model import Span, State, Tier, Transition
 DAY = days_ago(300)
 MOVES = {
     "hot to warm": [Transition.HOT_TO_WARM],
+    "hot to cold": [Transition.HOT_TO_WARM],
     "merge into warm": [Transition.HOT_TO_WARM, Transition.MERGE],
     "warm to cold": [Transition.HOT_TO_WARM, Transition.WARM_TO_COLD],
     "merge into cold": [Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.MERGE],
@@ -75,6 +76,8 @@ class Application:
     def begin_move(self, name: str, count: int = 20) -> tuple[int, list[int]]:
         """Plan a move; return it and the `_id`s in its source."""
         *earlier, transition = MOVES[name]
+        if name == "hot to cold":
+            self.world.skip_warm()
         ids = self.insert(count)
         for other in earlier:
             self.world.run(other)
@@ -94,7 +97,7 @@ class Application:
         self.run_steps(move_id, *BEFORE_COMMIT)
         with world.stores.ledger.lease(move_id, "killed") as record:
             context = MoveContext(world.stores, world.dataset, record, NOW, "killed")
-            kind_of(world.dataset).transitions[record.transition].commit(context)
+            kind_of(world.dataset).effects_of(context).commit(context)
 
     def finish(self) -> None:
         assert lifecycle.finish_interrupted_moves(self.world.stores, self.world.dataset, NOW, "next") == 1
@@ -138,6 +141,8 @@ def application(request: pytest.FixtureRequest, tmp_path) -> Iterator[Applicatio
     [
         ("merge into warm", "replica set"),
         pytest.param("hot to warm", "two databases", marks=pytest.mark.slow),
+        pytest.param("hot to cold", "replica set", marks=pytest.mark.slow),
+        pytest.param("hot to cold", "standalone", marks=pytest.mark.slow),
         pytest.param("warm to cold", "replica set", marks=pytest.mark.slow),
         pytest.param("merge into cold", "two databases", marks=pytest.mark.slow),
     ],
@@ -223,8 +228,9 @@ def test_move_stays_unfinished_while_a_delete_may_still_commit(application: Appl
 
 
 @pytest.mark.slow
-def test_unit_whose_documents_were_all_deleted_moves_on(application: Application) -> None:
-    move_id, ids = application.begin_move("hot to warm", 2)
+@pytest.mark.parametrize("move", ["hot to warm", "hot to cold"])
+def test_unit_whose_documents_were_all_deleted_moves_on(application: Application, move: str) -> None:
+    move_id, ids = application.begin_move(move, 2)
     application.run_steps(move_id, *BEFORE_COMMIT)
     assert all(map(application.delete, ids))
     application.run_steps(move_id, MoveStep.COMMIT)

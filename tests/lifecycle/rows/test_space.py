@@ -210,7 +210,7 @@ def test_a_collection_is_estimated_budgeted_and_compacted(site, no_snapshot_hist
         database.client.admin.command("fsync")
         [source] = site.ok("init", "news", "--after", "1d", "--at", NOW, "--json").json["sources"]
         assert source["lake_bytes"] == pytest.approx(36e6, rel=0.3)
-        for budget, count in (("45MB", 1), ("none", 0)):
+        for budget, count in (("27MB", 1), ("none", 0)):
             site.set_policy(("grace: 1d", f"grace: 1d, disk_budget: {budget}"))
             assert waiting(site.ok("run", "hot-to-warm", "--dataset", "news", "--at", NOW, "--json")) == (0, count)
         write_checkpoint(database)

@@ -83,6 +83,11 @@ class InstalledCollection:
         """Insert as an application does: into the hot collection, whatever the documents' time."""
         self.hot.insert_many(documents)
 
+    def skip_warm(self) -> None:
+        """Take `hot_to_warm` out of the policy, as in the one that `tiering init` drafts."""
+        self.dataset = replace(self.dataset, policy=replace(self.dataset.policy, hot_to_warm=None))
+        self.stores = replace(self.stores, policies=replace(self.stores.policies, datasets=(self.dataset,)))
+
     def begin(self, *transitions: Transition, at: datetime = NOW) -> list[int]:
         """Plan at an instant and record the due moves."""
         plan = lifecycle.plan_dataset(self.stores, self.dataset, at, transitions or None)

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from datetime import datetime, timedelta
 from itertools import pairwise, takewhile
 
@@ -33,6 +33,7 @@ from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_stag
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
 from tiering.model.backup import LogRange, StoreName
 from tiering.stores.limits import LOG_RATIO_MAX
+from tiering.stores.mongo.oplog_readers import record_archiver_position
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
 
@@ -42,6 +43,9 @@ QUIET_SECONDS = 5.0
 MERGED_BYTES_MAX = 8 << 20
 SMALL_COUNT = 120
 """Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
+
+RECORD_BYTES = 64 << 10
+"""The position is recorded for bulk writes after this much oplog. Each record is itself an entry to archive."""
 
 RETRY_SECONDS = 0.5
 TIMEOUT_SECONDS = 1.0
@@ -229,6 +233,7 @@ class _OplogArchiver:
 
             stored_at = time.monotonic()
             rounds = LAST_ROUNDS
+            unrecorded_bytes = RECORD_BYTES
             while True:
                 # The flag is read first, so that at least one read follows the request to stop.
                 is_stopping = stop.is_set()
@@ -242,8 +247,12 @@ class _OplogArchiver:
                 is_quiet = all(_is_noop(raw) for _, raw in pending)
                 if pending and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
                     ends = self._store_entries(incarnation, ends, pending)
+                    unrecorded_bytes += sum(len(raw) for _, raw in pending)
                     pending = []
                     stored_at = time.monotonic()
+                if unrecorded_bytes >= RECORD_BYTES and not is_stopping:
+                    record_archiver_position(self.server.client, *astuple(ends))
+                    unrecorded_bytes = 0
                 if self.stored > SMALL_COUNT:
                     since = merge_horizon(str(ends))
                     merge_small_ranges(self.catalogue, self.source, incarnation, recent=self.recent, since=since)

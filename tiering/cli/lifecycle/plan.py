@@ -168,7 +168,7 @@ def _total_tables(totals: PlanTotals, space: SpaceCost, bases: Sequence[str]) ->
         ("time with one worker", f"{totals.seconds:,.1f} s"),
         ("lock time (total, longest)", f"{totals.lock_seconds:,.2f} s, {totals.lock_seconds_max:.3f} s"),
         ("peak extra disk, without a budget", format_bytes(space.extra_bytes)),
-        ("WAL", format_bytes(space.wal_bytes)),
+        ("WAL and oplog", format_bytes(space.wal_bytes)),
         ("added to the lake", format_bytes(space.lake_bytes)),
         ("storage cost", f"{_format_cost_change(totals.month_after - totals.month_before)} {totals.currency} a month"),
         ("request cost", f"{totals.once:.4f} {totals.currency} once"),

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -37,6 +39,7 @@ from tiering.stores.bson.batches import (
 )
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.mongo.move_journal import MoveJournal
@@ -71,7 +74,7 @@ def move_journal(context: MoveContext, source: DatasetCollection) -> MoveJournal
 def record_copied(context: MoveContext, source: DatasetCollection, keys: Iterable[bytes]) -> None:
     """List documents in the move's journal. This must precede the write or commit that shows their copies."""
     with hold_lease(context):
-        move_journal(context, source).record_copied(list(keys))
+        move_journal(context, source).record_copied(source.collection, keys)
 
 
 @contextmanager
@@ -94,9 +97,9 @@ class DocumentTally:
         self._ids = 0
         self.size_bytes = 0
 
-    def tally_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
+    def tally_batches(self, batches: Iterable[RawBatch], scratch: Path | None) -> Iterator[RawBatch]:
         """Yield the batches without repeated `_id`s, and add them to the tally."""
-        for batch in deduplicate_batches(batches):
+        for batch in deduplicate_batches(batches, scratch):
             self.add_batch(batch)
             yield batch
 
@@ -116,7 +119,7 @@ class DocumentTally:
         fingerprint = self.fingerprint
         ids_digest = _ids_digest(fingerprint.row_count, self._ids)
         return MoveDetails(
-            copied_fingerprint=fingerprint_to_json(fingerprint), ids_digest=ids_digest
+            copied_fingerprint=fingerprint_to_json(fingerprint), copied_bytes=self.size_bytes, ids_digest=ids_digest
         ) | copy_step_details(state)
 
 
@@ -124,25 +127,37 @@ def _ids_digest(count: int, total: int) -> str:
     return f"{count}-{total % (1 << 128):032x}"
 
 
-def deduplicate_batches(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
+def deduplicate_batches(batches: Iterable[RawBatch], scratch: Path | None) -> Iterator[RawBatch]:
     """Drop documents whose `_id` has already been seen.
 
     A cursor returns a document twice if its time is changed to a later one during the scan. The first version is
     copied; the second differs from the copy, so it stays in the source and supersedes it.
     """
-    seen_ids: set[bytes] = set()
-    for full_batch in batches:
-        batch = without_ids(full_batch, seen_ids)
-        seen_ids.update(document_keys(batch))
-        yield batch
+    seen_ids = KeySet(scratch)
+    for batch in batches:
+        keys = document_keys(batch)
+        yield without_ids(batch, seen_ids & keys)
+        seen_ids.update(keys)
 
 
 def without_ids(batch: RawBatch, seen_ids: Set[bytes]) -> RawBatch:
     """Drop the documents whose `_id` is in `seen_ids`."""
     if not seen_ids:
         return batch
-    indexes = [index for index, identity in enumerate(document_keys(batch)) if identity not in seen_ids]
-    return batch if len(indexes) == len(batch) else batch.take(indexes)
+    keys = document_keys(batch)
+    dropped_keys = seen_ids & set(keys)
+    return batch.take([row for row, key in enumerate(keys) if key not in dropped_keys]) if dropped_keys else batch
+
+
+def with_ids(batch: RawBatch, wanted_ids: Set[bytes]) -> RawBatch:
+    """Keep the documents whose `_id` is in `wanted_ids`."""
+    keys = set(document_keys(batch))
+    return without_ids(batch, keys - (wanted_ids & keys))
+
+
+def collect_ids(context: MoveContext, batches: Iterable[RawBatch]) -> KeySet:
+    """Collect the `_id`s of any number of documents."""
+    return KeySet(context.stores.scratch_dir, chain.from_iterable(map(document_keys, batches)))
 
 
 def sum_fingerprints(fingerprints: Iterable[Fingerprint]) -> Fingerprint:
@@ -259,7 +274,7 @@ def _doubles_as_bits(batch: pa.RecordBatch) -> pa.RecordBatch:
 def prepare_commit(
     context: MoveContext,
     source: DatasetCollection,
-    read_copied_ids: Callable[[MoveContext], set[bytes]],
+    read_copied_ids: Callable[[MoveContext], KeySet],
     steps: Sequence[Callable[[MoveContext], MoveRecord]],
 ) -> MoveContext:
     """List the copied documents in the journal. First repeat `steps` (copy and verify) if some have left the source.
@@ -273,7 +288,7 @@ def prepare_commit(
         record_copied(context, source, present_ids)
         return context
     copied_ids = read_copied_ids(context)
-    if present_ids and not copied_ids <= present_ids:  # an empty copy would fail its verification
+    if present_ids and copied_ids - present_ids:  # an empty copy would fail its verification
         context = context.with_record(context.advance_and_commit(State.SEALED))
         for step in steps:
             context = context.with_record(step(context))
@@ -282,13 +297,10 @@ def prepare_commit(
     return context
 
 
-def read_file_ids(context: MoveContext) -> set[bytes]:
+def read_file_ids(context: MoveContext) -> KeySet:
     """Read the `_id`s of the documents in the file that the move has written."""
     record = lake_file.written_record(context)
-    file_ids: set[bytes] = set()
-    for batch in read_file_batches(context.stores, context.dataset, record):
-        file_ids.update(document_keys(batch))
-    return file_ids
+    return collect_ids(context, read_file_batches(context.stores, context.dataset, record))
 
 
 def trash_superseded(context: MoveContext, connection: Connection) -> bool:

@@ -23,6 +23,7 @@ from tiering.stores.bson.batches import DIGEST_BYTES, RawBatch, document_keys, d
 from tiering.stores.bson.columns import ID_COLUMN
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.bson.versions import is_conflict
+from tiering.stores.key_set import key_chunks
 from tiering.stores.ledger.conflicts import list_resolutions
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
@@ -33,7 +34,7 @@ from tiering.stores.opening import Stores
 MovedVersions = dict[bytes, tuple[bytes, Unit | None]]
 """A document and its unit, by key."""
 
-KEYS_PER_PASS = 500_000
+KEYS_PER_PASS = 200_000
 """How many hot `_id`s are held in memory for one pass over the lake's files."""
 
 
@@ -134,18 +135,21 @@ class ConflictFinder:
 
     def pair_with_hot(self, versions: MovedVersions) -> Iterator[VersionPair]:
         """Yield the hot documents that hide these versions."""
-        for batch in _read_by_keys(self._hot, versions):
+        for batch in read_by_keys(self._hot, versions):
             for key, document in documents_by_key(batch).items():
                 if key in versions:  # a collation finds other spellings too
                     yield VersionPair(key, document, *versions[key])
 
     def find_moved(self, keys: Collection[bytes]) -> Iterator[MovedVersions]:
         """Yield the newest moved version of each key and its unit, in batches."""
-        if not (keys and self.records):
-            return
+        if keys and self.records:
+            for chunk in key_chunks(keys, KEYS_PER_PASS):
+                yield from self._find_in_one_pass(chunk)
+
+    def _find_in_one_pass(self, keys: Collection[bytes]) -> Iterator[MovedVersions]:
         # A warm version takes precedence over a cold one, so the lake is searched only for the remaining keys.
         remaining_keys = set(keys)
-        for batch in _read_by_keys(self._warm, keys):
+        for batch in read_by_keys(self._warm, keys):
             versions = {}
             times = document_times(self._dataset, batch)
             for (key, document), at in zip(documents_by_key(batch).items(), times, strict=True):
@@ -188,7 +192,8 @@ def document_times(dataset: Dataset, batch: RawBatch) -> list[datetime | None]:
     return list(to_lake_batch(batch, dataset)[0].column(dataset.time_column).to_pylist())
 
 
-def _read_by_keys(place: locations.DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:
+def read_by_keys(place: locations.DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:
+    """Read the documents with these keys. Cheap if the collection has none of them."""
     for group in id_groups(sorted(keys)):
         if may_have_any(place.documents, place.collection, group):
             yield from place.documents.read_matching(place.collection, ids_filter(group))

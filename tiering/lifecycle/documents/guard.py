@@ -12,6 +12,7 @@ from tiering.model import Dataset
 from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.bson.keys import has_text
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.conflicts import put_conflict_count
 from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores
@@ -31,10 +32,11 @@ class ReplacementGuard:
         hot = hot_collection(context.stores, context.dataset)
         # The finder has no records if no unit has moved, or if the policy allows every replacement.
         self._may_conflict = bool(self._finder.records)
-        keys = hot.read_ids(context.unit) if self._may_conflict else set()
-        self._unmoved_keys = set(keys)
-        self._checked_digests: set[bytes] = set()
-        self._check_pairs(self._pair_with_hot(keys))
+        scratch = context.stores.scratch_dir
+        self._searched_keys = hot.read_ids(context.unit) if self._may_conflict else KeySet(scratch)
+        self._moved_keys = KeySet(scratch)
+        self._checked_digests = KeySet(scratch)
+        self._check_pairs(self._pair_with_hot(self._searched_keys))
 
     def check_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
         """Yield each batch once none of its documents is in conflict."""
@@ -42,16 +44,18 @@ class ReplacementGuard:
             if self._may_conflict:
                 # A lookup can read lake files. It is skipped for the keys that have no moved version, and for the
                 # documents that are unchanged since their check.
-                rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key not in self._unmoved_keys)
+                keys = document_keys(batch)
+                unmoved_keys = (self._searched_keys & keys) - (self._moved_keys & keys)
+                rows = ((row, key) for row, key in enumerate(keys) if key not in unmoved_keys)
                 documents = ((key, batch.document(row)) for row, key in rows)
                 changed = {key: hot for key, hot in documents if digest_of(hot) not in self._checked_digests}
                 for versions in self._finder.find_moved(changed):
                     self._check_pairs(VersionPair(key, changed[key], *moved) for key, moved in versions.items())
             yield batch
 
-    def _pair_with_hot(self, keys: set[bytes]) -> Iterator[VersionPair]:
+    def _pair_with_hot(self, keys: KeySet) -> Iterator[VersionPair]:
         for versions in self._finder.find_moved(keys):
-            self._unmoved_keys.difference_update(versions)
+            self._moved_keys.update(versions)
             yield from self._finder.pair_with_hot(versions)
 
     def _check_pairs(self, pairs: Iterable[VersionPair]) -> None:
@@ -60,7 +64,7 @@ class ReplacementGuard:
         for pair in pairs:
             if self._finder.is_open(pair):
                 count += 1
-            self._checked_digests.add(digest_of(pair.hot))
+            self._checked_digests.update([digest_of(pair.hot)])
         if count:
             raise record_conflicts(context.stores, context.dataset, "move", context.unit.name, count)
 

@@ -38,7 +38,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         try:
             _copy_documents(context, validator)
         except CheckpointFailed:
-            _remove_copy(context)
+            remove_copy(context)
         return validator.report
 
     def copy(self, context: MoveContext) -> MoveRecord:
@@ -103,9 +103,9 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
     source = collections.hot_collection_of(context)
     target = collections.warm_collection_of(context)
     unit = context.unit
-    if context.record.target or _has_undone_copy(context):
+    if context.record.target or has_undone_copy(context):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
-        _remove_copy(context)
+        remove_copy(context)
     guard = ReplacementGuard(context)
     # The target is recorded before the first write, so that the sweep spares the range and a retry clears it.
     copy_context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
@@ -113,7 +113,7 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
     state = State.SEALED if validator else State.COPIED
     # The tally counts what was written, because `write_documents` can omit documents of a batch.
     with closing(read_ahead(source.read(unit))) as batches:
-        unique_batches = guard.check_batches(collections.deduplicate_batches(batches))
+        unique_batches = guard.check_batches(collections.deduplicate_batches(batches, context.stores.scratch_dir))
         checked_batches = validator.validate_batches(unique_batches) if validator else unique_batches
         for batch in map_in_background(
             lambda part: collections.write_documents(copy_context, target, part), checked_batches
@@ -130,14 +130,15 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
     )
 
 
-def _has_undone_copy(context: MoveContext) -> bool:
+def has_undone_copy(context: MoveContext) -> bool:
     """Return whether the unit's warm range still has the copy of a move that was undone."""
     location = trash_location(collections.warm_collection_of(context), "warm", context.unit)
     with context.stores.warm.transaction("find trash of", str(context.unit), read_only=True) as connection:
         return is_in_trash(connection, "documents", location)
 
 
-def _remove_copy(context: MoveContext) -> None:
+def remove_copy(context: MoveContext) -> None:
+    """Empty a hot unit's range of the warm collection."""
     target = collections.warm_collection_of(context)
     unit = context.unit
     with collections.hold_lease(context):

@@ -9,12 +9,15 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tiering.lifecycle.plan.row_estimates import hot_cutoff, spread_evenly
 from tiering.model import Dataset, Residence, Tier, TimeFormat, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.policy.spans import LATEST, unit_bounds
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.opening import Stores
 from tiering.stores.pipe import read_ahead
@@ -40,6 +43,7 @@ class DatasetCollection:
     documents: MongoDatabase
     collection: str
     time_field: TimeField
+    scratch_dir: Path | None = None
 
     def read(self, unit: Unit) -> Iterator[RawBatch]:
         """Read the unit's documents in batches of raw BSON."""
@@ -59,10 +63,10 @@ class DatasetCollection:
         """Count the unit's documents."""
         return self.documents.count(self.collection, self.time_field, unit.begin, unit.end)
 
-    def read_ids(self, unit: Unit) -> set[bytes]:
-        """Read the `_id`s of the unit's documents: 20 to 50 bytes each, all in memory."""
+    def read_ids(self, unit: Unit) -> KeySet:
+        """Read the `_id`s of the unit's documents."""
         halves = (self.documents.read_ids(self.collection, self.time_field, *half) for half in _split_range(unit))
-        return {identity for batch in read_ahead(*halves) for identity in batch}
+        return KeySet(self.scratch_dir, chain.from_iterable(read_ahead(*halves)))
 
 
 def _split_range(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, datetime]]:
@@ -72,12 +76,12 @@ def _split_range(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime,
 
 def hot_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the collection that applications write to."""
-    return DatasetCollection(stores.hot_documents, dataset.hot_collection, time_field(dataset))
+    return DatasetCollection(stores.hot_documents, dataset.hot_collection, time_field(dataset), stores.scratch_dir)
 
 
 def warm_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the warm tier's collection, which may be on the same server as the hot one."""
-    return DatasetCollection(stores.warm_documents, f"warm_{dataset.name}", time_field(dataset))
+    return DatasetCollection(stores.warm_documents, f"warm_{dataset.name}", time_field(dataset), stores.scratch_dir)
 
 
 def list_hot_units(stores: Stores, dataset: Dataset, *, is_routine: bool) -> tuple[list[Residence], datetime | None]:

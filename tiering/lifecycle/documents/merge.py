@@ -20,6 +20,7 @@ from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch, document_keys, hash_batches
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
@@ -73,7 +74,9 @@ class DocumentMerge(CheckedTransitionEffects):
             return warm_to_cold.DocumentWarmToCold().verify(context)
         # `copy` has already verified each batch. This pass only measures the merged unit for the ledger.
         tally = collections.DocumentTally()
-        for _ in tally.tally_batches(collections.warm_collection_of(context).read(context.unit)):
+        for _ in tally.tally_batches(
+            collections.warm_collection_of(context).read(context.unit), context.stores.scratch_dir
+        ):
             pass
         return context.mark_verified(
             row_count=tally.fingerprint.row_count,
@@ -128,7 +131,7 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
     Documents of the old file that have moved to another unit are omitted. A document that is both hot and warm is
     removed from the warm collection here, or it would reappear when the hot version is retired.
     """
-    seen_ids: set[bytes] = set()
+    seen_ids = KeySet(context.stores.scratch_dir)
     hot = collections.hot_collection_of(context)
     warm = collections.warm_collection_of(context)
     for batch in guard.check_batches(hot.read(context.unit)):
@@ -146,7 +149,7 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
         seen_ids.update(document_keys(batch))
 
     with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
-        seen_ids |= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
+        seen_ids.update(entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin))
     yield from read_kept_documents(context, old_copy, seen_ids)
 
 

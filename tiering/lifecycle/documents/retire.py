@@ -13,7 +13,7 @@ Absence alone never withdraws a copy. A move without a journal (of release 0.4.0
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator
 from datetime import UTC
 from functools import partial
 from itertools import chain, islice
@@ -26,6 +26,7 @@ from tiering.lifecycle.documents.collections import (
     move_journal,
     trash_collection,
     warm_collection_of,
+    with_ids,
     without_ids,
 )
 from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
@@ -41,10 +42,11 @@ from tiering.stores.bson.batches import (
     documents_by_key,
 )
 from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.superseded import list_superseded, put_superseded
 from tiering.stores.ledger.takeover import set_document_count
-from tiering.stores.mongo.move_journal import forget_entries, id_hash
+from tiering.stores.mongo.move_journal import EntryKind, forget_entries, id_hash
 from tiering.stores.pipe import map_in_background
 
 LANES = 3
@@ -54,7 +56,7 @@ LANE_BYTES_MAX = 6 << 20
 
 
 def retire_source(context: MoveContext) -> None:
-    """Copy the source to the trash, remove its unchanged documents, and withdraw the copies of the others. Idempotent.
+    """Move the source's unchanged documents to the trash, and withdraw the copies of the others. Idempotent.
 
     The unit's next move is not sealed until this has finished.
 
@@ -63,18 +65,14 @@ def retire_source(context: MoveContext) -> None:
     """
     if not context.record.details.has_unretired_source:
         return
-    unit = context.unit
-    for place, trash in _sources_with_trash(context):
-        with hold_lease(context):
-            place.documents.copy_range(place.collection, trash, place.time_field, unit.begin, unit.end)
-
     # This must precede the removal: a document hides its version in another unit's file only while it is hot.
     if context.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
         hide_in_other_files(context)
     for place in _source_collections(context):
         _remove_unchanged(context, place)
     _withdraw_outdated_copies(context)
-    if context.record.details.object_key:
+    # A direct export always has a journal, by which these documents have just been withdrawn.
+    if context.record.details.object_key and not context.record.is_direct_export:
         _record_superseded(context)
 
     # `has_unretired_source` is cleared last, so the next run repeats this function after a crash at any point.
@@ -98,7 +96,7 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
     provisional_hashes = _read_provisional_hashes(context)
     if not provisional_hashes:
         return
-    outdated_hashes: set[bytes] = set()
+    outdated_hashes = KeySet(context.stores.scratch_dir)
     has_locked = False
     for batch in _read_copy_batches(context):
         copies = _select_by_hash(batch, provisional_hashes)
@@ -112,7 +110,7 @@ def _withdraw_outdated_copies(context: MoveContext) -> None:
         outdated_hashes.update(map(id_hash, keys))
 
     # Read the journal again, after the source: a killed run's last removal may have committed in between.
-    outdated_hashes &= _read_provisional_hashes(context)
+    outdated_hashes = _read_provisional_hashes(context, among=outdated_hashes)
     for batch in _read_copy_batches(context):
         if len(copies := _select_by_hash(batch, outdated_hashes)):
             _withdraw_copies(context, copies)
@@ -150,19 +148,23 @@ def _locked_error(context: MoveContext) -> errors.CommitConflict:
     return errors.CommitConflict("finish the move of", str(context.unit), cause, "Run it again.")
 
 
-def _read_provisional_hashes(context: MoveContext) -> set[bytes]:
+def _read_provisional_hashes(context: MoveContext, among: KeySet | None = None) -> KeySet:
     """Read the `id_hash` of each document that the move has copied, and has not removed from any source."""
-    journals = [move_journal(context, place) for place in _source_collections(context)]
-    hashes: set[bytes] = set()
-    for journal in journals:
-        hashes |= journal.read_hashes("copied")
-    for journal in journals:
-        hashes -= journal.read_hashes("removed")
-    return hashes
+
+    def read_hashes(kind: EntryKind) -> KeySet:
+        hashes = KeySet(context.stores.scratch_dir)
+        for place in _source_collections(context):
+            for entry in move_journal(context, place).read_hashes(kind):
+                hashes.update(entry if among is None else among & entry)
+        return hashes
+
+    return read_hashes("copied") - read_hashes("removed")
 
 
-def _select_by_hash(batch: RawBatch, hashes: Set[bytes]) -> RawBatch:
-    return batch.take([row for row, key in enumerate(document_keys(batch)) if id_hash(key) in hashes])
+def _select_by_hash(batch: RawBatch, hashes: KeySet) -> RawBatch:
+    row_hashes = [id_hash(key) for key in document_keys(batch)]
+    wanted_hashes = hashes & row_hashes
+    return batch.take([row for row, row_hash in enumerate(row_hashes) if row_hash in wanted_hashes])
 
 
 def _forget_journal(context: MoveContext) -> None:
@@ -179,7 +181,17 @@ def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
     """Remove in rounds with one fence each. Overlapping fences would keep a takeover waiting until the end."""
     journal = move_journal(context, place)
     journal.create()
-    remove = partial(place.documents.remove_unchanged, place.collection, time_field=place.time_field, journal=journal)
+    trash = dict(_sources_with_trash(context)).get(place)
+    in_unit = place.time_field.filter(context.unit.begin, context.unit.end)
+    if trash and not place.documents.exists(trash):
+        with hold_lease(context):  # before the lanes, which would race to create it
+            place.documents.mark_as_own(trash)
+
+    def remove(batch: RawBatch) -> None:
+        # The trash is written first, so a crash leaves a document in both collections and never in neither.
+        if trash:
+            place.documents.copy_documents(place.collection, trash, batch, in_unit)
+        place.documents.remove_unchanged(place.collection, batch, place.time_field, journal)
 
     def remove_large_batches(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
         for batch in batches:
@@ -247,9 +259,8 @@ def _read_removable_documents(context: MoveContext, place: DatasetCollection) ->
     if not present_ids:
         return
     for batch in _read_copy_batches(context):
-        indexes = [index for index, identity in enumerate(document_keys(batch)) if identity in present_ids]
-        if indexes:
-            yield batch.take(indexes)
+        if len(present := with_ids(batch, present_ids)):
+            yield present
 
 
 def _source_collections(context: MoveContext) -> list[DatasetCollection]:

@@ -21,7 +21,8 @@ def read_kept_documents(context: MoveContext, old_copy: UnitRecord, removed_ids:
 
     def select(batch: pa.RecordBatch, _: int) -> pa.BooleanArray:
         keys = document_keys(as_raw_batch(batch[RAW_COLUMN]))
-        return boolean_array(np.array([key in removed_ids for key in keys]))
+        removed_keys = removed_ids & set(keys)
+        return boolean_array(np.array([key in removed_keys for key in keys]))
 
     columns = tuple(column for column in document_columns(context.dataset) if column.name == RAW_COLUMN)
     kept_fingerprint = hash_batches([])

@@ -97,4 +97,4 @@ def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> DatasetCo
     if not documents.exists(collection):
         return None
     documents.prepare_collection(collection, time_field(dataset))
-    return DatasetCollection(documents, collection, time_field(dataset))
+    return DatasetCollection(documents, collection, time_field(dataset), stores.scratch_dir)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
+from itertools import chain
 
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections, locations, trash
-from tiering.lifecycle.documents.conflicts import ConflictFinder
+from tiering.lifecycle.documents.conflicts import KEYS_PER_PASS, ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.documents.retire import find_moved_ids, withdraw_cancelled_copies
 from tiering.lifecycle.lake.readable import is_deep_archived
@@ -24,6 +25,7 @@ from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_keys
+from tiering.stores.key_set import KeySet, key_chunks
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
@@ -60,13 +62,15 @@ class DocumentUndo:
         if count := _count_conflicts(context, plan):
             hint = conflict_hint(context.dataset.name)
             raise errors.DocumentConflict("undo", context.unit.name, conflict_cause(count), hint)
-        if plan.copy and plan.move.transition is Transition.WARM_TO_COLD:
+        if plan.copy and plan.move.final_transition is Transition.WARM_TO_COLD:
             place = trash.open_trash(context.stores, context.dataset, plan.copy)
             kept_ids = collections.warm_collection_of(context).read_ids(context.unit)
             if place:
-                kept_ids |= place.read_ids(context.unit)
+                kept_ids.update(place.read_ids(context.unit))
+            if plan.move.is_direct_export and plan.move.details.has_unretired_source:
+                kept_ids.update(collections.hot_collection_of(context).read_ids(context.unit))
             with context.stores.warm.transaction("list superseded of", context.unit.name, read_only=True) as connection:
-                kept_ids |= _superseded_ids(context, connection)
+                kept_ids.update(_superseded_ids(context, connection))
             if (missing_count := plan.present.row_count - len(kept_ids)) > 0:
                 cause = f"its trash lacks {plural(missing_count, 'document')}"
                 raise errors.CorruptCopy("undo", context.unit.name, cause, "Nothing was changed; the unit stays cold.")
@@ -171,7 +175,7 @@ def _count_conflicts(context: MoveContext, plan: UndoPlan) -> int:
     keys = _late_ids(context, plan)
     count = 0
     if plan.tier is Tier.HOT:
-        keys |= collections.warm_collection_of(context).read_ids(unit)
+        keys.update(collections.warm_collection_of(context).read_ids(unit))
     finder = ConflictFinder(context.stores, context.dataset, [(unit.begin, unit.end)])
     with suppress(errors.NotFound, errors.CorruptCopy):  # an undo is also the remedy for a damaged object
         for pair in finder.find_pairs(keys):
@@ -192,7 +196,6 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     if plan.present.tier is not Tier.WARM or plan.is_missing:
         return set()
     ledger = context.stores.ledger
-    wanted_ids = list(keys)
     deleted_ids = set()
     all_items = ledger.trash(context.dataset.name)
     items = [item for item in all_items if has_deleted_rows(item.location) and item.move_id > plan.move.move_id]
@@ -204,23 +207,19 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
             item_by_delete[move.details.delete_number] = item
     for item in item_by_delete.values():
         if place := trash.open_trash(context.stores, context.dataset, item):
-            deleted_ids.update(place.documents.find_keys(place.collection, wanted_ids))
+            for chunk in key_chunks(keys, KEYS_PER_PASS):
+                deleted_ids.update(place.documents.find_keys(place.collection, chunk))
     return deleted_ids
 
 
-def _late_ids(context: MoveContext, plan: UndoPlan) -> set[bytes]:
-    late_ids: set[bytes] = set()
-    for item in plan.late:
-        for batch in _read_trash(context, item):
-            late_ids.update(document_keys(batch))
-    return late_ids
+def _late_ids(context: MoveContext, plan: UndoPlan) -> KeySet:
+    return collections.collect_ids(context, chain.from_iterable(_read_trash(context, item) for item in plan.late))
 
 
 def _read_merged_documents(context: MoveContext, late_ids: Set[bytes]) -> Iterator[RawBatch]:
     """Read the unit's warm documents that have these `_id`s."""
     return (
-        collections.without_ids(batch, {*document_keys(batch)} - late_ids)
-        for batch in collections.warm_collection_of(context).read(context.unit)
+        collections.with_ids(batch, late_ids) for batch in collections.warm_collection_of(context).read(context.unit)
     )
 
 
@@ -229,13 +228,13 @@ def record_moved_documents(context: MoveContext, connection: Connection, plan: U
 
     The former may have been deleted since, so that only the present file shows them, if it can be read.
     """
-    kept_ids: set[bytes] | None = None
+    kept_ids: KeySet | None = None
     if plan.present.tier is Tier.COLD and not plan.is_missing and not is_deep_archived(plan.present):
         with suppress(errors.NotFound, errors.CorruptCopy):
             batches = collections.read_file_batches(context.stores, context.dataset, plan.present)
-            kept_ids = {key for batch in batches for key in document_keys(batch)}
+            kept_ids = collections.collect_ids(context, batches)
     for batch in collections.read_file_batches(context.stores, context.dataset, record):
-        omitted_ids = set() if kept_ids is None else {*document_keys(batch)} - kept_ids
+        omitted_ids = set() if kept_ids is None else {*document_keys(collections.without_ids(batch, kept_ids))}
         put_superseded(connection, record.unit, omitted_ids.union(find_moved_ids(context, batch)))
 
 

@@ -36,12 +36,18 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
         """Write the documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
         validator = DocumentValidator(context)
         with suppress(CheckpointFailed):
-            _export_documents(context, validator)
+            self.export(context, validator)
         return validator.report
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Write the unit's documents to a Parquet object without validation."""
-        return _export_documents(context, None)
+        return self.export(context, None)
+
+    def export(self, context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
+        """Write the warm documents as the unit's file."""
+        with closing(read_ahead(collections.warm_collection_of(context).read(context.unit))) as batches:
+            unique_batches = collections.deduplicate_batches(batches, context.stores.scratch_dir)
+            return write_document_file(context, unique_batches, validator)
 
     def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with what was copied."""
@@ -59,11 +65,6 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
             sources = record_source(context, connection, "warm", record.bytes_before)
             details = MoveDetails(has_unretired_source=True, trash_collections=sources)
             return context.with_record(record).advance(connection, State.COMMITTED, details=details)
-
-
-def _export_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    with closing(read_ahead(collections.warm_collection_of(context).read(context.unit))) as batches:
-        return write_document_file(context, collections.deduplicate_batches(batches), validator)
 
 
 def write_document_file(

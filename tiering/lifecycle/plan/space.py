@@ -8,7 +8,7 @@ from datetime import datetime
 
 from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS
 from tiering.model import Dataset, Move, Transition
-from tiering.model.space import SpaceBudget, SpaceCost
+from tiering.model.space import OPLOG_ENTRY_BYTES, SpaceBudget, SpaceCost
 from tiering.model.text import format_bytes
 
 WAL_RECORD_BYTES = 82
@@ -49,6 +49,7 @@ class CopyProfile:
     deletes_rows: bool = False
     writes_wal: bool = False
     compresses_wal: bool = False
+    writes_oplog: bool = False
 
 
 def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_bytes: float) -> SpaceCost:
@@ -62,12 +63,19 @@ def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_
     wal_bytes = copied_bytes + profile.hot_copies * key_bytes * (1 + image_share) / 2  # keys compress poorly
     if profile.deletes_rows:
         wal_bytes += row_count * WAL_RECORD_BYTES + (table_bytes + child_bytes) * image_share
+    if profile.writes_oplog:
+        wal_bytes = estimate_oplog(profile.hot_copies, row_count, table_bytes)
     lake_bytes = row_count * sizes.lake_bytes or size_bytes * DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD]
     return SpaceCost(
         round(copied_bytes + profile.hot_copies * key_bytes),
-        round(wal_bytes) if profile.writes_wal else 0,
+        round(wal_bytes) if profile.writes_wal or profile.writes_oplog else 0,
         round(lake_bytes + sizes.file_bytes) if row_count else 0,
     )
+
+
+def estimate_oplog(copies: int, count: float, size_bytes: float) -> int:
+    """Estimate the oplog of inserting documents into `copies` collections, and deleting them from their source."""
+    return round(copies * size_bytes + (copies + 1) * count * OPLOG_ENTRY_BYTES)
 
 
 def estimate_loaded_bytes(lake_bytes: int) -> int:
@@ -82,7 +90,7 @@ def is_export(dataset: Dataset, move: Move) -> bool:
 
 
 def estimate_move(
-    dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move: Move, cold_count: int = 0
+    dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move: Move, cold_count: int = 0, warm_count: int = 0
 ) -> SpaceCost:
     """Estimate one move. `cold_count` of its rows are in the lake, from where a merge does not load them.
 
@@ -106,7 +114,27 @@ def estimate_move(
     elif move.transition is Transition.COMPRESS:
         extra_bytes = wal_bytes = round(move.size_bytes * DEFAULT_SIZE_RATIOS[Transition.COMPRESS])
     lake_bytes = rows.lake_bytes if is_export(dataset, move) else 0
+    if profile.writes_oplog:
+        return SpaceCost(extra_bytes, _estimate_move_oplog(profile, sizes, move, cold_count, warm_count), lake_bytes)
     return SpaceCost(extra_bytes, wal_bytes if profile.writes_wal else 0, lake_bytes)
+
+
+def _estimate_move_oplog(profile: CopyProfile, sizes: RowSizes, move: Move, cold_count: int, warm_count: int) -> int:
+    if move.transition is Transition.MERGE:
+        # Only the late documents are written: to the trash, and to the warm collection unless the unit is cold.
+        late_count = max(1, move.row_count - cold_count - warm_count)
+        return estimate_oplog(1 if cold_count else 2, late_count, late_count * sizes.table_bytes)
+    if move.transition is Transition.HOT_TO_WARM:
+        return estimate_oplog(profile.hot_copies, move.row_count, move.size_bytes)
+    return estimate_oplog(1, move.row_count, move.size_bytes) if move.transition is Transition.WARM_TO_COLD else 0
+
+
+@dataclass(frozen=True, slots=True)
+class OplogLimit:
+    """How much oplog moves may write while one of its readers is not keeping up, and why."""
+
+    size_bytes: int
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +150,7 @@ class BudgetUse:
     wal_reader: str = ""
     wal_bytes: int = 0
     begun: Collection[datetime] = ()
+    oplog_limit: OplogLimit | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +177,7 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
         elif reason:
             # An older move is waiting, and smaller ones must not keep taking the space that it needs.
             continue
-        elif budget.disk_bytes is not None and disk_bytes + cost.extra_bytes > budget.disk_bytes:
+        elif budget.disk_bytes is not None and cost.extra_bytes and disk_bytes + cost.extra_bytes > budget.disk_bytes:
             reason = (
                 f"{move.unit.name} needs {format_bytes(cost.extra_bytes)}, and other copies take "
                 f"{format_bytes(disk_bytes)} of `sweep.disk_budget` ({format_bytes(budget.disk_bytes)}) until the "
@@ -160,6 +189,9 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
                 f"{format_bytes(budget.wal_bytes)}. Check that it is receiving WAL, or raise the budget if the disk "
                 "and `max_slot_wal_keep_size` allow"
             )
+        elif use.oplog_limit and wal_bytes + cost.wal_bytes > use.oplog_limit.size_bytes:
+            # Its writes would wait after the commit, and keep deletes and erasures waiting too.
+            reason = f"{move.unit.name} writes {format_bytes(cost.wal_bytes)} of oplog, and {use.oplog_limit.reason}"
         else:
             moves.append(move)
             disk_bytes += cost.extra_bytes

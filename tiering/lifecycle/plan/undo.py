@@ -92,7 +92,7 @@ def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     if has_deleted_rows(item.location):
         return TrashRole.OTHER
     if item.store == "hot" or name.startswith("hot:"):
-        return TrashRole.LATE
+        return TrashRole.COPY if move.is_direct_export else TrashRole.LATE
     if item.store == "warm":
         return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(name.rpartition("_")[2], TrashRole.COPY)
     # What remains is in warm MongoDB. A location without a time range is a collection of replaced versions.
@@ -194,6 +194,8 @@ def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveR
     for move in sorted(moves, key=lambda move: -move.move_id):
         if generation := move.details.undone_generation:
             generations.add(generation)
+            if move.is_direct_export:
+                break
         elif move.transition is Transition.DELETE and move.details.superseded is None:
             continue  # it changed only the hot tier
         elif move.state not in OPEN_STATES:

@@ -118,7 +118,7 @@ class DocumentExpiry(UnitExpiry):
         source = collections.hot_collection_of(context)
         trash = collections.trash_collection(context)
         tally = collections.DocumentTally()
-        for batch in tally.tally_batches(source.read(context.unit)):
+        for batch in tally.tally_batches(source.read(context.unit), context.stores.scratch_dir):
             record_format(context.stores, context.dataset, context.unit, batch)
             with collections.hold_lease(context):
                 trash.documents.insert_missing(trash.collection, batch)

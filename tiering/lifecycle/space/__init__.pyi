@@ -1,5 +1,4 @@
 from .budget import record_wait as record_wait
-from .kinds import DOCUMENT_COPIES as DOCUMENT_COPIES
 from .kinds import read_table_profile as read_table_profile
 from .lake_sample import size_documents as size_documents
 from .lake_sample import size_table_rows as size_table_rows

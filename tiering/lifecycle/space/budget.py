@@ -33,7 +33,7 @@ def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
     """Record those of a plan's moves that fit into the budgets, and return them with their ids. Idempotent."""
     costs = _estimate_plan(stores, plan)
     budget = stores.policies.budget
-    if not any(cost.extra_bytes for cost in costs.values()):
+    if not any(cost.extra_bytes or cost.wal_bytes for cost in costs.values()):
         return _open_moves(stores, plan)
     with stores.warm.transaction("reserve space for", plan.dataset) as connection:
         if budget.disk_bytes:
@@ -71,10 +71,12 @@ def record_wait(stores: Stores, plan: Plan) -> BudgetWait:
 
 def predict_wait(stores: Stores, plan: Plan, costs: Mapping[Move, SpaceCost]) -> BudgetWait | None:
     """Say which of a plan's moves a run would leave waiting now. Read-only."""
-    if not any(cost.extra_bytes for cost in costs.values()):
+    if not any(cost.extra_bytes or cost.wal_bytes for cost in costs.values()):
         return None
-    disk_costs = {move: replace(cost, wal_bytes=0) for move, cost in costs.items()}  # WAL drains between the waves
-    admission = admit_moves(disk_costs, stores.policies.budget, _read_use(stores, plan))
+    use = _read_use(stores, plan)
+    if not use.oplog_limit:
+        costs = {move: replace(cost, wal_bytes=0) for move, cost in costs.items()}  # WAL drains between the waves
+    admission = admit_moves(costs, stores.policies.budget, use)
     count = len(plan.moves) - len(admission.moves)
     text = f"{plural(count, 'due unit')} would wait: {admission.reason}"
     return BudgetWait(plan.dataset, count, text, admission.is_oversized) if count else None
@@ -110,15 +112,17 @@ def _estimate_plan(stores: Stores, plan: Plan) -> dict[Move, SpaceCost]:
     dataset = require_dataset(stores, plan.dataset)
     space = space_of(stores, dataset)
     profile = space.read_profile(plan.moves)
-    sizes = space.sample_rows(plan.moves) if plan.moves and stores.policies.budget.disk_bytes else RowSizes()
-    return {move: estimate_move(dataset, profile, sizes, move, _count_cold_rows(stores, move)) for move in plan.moves}
+    needs_sample = stores.policies.budget.disk_bytes or profile.writes_oplog
+    sizes = space.sample_rows(plan.moves) if plan.moves and needs_sample else RowSizes()
+    return {move: estimate_move(dataset, profile, sizes, move, *_count_moved_rows(stores, move)) for move in plan.moves}
 
 
-def _count_cold_rows(stores: Stores, move: Move) -> int:
-    if move.transition is not Transition.MERGE:
-        return 0
-    record = stores.ledger.unit(move.unit.dataset, move.unit.begin)
-    return record.row_count if record and record.tier is Tier.COLD else 0
+def _count_moved_rows(stores: Stores, move: Move) -> tuple[int, int]:
+    """Return how many of a merge's rows are cold already, and how many are warm."""
+    record = stores.ledger.unit(move.unit.dataset, move.unit.begin) if move.transition is Transition.MERGE else None
+    if record is None:
+        return 0, 0
+    return (record.row_count, 0) if record.tier is Tier.COLD else (0, record.row_count)
 
 
 def _read_use(stores: Stores, plan: Plan) -> BudgetUse:
@@ -127,11 +131,12 @@ def _read_use(stores: Stores, plan: Plan) -> BudgetUse:
     wal_bytes, wal_reader = space.find_wal_lag(plan.moves) if policies.budget.wal_bytes else (0, "")
     with stores.warm.transaction("list moves of", plan.dataset, read_only=True) as connection:
         begun = ledger.list_begun_units(connection, plan.dataset)
+    use = BudgetUse(0, wal_reader, wal_bytes, begun, space.find_oplog_limit())
     if not policies.budget.disk_bytes:
-        return BudgetUse(0, wal_reader, wal_bytes, begun)
+        return use
     spaces = [space_of(stores, dataset) for dataset in policies.datasets if dataset.is_tiered]
     copying = [other.dataset.name for other in spaces if other.copies_hot_rows()]
     passing = [dataset.name for dataset in policies.datasets if dataset.policy.skips_warm]
     with stores.warm.transaction("measure", "the trash", read_only=True) as connection:
         disk_bytes = ledger.sum_extra_bytes(connection, copying, passing, subtract_span(plan.now, policies.undo_window))
-    return BudgetUse(disk_bytes + sum(other.count_waiting_bytes() for other in spaces), wal_reader, wal_bytes, begun)
+    return replace(use, disk_bytes=disk_bytes + sum(other.count_waiting_bytes() for other in spaces))

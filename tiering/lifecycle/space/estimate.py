@@ -40,7 +40,12 @@ def estimate_costs(
         sizes = replace(sizes, lake_bytes=sum(unit.size_bytes for unit in cold_units) / row_count)
     profile = space.read_profile(moves)
     cold_counts = {residence.unit.begin: residence.row_count for residence in cold_units}
-    return {move: estimate_move(dataset, profile, sizes, move, cold_counts.get(move.unit.begin, 0)) for move in moves}
+    warm_counts = {residence.unit.begin: residence.row_count for residence in residences if residence.tier is Tier.WARM}
+    costs = {}
+    for move in moves:
+        counts = cold_counts.get(move.unit.begin, 0), warm_counts.get(move.unit.begin, 0)
+        costs[move] = estimate_move(dataset, profile, sizes, move, *counts)
+    return costs
 
 
 def estimate_children(stores: Stores, dataset: Dataset, moves: Sequence[Move]) -> list[ChildEstimate]:

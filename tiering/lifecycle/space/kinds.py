@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import locations
-from tiering.lifecycle.plan.space import CopyProfile, RowSizes
+from tiering.lifecycle.plan.space import CopyProfile, OplogLimit, RowSizes
 from tiering.lifecycle.stores import table_rewrite, table_space
 from tiering.model import Dataset, Move, Transition, Unit
 from tiering.model.kinds import select_by_kind
@@ -23,9 +23,6 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 
 log = logging.getLogger(__name__)
-
-DOCUMENT_COPIES = CopyProfile(hot_copies=2, export_copies=1)
-"""A moved document is written to the next tier, and to the trash."""
 
 VACUUM_SHARE_MIN = 0.02
 """VACUUM reads whole indexes, so a table that has lost fewer of its rows is left to autovacuum."""
@@ -61,6 +58,10 @@ class DatasetSpace:
     def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
         """Return the largest WAL lag in bytes on the servers of these moves, and the archive or replica behind it."""
         return 0, ""
+
+    def find_oplog_limit(self) -> OplogLimit | None:
+        """Return what moves may write while a member is unreachable, or a reader has used up its share of the oplog."""
+        return None
 
     def count_waiting_bytes(self) -> int:
         """Return the space for rows that have left their table, but have no move yet."""
@@ -245,15 +246,32 @@ class _CollectionSpace(DatasetSpace):
         return True
 
     def read_profile(self, moves: Sequence[Move]) -> CopyProfile:
-        return DOCUMENT_COPIES
+        hot = self.stores.hot_documents
+        writes_oplog = any(move.transition is not Transition.ARCHIVE for move in moves) and hot.has_transactions
+        if self.dataset.policy.skips_warm:  # only to the trash
+            return CopyProfile(hot_copies=1, writes_oplog=writes_oplog)
+        # Hot documents also go to the trash if the warm collection is in another database.
+        is_one_database = hot.url.get_secret_value() == self.stores.warm_documents.url.get_secret_value()
+        return CopyProfile(hot_copies=1 if is_one_database else 2, export_copies=1, writes_oplog=writes_oplog)
+
+    def find_oplog_limit(self) -> OplogLimit | None:
+        limits = []
+        for place in map(self._collection, ("hot", "warm")):
+            backlog = place.documents.pacer.find_backlog(place.collection) if place.documents.pacer else None
+            if backlog and (backlog.is_unreachable or backlog.free_bytes <= 0):
+                limits.append(OplogLimit(backlog.free_bytes, f"{backlog.lag.cause}. {backlog.lag.hint}".rstrip(".")))
+        return min(limits, key=lambda limit: limit.size_bytes, default=None)
 
     def sample_rows(self, moves: Sequence[Move], *, with_lake: bool = False) -> RowSizes:
+        hot = self._collection("hot")
+        has_merges = any(move.transition is Transition.MERGE for move in moves)
+        document_bytes = hot.documents.size_bytes(hot.collection, 1) if has_merges else 0
         if not with_lake:
-            return RowSizes()
+            return RowSizes(document_bytes)
         from tiering.lifecycle.space.lake_sample import size_documents
 
         place = self._collection("hot" if _take_hot_rows(moves) else "warm")
-        return size_documents(place.documents, place.collection, self.dataset)
+        return replace(size_documents(place.documents, place.collection, self.dataset), table_bytes=document_bytes)
 
     def measure_reusable(self) -> int | None:
         return self._measure("hot")[1] + self._measure("warm")[1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 from bson.raw_bson import RawBSONDocument
@@ -14,6 +15,7 @@ from tiering import errors
 from tiering.model import Unit
 from tiering.stores.bson.batches import RawBatch, document_ids, documents_by_key
 from tiering.stores.bson.keys import id_key
+from tiering.stores.key_set import KeySet
 from tiering.stores.mongo.client import majority_quorum
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
@@ -41,6 +43,7 @@ class InsertJournal:
         unit: Unit,
         history: int,
         is_conflict: Callable[[bytes, bytes, bytes], bool],
+        scratch: Path | None = None,
     ) -> None:
         self._is_conflict = is_conflict
         self.conflicting_keys = set[bytes]()
@@ -51,21 +54,25 @@ class InsertJournal:
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
         with map_errors("read", COLLECTION):
             self._entries.create_index("unit", **majority_quorum(server.database))
-            self._returned = {digest for entry in self._entries.find(self._of) for digest in entry["ids"]}
+            self._returned = KeySet(scratch)
+            for entry in self._entries.find(self._of, batch_size=100):
+                self._returned.update(entry["ids"])
 
     def without_returned(self, batch: RawBatch) -> RawBatch:
         """Leave out the documents that an earlier run has returned."""
         if not self._returned:
             return batch
-        return batch.take([row for row, key in enumerate(document_ids(batch)) if _id_digest(key) not in self._returned])
+        digests = [_id_digest(key) for key in document_ids(batch)]
+        returned_digests = self._returned & digests
+        return batch.take([row for row, digest in enumerate(digests) if digest not in returned_digests])
 
     def insert_once(self, batch: RawBatch) -> None:
         """Insert the documents that have not returned yet, and whose `_id` the collection lacks."""
-        for part in batch.parts(DOCUMENTS_AT_ONCE, BYTES_AT_ONCE):
-            pairs = zip(document_ids(part), part.documents(), strict=True)
-            if documents := {key: body for key, body in pairs if _id_digest(key) not in self._returned}:
-                self._commit_batch(documents)
-                self._returned.update(map(_id_digest, documents))
+        for part in self.without_returned(batch).parts(DOCUMENTS_AT_ONCE, BYTES_AT_ONCE):
+            documents = dict(zip(document_ids(part), part.documents(), strict=True))
+            self._server.pace(self._target.name, len(part), part.size_bytes)
+            self._commit_batch(documents)
+            self._returned.update(map(_id_digest, documents))
 
     def _commit_batch(self, documents: dict[bytes, bytes]) -> None:
         with map_errors("untier into", self._target.name), self._target.database.client.start_session() as session:

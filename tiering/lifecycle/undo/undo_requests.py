@@ -101,7 +101,7 @@ class _PlannerInputs:
         return bool(retention and self.newest and unit.end <= subtract_span(min(self.now, self.newest), retention))
 
     def would_repeat_move(self, plan: UndoPlan) -> bool:
-        transition = plan.move.transition
+        transition = plan.move.final_transition
         is_merge = transition is Transition.MERGE
         is_compressed = transition is not Transition.COMPRESS
         # The placeholder hold keeps the planner from choosing an expiry instead of the move in question.
@@ -132,10 +132,12 @@ def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_he
     elif move.transition is Transition.MERGE:
         warning = "the next run merges the late rows again; correct or delete them in the hot tier first"
     elif move.transition is not Transition.EXPIRE and policy.would_repeat_move(plan):
-        warning = f"the next {move.transition} run moves it again; change the policy file or pause that deployment"
+        warning = (
+            f"the next {move.final_transition} run moves it again; change the policy file or pause that deployment"
+        )
     moved_at = max(item.trashed_at for item in plan.items)
     return UndoableMove(
-        unit.name, unit.begin, plan.moves[0].move_id, move.transition, moved_at, plan.present.tier, plan.tier,
+        unit.name, unit.begin, plan.moves[0].move_id, move.final_transition, moved_at, plan.present.tier, plan.tier,
         move.row_count, None if is_held else until, refusal=refusal, warning=warning,
     )  # fmt: skip
 

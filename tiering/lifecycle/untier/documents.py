@@ -72,6 +72,7 @@ class DocumentUntier(UntierEffects):
             old_copy.unit,
             _last_hot_move_id(stores, context.unit),
             lambda key, hot, moved: finder.is_open(VersionPair(key, hot, moved)),
+            stores.scratch_dir,
         )
         batches = map(journal.without_returned, _read_returning(context, connection, old_copy))
         if count := sum(len(finder.find_conflicts_with(batch)) for batch in batches):
@@ -102,8 +103,9 @@ def _read_returning(context: MoveContext, connection: Connection, old_copy: Unit
     """Read a unit's documents. The warm ones of a cold unit changed during the export, and so come first."""
     yield from collections.warm_collection_of(context).read(old_copy.unit)
     if old_copy.tier is Tier.COLD:
-        superseded_ids = {entry.key for entry in list_superseded(connection, context.dataset.name, old_copy.unit.begin)}
-        superseded_ids |= collections.warm_collection_of(context).read_ids(old_copy.unit)
+        superseded = list_superseded(connection, context.dataset.name, old_copy.unit.begin)
+        superseded_ids = collections.warm_collection_of(context).read_ids(old_copy.unit)
+        superseded_ids.update(entry.key for entry in superseded)
         for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
             yield collections.without_ids(batch, superseded_ids)
 

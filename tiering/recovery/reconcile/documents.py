@@ -7,7 +7,7 @@ tiers afterwards, the unit's next merge settles it.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -42,6 +42,7 @@ from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.bson.columns import document_columns
+from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.read_copies import list_copies
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
@@ -296,13 +297,13 @@ class _UnitRepair:
             return
 
         is_cold = record is not None and record.tier is Tier.COLD and not is_short
-        in_file: set[bytes] = set()
+        in_file = KeySet(self.run.stores.scratch_dir)
         if record and is_cold:
             for batch in self._read_lake_file(record):
                 in_file.update(document_keys(batch))
 
         # The first version of an `_id` wins, and both the trash and the objects are ordered latest first.
-        seen_ids: set[bytes] = set()
+        seen_ids = KeySet(self.run.stores.scratch_dir)
         count = 0
         for copy in trashed:
             # What a move retired after the file was written is a later version than the file's.
@@ -319,7 +320,7 @@ class _UnitRepair:
                 self.unit, f"took {plural(count, 'document')} back from the trash and unknown objects"
             )
 
-    def _insert_missing(self, batches: Iterable[RawBatch], seen_ids: set[bytes], in_file: set[bytes]) -> int:
+    def _insert_missing(self, batches: Iterable[RawBatch], seen_ids: KeySet, in_file: Set[bytes]) -> int:
         """Insert into the warm collection the documents that no tier has; return how many.
 
         A moved version that conflicts with the hot document of the same `_id` counts as missing.
@@ -419,7 +420,9 @@ class _UnitRepair:
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
             sources = [self._read_lake_file(record)]
         count = 0
-        for batch in deduplicate_batches(batch for source in sources for batch in source):
+        for batch in deduplicate_batches(
+            (batch for source in sources for batch in source), self.run.stores.scratch_dir
+        ):
             older_keys: set[bytes] = set()
             for stored_batch in self.warm.documents.find_batches(self.warm.collection, document_keys(batch)):
                 older_keys.update(document_keys(differing_documents(stored_batch, batch)))

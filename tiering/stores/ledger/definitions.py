@@ -16,7 +16,7 @@ _DEPENDENT_UNITS = """
         WHERE dataset = %(dataset)s AND (tier = 'cold' OR (tier = 'warm' AND NOT %(in_lake)s))
         UNION SELECT begin_at FROM tiering.move
         WHERE dataset = %(dataset)s AND state NOT IN ('COMMITTED', 'RECLAIMED')
-          AND (transition <> 'hot-to-warm' OR NOT %(in_lake)s)
+          AND (transition <> 'hot-to-warm' OR details ? 'key' OR NOT %(in_lake)s)
         UNION SELECT t.begin_at FROM tiering.trash t LEFT JOIN tiering.move m USING (move_id)
         WHERE t.dataset = %(dataset)s AND reclaimed_at IS NULL AND (store = 'lake' OR NOT %(in_lake)s)
           AND (%(all_trash)s OR (transition <> 'untier' AND NOT details ? 'undone'))) units"""

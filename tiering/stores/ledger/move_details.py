@@ -112,6 +112,8 @@ class MoveDetails(BaseModel):
     # Documents
     copied_fingerprint: FingerprintJson | None = None
     """The fingerprint of the bytes that the source sent."""
+    copied_bytes: int = 0
+    """Their size."""
     ids_digest: str = ""
     """A digest of the copied `_id`s, to detect a change of the source before the commit."""
     untyped_counts: dict[str, int] = Field(default_factory=dict)

@@ -49,6 +49,7 @@ def undone_sources(connection: Connection, dataset: str) -> set[str]:
         SELECT location FROM tiering.trash t JOIN tiering.move m USING (move_id)
         WHERE t.dataset = %s AND m.details ? 'undone' AND (store = 'hot' OR starts_with(location, 'hot:'))
           AND m.transition <> 'delete'
+          AND NOT (m.transition = 'hot-to-warm' AND m.details ? 'key')  -- a direct export returns to the warm tier
           AND NOT EXISTS (SELECT FROM tiering.move later
                           WHERE (later.dataset, later.begin_at) = (m.dataset, m.begin_at) AND later.move_id > m.move_id
                             AND later.transition = ANY(%s) AND later.state <> ALL(%s)

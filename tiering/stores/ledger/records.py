@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypedDict
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
+from tiering.model.buckets import is_object_url
 from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.ledger.move_details import MoveDetails, SupersededCopy
 
@@ -40,6 +41,16 @@ class MoveRecord:
 
     def __str__(self) -> str:
         return f"{self.transition} {self.unit}"
+
+    @property
+    def is_direct_export(self) -> bool:
+        """Whether it takes hot documents to the lake, without the warm collection."""
+        return self.transition is Transition.HOT_TO_WARM and is_object_url(self.target)
+
+    @property
+    def final_transition(self) -> Transition:
+        """The transition that it is reported and undone as. A direct export does two at once."""
+        return Transition.WARM_TO_COLD if self.is_direct_export else self.transition
 
     def has_reached(self, state: State) -> bool:
         """Return whether the move is at or past `state`; always False for a quarantined move."""

@@ -140,7 +140,9 @@ def past_moves(connection: Connection, limit: int) -> list[PastMove]:
     """List the most recent finished moves of all datasets, newest first. Estimates are based on them."""
     rows = fetch(
         connection,
-        """SELECT dataset, transition, row_count, bytes_before, bytes_after, stage_seconds
+        """SELECT dataset,  -- a direct export counts as an export
+                  CASE WHEN transition = 'hot-to-warm' AND details ? 'key' THEN 'warm-to-cold' ELSE transition END,
+                  row_count, bytes_before, bytes_after, stage_seconds
            FROM (SELECT * FROM tiering.move ORDER BY move_id DESC LIMIT %s) recent
            WHERE state IN ('COMMITTED', 'RECLAIMED') ORDER BY move_id DESC""",
         (limit,),

@@ -27,6 +27,7 @@ from pymongo.errors import BulkWriteError, DuplicateKeyError, PyMongoError
 from tiering.errors import AccessDenied
 from tiering.model import TimeFormat
 from tiering.model.document_time import Filter, TimeField
+from tiering.model.space import OPLOG_ENTRY_BYTES
 from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.mongo.client import LazyClient, majority_quorum, mean_document_bytes
@@ -36,6 +37,7 @@ from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
+    from tiering.stores.mongo.pacer import OplogPacer
     from tiering.stores.mongo.remove import RemovalJournal
 
 _Document = Mapping[str, Any]
@@ -54,6 +56,7 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=Datetime
 _SKIPPED_INDEX_OPTIONS = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
 _INDEX_CONFLICTS = (85, 86)
 """The error codes for an index that exists with another name or other options."""
+_ID_INDEX = {"_id": 1}
 _INDEX_NOT_FOUND = 27
 _NAMESPACE_EXISTS = 48
 _ANY_TRASH = re.compile(TRASH_COLLECTION.format(dataset=r"\w+"))
@@ -67,6 +70,7 @@ class MongoDatabase:
         self.name = name
         self.url = url
         self.guard: BeforeWrite | None = None
+        self.pacer: OplogPacer | None = None
         self._mean_bytes: dict[str, int] = {}
         self._client = LazyClient(
             url,
@@ -106,6 +110,11 @@ class MongoDatabase:
         if self.guard:
             self.guard(is_deletion)
         return self._collection(collection)
+
+    def pace(self, collection: str, count: int, size_bytes: int = 0) -> None:
+        """Wait until the replica set can take a write of `count` documents. A delete has no `size_bytes`."""
+        if self.pacer:
+            self.pacer.wait(collection, count * OPLOG_ENTRY_BYTES + size_bytes)
 
     @contextmanager
     def open_collection(
@@ -385,6 +394,7 @@ class MongoDatabase:
             target = self._insert_target(collection)
             bypasses = self.bypasses_validator(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
+                self.pace(collection, len(part), part.size_bytes)
                 try:
                     documents = map(RawBSONDocument, part.documents())
                     target.insert_many(documents, ordered=False, bypass_document_validation=bypasses)
@@ -405,22 +415,28 @@ class MongoDatabase:
         with map_errors("write", collection):
             target = self._insert_target(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
+                self.pace(collection, len(part), part.size_bytes)
                 pairs = zip(map(id_filter, document_ids(part)), map(Replacement, part.documents()), strict=True)
                 target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
 
-    def copy_range(self, collection: str, into: str, time_field: TimeField, begin: datetime, end: datetime) -> None:
-        """Copy the documents of `[begin, end)` to another collection inside the server, replacing those that it has.
+    def copy_documents(self, collection: str, into: str, batch: RawBatch, condition: Filter) -> None:
+        """Copy the present versions of a batch's documents inside the server, if they match `condition`.
 
         Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist.
         """
+        from tiering.stores.bson.batches import document_ids
+        from tiering.stores.mongo.remove import id_groups, ids_filter
+
         source = self.writable_collection(collection)
-        match = {"$match": time_field.filter(begin, end)}
         with map_errors("copy", collection):
             self._insert_target(into)
-            try:
-                source.aggregate([match, {"$merge": {"into": into, "whenMatched": "fail"}}])
-            except DuplicateKeyError:
-                source.aggregate([match, {"$merge": {"into": into, "whenMatched": "replace"}}])
+            for group in id_groups(document_ids(batch)):
+                self.pace(collection, len(group), batch.size_bytes * len(group) // len(batch))
+                match = {"$match": {"$and": [ids_filter(group), condition]}}
+                try:
+                    source.aggregate([match, {"$merge": {"into": into, "whenMatched": "fail"}}], hint=_ID_INDEX)
+                except DuplicateKeyError:
+                    source.aggregate([match, {"$merge": {"into": into, "whenMatched": "replace"}}], hint=_ID_INDEX)
 
     def remove_unchanged(
         self,
@@ -439,6 +455,7 @@ class MongoDatabase:
         """
         from tiering.stores.mongo.remove import ConditionalRemoval
 
+        self.pace(collection, len(batch))
         with map_errors("remove", collection):
             removal = ConditionalRemoval(
                 self._client.get(),
@@ -450,9 +467,17 @@ class MongoDatabase:
 
     def remove_range(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
         """Delete every document of `[begin, end)`; return how many. Used for leftovers and by the sweep."""
-        with map_errors("remove", collection):
-            result = self.writable_collection(collection, is_deletion=True).delete_many(time_field.filter(begin, end))
-            return result.deleted_count
+        from tiering.stores.mongo.remove import id_groups, ids_filter
+
+        target = self.writable_collection(collection, is_deletion=True)
+        count = 0
+        for keys in self.read_ids(collection, time_field, begin, end):
+            for group in id_groups(keys):
+                self.pace(collection, len(group))
+                in_range = {"$and": [ids_filter(group), time_field.filter(begin, end)]}
+                with map_errors("remove", collection):
+                    count += target.delete_many(in_range, hint=list(_ID_INDEX.items())).deleted_count
+        return count
 
     def size_bytes(self, collection: str, count: int | None = None) -> int:
         """Estimate the uncompressed size of `count` documents (None: all) from their mean size."""

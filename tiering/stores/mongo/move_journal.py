@@ -7,7 +7,7 @@ Entries have hashes, because an `_id` may be personal data.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from pymongo import WriteConcern
@@ -15,6 +15,7 @@ from pymongo.client_session import ClientSession
 
 from tiering.model import Unit
 from tiering.stores.bson.keys import id_key
+from tiering.stores.key_set import key_chunks
 from tiering.stores.mongo.errors import map_errors
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 COLLECTION = "tiering_moves"
 _HASH_BYTES = 16
-_ENTRY_IDS_MAX = 100_000
+_ENTRY_IDS_MAX = 20_000
 
 EntryKind = Literal["copied", "removed"]
 
@@ -41,12 +42,12 @@ class MoveJournal:
             if self._entries.find_one({}, ["_id"]) is None:
                 self._server.writable_collection(COLLECTION).insert_one(self._build_entry("removed", []))
 
-    def record_copied(self, ids: Sequence[bytes]) -> None:
-        """Record documents before readers can see their copies."""
+    def record_copied(self, collection: str, ids: Iterable[bytes]) -> None:
+        """Record a collection's documents before readers can see their copies."""
         with map_errors("write", COLLECTION):
-            for first in range(0, len(ids), _ENTRY_IDS_MAX):
-                entry = self._build_entry("copied", ids[first : first + _ENTRY_IDS_MAX])
-                self._server.writable_collection(COLLECTION).insert_one(entry)
+            for chunk in key_chunks(ids, _ENTRY_IDS_MAX):
+                self._server.pace(collection, 1, _HASH_BYTES * len(chunk))
+                self._server.writable_collection(COLLECTION).insert_one(self._build_entry("copied", chunk))
 
     def record_removed(self, session: ClientSession, ids: Sequence[bytes]) -> None:
         """Record documents in the transaction that removes them."""
@@ -65,14 +66,12 @@ class MoveJournal:
             entries.replace_one({"_id": entry_id}, self._build_entry("removed", removed_ids))
         return len(removed_ids)
 
-    def read_hashes(self, kind: EntryKind) -> set[bytes]:
-        """Read the `id_hash` of each document that was copied, or removed."""
-        hashes: set[bytes] = set()
+    def read_hashes(self, kind: EntryKind) -> Iterator[list[bytes]]:
+        """Read the `id_hash` of each document that was copied, or removed, one entry at a time."""
         with map_errors("read", COLLECTION):
             for entry in self._entries.find({**self._move, "kind": kind}):
                 joined = entry["ids"]
-                hashes.update(joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES))
-        return hashes
+                yield [joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES)]
 
     def _build_entry(self, kind: EntryKind, ids: Iterable[bytes]) -> dict[str, Any]:
         return {**self._move, "kind": kind, "ids": b"".join(map(id_hash, ids))}

@@ -1,0 +1,84 @@
+"""Move a unit from the hot collection directly to the lake, if its policy has no warm tier.
+
+Passing through the warm collection would insert and delete each document once more, on every member. The ledger
+records this as a HOT_TO_WARM move whose target is a lake object (`MoveRecord.is_direct_export`), so whatever applies to
+leaving the hot tier applies to it. Its undo is that of any export: the trash returns to the warm collection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+from tiering.lifecycle.documents import collections
+from tiering.lifecycle.documents.conflicts import read_by_keys
+from tiering.lifecycle.documents.guard import ReplacementGuard
+from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm, has_undone_copy, remove_copy
+from tiering.lifecycle.documents.trash import record_source
+from tiering.lifecycle.documents.validate import DocumentValidator
+from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold, write_document_file
+from tiering.lifecycle.lake import lake_file
+from tiering.lifecycle.move_context import MoveContext
+from tiering.model import State, Transition
+from tiering.policy.spans import subtract_span
+from tiering.stores.bson.batches import RawBatch, document_keys
+from tiering.stores.ledger.move_details import MoveDetails
+from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.pipe import read_ahead
+
+
+def goes_directly_to_lake(context: MoveContext) -> bool:
+    """Return whether a move skips the warm collection. One that has begun to write keeps its route."""
+    if context.record.target or context.record.transition is not Transition.HOT_TO_WARM:
+        return context.record.is_direct_export
+    policy = context.dataset.policy
+    # A unit that is past its retention expires from the warm collection, and never reaches the lake or its mirrors.
+    is_overdue = policy.retention is not None and context.unit.end <= subtract_span(context.now, policy.retention)
+    return policy.skips_warm and not is_overdue
+
+
+class DocumentHotToCold(DocumentWarmToCold):
+    """Exports a range of hot documents to the lake."""
+
+    def seal(self, context: MoveContext) -> MoveRecord:
+        """Record the source."""
+        return DocumentHotToWarm().seal(context)
+
+    def export(self, context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
+        """Write the hot documents as the unit's file."""
+        if has_undone_copy(context):
+            # Readers would take these outdated documents for changes to the cold unit.
+            remove_copy(context)
+        guard = ReplacementGuard(context)
+        with closing(read_ahead(collections.hot_collection_of(context).read(context.unit))) as batches:
+            unique_batches = guard.check_batches(collections.deduplicate_batches(batches, context.stores.scratch_dir))
+            return write_document_file(context, _trash_warm_versions(context, unique_batches), validator)
+
+    def commit(self, context: MoveContext) -> MoveRecord:
+        """Publish the object. The hot documents are moved to the trash afterwards, by `retire_source`."""
+        hot = collections.hot_collection_of(context)
+        context = collections.prepare_commit(context, hot, collections.read_file_ids, (self.copy, self.verify))
+        size_bytes = context.record.details.copied_bytes
+        with context.commit() as connection:
+            collections.trash_superseded(context, connection)
+            record = lake_file.publish_object(context, connection, replaces=None)
+            for action in ("hot-to-warm", "warm-to-cold"):
+                context.audit(connection, action, rows=record.row_count, object=record.target)
+            sources = record_source(context, connection, "hot", size_bytes)
+            details = MoveDetails(has_unretired_source=True, trash_collections=sources)
+            context = context.with_record(record)
+            return context.advance(connection, State.COMMITTED, bytes_before=size_bytes, details=details)
+
+
+def _trash_warm_versions(context: MoveContext, batches: Iterator[RawBatch]) -> Iterator[RawBatch]:
+    """Yield each batch once its older versions have left the warm collection, where they would hide the file's."""
+    hot = collections.hot_collection_of(context)
+    warm = collections.warm_collection_of(context)
+    for batch in batches:
+        for warm_versions in read_by_keys(warm, document_keys(batch)):
+            keys = document_keys(warm_versions)
+            with collections.hold_lease(context):
+                # If the hot document has changed, the warm one may be newer: another unit's move has copied it.
+                changed_keys = set(keys) - collections.find_unchanged_keys(hot, keys, batch)
+                collections.move_to_trash(context, warm, collections.without_ids(warm_versions, changed_keys))
+        yield batch

@@ -1,0 +1,172 @@
+"""Pace bulk writes to a replica set, by the keys that pace tables: `replica_lag_seconds` and `sweep.wal_budget`.
+
+A majority write concern ignores the slowest member and the archiver. Once the oplog has overwritten their position, the
+member needs a full resync, and the archive has a gap. So no reader may fall behind by more than half of the oplog; the
+other half is left for the application's writes.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import time
+from contextvars import copy_context
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from tiering import errors
+from tiering.model import REPLICA_LAG_SECONDS, Policies
+from tiering.model.text import format_bytes
+from tiering.stores.mongo import oplog_readers
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.oplog_readers import OplogReader, OplogWindow
+from tiering.stores.pacing import POLL_SECONDS, STALLED_SECONDS, Lag, wait_for_lag
+
+if TYPE_CHECKING:
+    from tiering.stores.mongo.documents import MongoDatabase
+
+log = logging.getLogger(__name__)
+
+BULK_BYTES = 256 << 10
+"""An operation that writes less oplog than this never waits."""
+_BURST_BYTES = 4 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class OplogBacklog:
+    """What the slowest reader has yet to read. Writes wait when no `free_bytes` are left."""
+
+    lag: Lag
+    free_bytes: int
+    is_unreachable: bool
+
+
+class OplogPacer:
+    """Paces the writes to one database. Thread-safe: while one thread waits, all do."""
+
+    def __init__(self, server: MongoDatabase, policies: Policies, stalled_seconds: float = STALLED_SECONDS) -> None:
+        self._server = server
+        self._policies = policies
+        self._stalled_seconds = stalled_seconds
+        self._meter = oplog_readers.OplogMeter()
+        self._lock = threading.RLock()
+        self._context = copy_context()  # with it, the log lines of a writing thread reach the flow run
+        self._unpolled_bytes = 0
+        self._burst_bytes = 0
+        self._polled_at = float("-inf")
+        self._has_failed = False
+        self._warnings: set[str] = set()
+
+    def wait(self, collection: str, oplog_bytes: int) -> None:
+        """Return when a write of this size may begin. Call it outside a MongoDB transaction.
+
+        Raises:
+            StoreUnavailable: a member or the archiver is too far behind, and is not catching up.
+        """
+        with self._lock:
+            self._unpolled_bytes += oplog_bytes
+            is_recent = time.monotonic() < self._polled_at + POLL_SECONDS
+            if self._unpolled_bytes < BULK_BYTES or (is_recent and self._unpolled_bytes < self._burst_bytes):
+                return
+            # After one wait has failed, the other threads and units fail at once instead of one after the other.
+            seconds = 0.0 if self._has_failed else self._stalled_seconds
+            self._has_failed = True
+            for name, find_lag in (("replicas", self._find_member_lag), ("the oplog", self._find_oplog_lag)):
+                self._context.run(wait_for_lag, name, collection, partial(find_lag, collection), seconds)
+            self._has_failed = False
+            self._unpolled_bytes = 0
+            self._polled_at = time.monotonic()
+
+    def find_backlog(self, collection: str) -> OplogBacklog | None:
+        """Return the slowest reader's backlog; None if it has none, or the policy sets no `wal_budget`."""
+        budget_bytes = self._policies.budget.wal_bytes
+        if not budget_bytes:
+            return None
+        try:
+            with self._lock, map_errors("measure the lag of", self._server.name):
+                return self._measure_backlog(self._list_readers(), budget_bytes)
+        except errors.PermanentError:  # the role is missing, or a managed service lacks these commands
+            return self._await_members(collection)
+
+    def _find_oplog_lag(self, collection: str) -> Lag | None:
+        backlog = self.find_backlog(collection)
+        self._burst_bytes = backlog.free_bytes // 2 if backlog else _BURST_BYTES
+        return backlog.lag if backlog and backlog.free_bytes <= 0 else None
+
+    def _find_member_lag(self, collection: str) -> Lag | None:
+        try:
+            slowest = max(self._list_readers(), key=lambda reader: reader.lag_seconds, default=None)
+        except errors.PermanentError:
+            self._warn_once("without the role `clusterMonitor`, writes do not wait for hidden members or the archiver")
+            return None
+        if not slowest or not 0 < self._lag_seconds_max(collection) < slowest.lag_seconds:
+            return None
+        hint = f"{slowest.hint}, or raise the dataset's `replica_lag_seconds`."
+        return Lag(slowest.lag_seconds, f"{slowest.name} is {slowest.lag_seconds:.0f} s behind", hint)
+
+    def _list_readers(self) -> list[OplogReader]:
+        if not self._server.has_transactions:  # a standalone server has no oplog
+            return []
+        if self._server.is_router:
+            self._warn_once("writes wait only for a majority of each shard: mongos does not show their members")
+            return []
+        with map_errors("measure the lag of", self._server.name):
+            return oplog_readers.list_readers(self._server.database.client)
+
+    def _measure_backlog(self, readers: list[OplogReader], budget_bytes: int) -> OplogBacklog | None:
+        if not readers:
+            return None
+        client = self._server.database.client
+        window = oplog_readers.read_window(client)
+        if not (reader := self._choose_slowest(readers, window)):
+            return None
+        size_bytes = self._meter.measure(client, reader.position, window)
+        is_retained = window.newest.time - reader.position.time < window.retention_seconds / 2
+        if is_retained or budget_bytes < window.capacity_bytes // 2:
+            limit_bytes = budget_bytes
+            limit = "`sweep.wal_budget`"
+            remedy = "raise the budget"
+        else:
+            limit_bytes = window.capacity_bytes // 2
+            limit = "half of the oplog"
+            remedy = "enlarge the oplog with `replSetResizeOplog`"
+        cause = f"{reader.name} is {format_bytes(size_bytes)} of oplog behind"
+        hint = f"The limit is {limit} ({format_bytes(limit_bytes)}). {reader.hint}; or {remedy}."
+        return OplogBacklog(Lag(size_bytes, cause, hint), limit_bytes - size_bytes, reader.is_unreachable)
+
+    def _choose_slowest(self, readers: list[OplogReader], window: OplogWindow) -> OplogReader | None:
+        """Leave out those whose position the oplog has already overwritten, because no wait can help them."""
+        for reader in sorted(readers, key=lambda reader: reader.position):
+            if reader.position.time >= window.oldest.time:
+                return reader
+            self._warn_once(f"writes do not wait for {reader.name}: the oplog no longer reaches back to it")
+        return None
+
+    def _await_members(self, collection: str) -> OplogBacklog | None:
+        """Let no member fall behind at all, because the oplog that it has left is unknown."""
+        try:
+            with map_errors("measure the lag of", self._server.name):
+                member = oplog_readers.find_unacknowledged(self._server.database.client, collection)
+        except errors.PermanentError as exc:
+            self._warn_once(f"writes wait only for a majority: {exc.cause}")
+            return None
+        hint = (
+            "Start it, or remove it with `rs.remove()` if it is gone for good. "
+            "With the role `clusterMonitor`, writes go on without it as far as the oplog allows."
+        )
+        return OplogBacklog(Lag(0, f"{member} is behind", hint), 0, is_unreachable=True) if member else None
+
+    def _lag_seconds_max(self, collection: str) -> float:
+        """Return the limit of the dataset whose hot, warm, trash or read copy collection this is."""
+        for dataset in self._policies.datasets:
+            is_ours = re.fullmatch(rf"(warm|trash|stage_rehydrated)_{dataset.name}(_\d.*)?", collection)
+            if dataset.hot == "mongodb" and (is_ours or collection == dataset.hot_collection):
+                return dataset.replica_lag_seconds
+        return REPLICA_LAG_SECONDS
+
+    def _warn_once(self, text: str) -> None:
+        if self._unpolled_bytes >= BULK_BYTES and text not in self._warnings:
+            self._warnings.add(text)
+            log.warning("%s: %s", self._server.name, text)
