@@ -104,6 +104,10 @@ class DocumentFaultTarget:
     # -- the FaultTarget protocol ---------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
+        if self.dataset.policy.skips_warm:
+            yield self.job(Transition.HOT_TO_WARM)
+            yield self.job(Transition.HOT_TO_WARM)
+            return
         earlier = NOW - YEARS_EARLIER
         yield self.job(Transition.HOT_TO_WARM)
         # What expires is to expire from the lake, but for two units: the others went cold years before now.
@@ -244,19 +248,25 @@ def ms(day: datetime) -> int:
 
 @contextmanager
 def open_ground(
-    two_databases: bool, stack: Stack, directory: Path, seed: int, kills: Mapping[str, int]
+    two_databases: bool, stack: Stack, directory: Path, seed: int, kills: Mapping[str, int], *, skips_warm: bool = False
 ) -> Iterator[DocumentFaultTarget]:
     """Make fresh databases and a bucket, seed the units, start the writers; stop and drop all of it at the end."""
     expiring = kills.get(Transition.EXPIRE, 0) + 2
     old = kills.get(Transition.WARM_TO_COLD, 0) * 3 // 2 + SPARE_UNITS  # a mover that is missed uses one up as well
     ancient = expiring + 1
     young = max(SPARE_UNITS, kills.get(Transition.HOT_TO_WARM, 0) * 3 // 2 - old - ancient)
+    if skips_warm:  # units past their retention would take the other route
+        young += ancient
+        ancient = 0
     name = f"d{seed}_{secrets.token_hex(3)}"
     names = [f"{name}_hot", f"{name}_warm"] if two_databases else [name]
     bucket = f"{name.replace('_', '-')}-lake"
     settings = _create(stack, names, bucket)
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     others = [replace(d, state="moves") if d.name == DATASET else d for d in policies.datasets]
+    if skips_warm:
+        news = next(dataset for dataset in others if dataset.name == DATASET)
+        others = [replace(news, policy=replace(news.policy, hot_to_warm=None, warm_to_cold=news.policy.hot_to_warm))]
     policies = replace(policies, datasets=tuple(others))
     # By another name of the same host: the library shares one client per address, and forked movers must not
     # share the parent's open connections.
@@ -361,4 +371,11 @@ OUTAGES = (*outages.ALL, outages.MONGO_KILLED, outages.MONGO_CUT)
 MODES = (
     GroundKind("documents", WORKS, OUTAGES, functools.partial(open_ground, False), share=0.0),
     GroundKind("documents, two databases", WORKS, OUTAGES, functools.partial(open_ground, True), share=0.6),
+    GroundKind(
+        "documents, no warm tier",
+        {Transition.HOT_TO_WARM: 1},
+        OUTAGES,
+        functools.partial(open_ground, False, skips_warm=True),
+        share=0.0,
+    ),
 )

@@ -21,7 +21,9 @@ from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.sweep import run_sweep
 from tiering.model import Span, State, Tier
 from tiering.query.api import query
+from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.superseded import list_superseded
 
 if TYPE_CHECKING:
     from tests.faults.documents.grounds import DocumentFaultTarget
@@ -74,6 +76,9 @@ class Inspector:
             if any(unit.begin <= at < unit.end for unit in homes):
                 seen.setdefault(key, raw)
         cold = [raw for unit in units if unit.tier is Tier.COLD for raw in self._rows_of(unit)]
+        if self.ground.dataset.policy.skips_warm:
+            # Here documents change their unit while it goes to the lake. The old version is hidden until a merge.
+            cold = [raw for raw in self._without_superseded(cold) if _key(raw) not in hot]
         times = Counter(_key(raw) for raw in cold)
         verdict.doubled += [
             f"{bson.decode(key)['_id']} ×{count} in the lake" for key, count in times.items() if count > 1
@@ -81,6 +86,12 @@ class Inspector:
         for raw in cold:
             seen.setdefault(_key(raw), raw)
         return seen
+
+    def _without_superseded(self, cold: list[bytes]) -> list[bytes]:
+        with self.ground.stores.warm.transaction("inspect", "superseded") as connection:
+            hidden = {(entry.begin.date(), entry.key) for entry in list_superseded(connection, "news")}
+        keys = document_keys(RawBatch.from_documents(cold))
+        return [raw for raw, key in zip(cold, keys, strict=True) if (_time(raw).date(), key) not in hidden]
 
     def _found(self, collection: str, side: int) -> Seen:
         with ExitStack() as stack:
