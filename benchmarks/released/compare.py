@@ -28,6 +28,9 @@ LATEST_MOVES = tuple(
     f"latest.{move}_cpu_s" for move in ("hot_to_warm", "compress", "segments_to_cold", "plain_to_cold")
 )
 LATEST_DOCUMENTS = "latest.documents_per_s"
+TO_LAKE = "released.documents_to_lake_per_cpu_s"
+THROUGH_WARM = "f1af5377"
+"""The last release whose documents passed through the warm collection on their way to the lake."""
 NOISE = 1.05
 """What still counts as no slower."""
 DAY = "released.day_cpu_s"
@@ -157,6 +160,22 @@ def documents(ground: BenchmarkContext) -> Iterator[Row]:
     yield higher(DOCUMENTS, "documents/s", pairs, RELEASE, 3.0, note)
 
 
+def documents_to_lake(ground: BenchmarkContext) -> Iterator[Row]:
+    count = max(20_000, ground.rows // BARS_FOR_EACH)
+    servers = [process.pid for process in ground.stack.state.processes().values()]
+
+    def rate(project: Path) -> float:
+        name = _create(ground)
+        seconds = _job(ground, project, "documents_to_lake", name, count=count, seed=ground.seed, servers=servers)
+        ground.drop(name)
+        ground.say(f"{project.name}: {seconds:.1f} CPU seconds")
+        return float(count / seconds)
+
+    pairs = _pairs(ground, lambda project: partial(rate, project), warm_up=False, release=THROUGH_WARM)
+    note = f"{count:,} documents from the hot collection to the lake and the trash, all servers included"
+    yield higher(TO_LAKE, "documents/s", pairs, THROUGH_WARM, 1.5, note)
+
+
 def small_query(ground: BenchmarkContext) -> Iterator[Row]:
     def side(project: Path) -> Callable[[], float]:
         _move_day(ground, project, name := _filled(ground, project, bars.SYMBOLS))
@@ -172,6 +191,7 @@ GROUPS = (
     Group((DAY,), day, full_only=(DAY,)),
     Group(TENFOLD, tenfold_day, full_only=TENFOLD),
     Group((DOCUMENTS,), documents, full_only=(DOCUMENTS,), services=WITH_MONGO),
+    Group((TO_LAKE,), documents_to_lake, services=WITH_MONGO),
     Group((QUERY,), small_query),
     Group(LATEST_MOVES, latest_moves, full_only=LATEST_MOVES),
     Group((LATEST_DOCUMENTS,), latest_documents, full_only=(LATEST_DOCUMENTS,), services=WITH_MONGO),

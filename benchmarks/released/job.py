@@ -7,6 +7,7 @@ import json
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -28,6 +29,15 @@ FIRST = bars.day("2023-01-02")
 LATER = NOW + timedelta(days=3 * 365)
 
 
+def cpu_seconds(server_pids):
+    """Return the CPU seconds of this process, and of some servers with their children."""
+    while True:
+        with suppress(psutil.NoSuchProcess):  # a backend has ended, and its time is now the server's
+            servers = [psutil.Process(pid) for pid in server_pids]
+            children = [process for server in servers for process in server.children()]
+            return time.process_time() + sum(sum(process.cpu_times()[:4]) for process in servers + children)
+
+
 def fill_day(settings, symbols, seed):
     with opened(settings, DAY) as (stores, dataset):
         ground.lay_out(stores, dataset)
@@ -38,13 +48,6 @@ def fill_day(settings, symbols, seed):
 
 def move_day(settings, postgres, compresses=True):
     """Return the CPU seconds of each transition, in this process and PostgreSQL, and the peak memory."""
-
-    def used():
-        server = psutil.Process(postgres)
-        while True:
-            with suppress(psutil.NoSuchProcess):  # a backend has ended, and its time is now the server's
-                return time.process_time() + sum(sum(one.cpu_times()[:4]) for one in (server, *server.children()))
-
     child._warm_up()
     child._import_as_a_flow_run()
     seconds = {}
@@ -54,9 +57,9 @@ def move_day(settings, postgres, compresses=True):
                 continue
             if now == LATER:
                 ground.reach(stores, dataset, now)
-            before = used()
+            before = cpu_seconds([postgres])
             carry_out(stores, begin(stores, dataset, step, now, 1), now)
-            seconds[str(step)] = used() - before
+            seconds[str(step)] = cpu_seconds([postgres]) - before
     return {"seconds": seconds, "rss_mb": child.peak_mb()}
 
 
@@ -71,7 +74,33 @@ def move_documents(settings, count, seed):
     return child.documents(ground.as_values(settings))["cold"]["whole"]
 
 
+def documents_to_lake(settings, count, seed, servers):
+    """Return the CPU seconds, servers included, that a hot unit takes to the lake under a policy without warm tier."""
+    from tiering.lifecycle import api as lifecycle
+
+    def move_day_of(age, number):
+        documents._fill(settings, NOW.replace(hour=0) - timedelta(days=age), number, seed)
+        before = cpu_seconds(servers)
+        for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
+            plan = lifecycle.plan_dataset(stores, dataset, NOW, [transition])
+            for move_id in lifecycle.begin_moves(stores, plan):
+                lifecycle.run_move(stores, move_id, NOW, "bench")
+        return cpu_seconds(servers) - before
+
+    with opened_documents(settings) as (shipped_stores, news):
+        dataset = replace(news, suite="", policy=replace(news.policy, hot_to_warm=None))
+        stores = replace(shipped_stores, policies=replace(shipped_stores.policies, datasets=(dataset,)))
+        ground.install.install_schemas(stores)
+        ground.install.install_dataset(stores, dataset)
+        move_day_of(0, 10)
+        move_day_of(301, 10)  # pays for the imports
+        seconds = move_day_of(300, count)
+        assert sum(file.row_count for file in stores.lake.files("news")) == 10 + count
+        stores.hot_documents.database.command("dropDatabase")
+    return seconds
+
+
 if __name__ == "__main__":
     arguments = json.load(sys.stdin)
-    job = {one.__name__: one for one in (fill_day, move_day, move_documents)}[sys.argv[1]]
+    job = {one.__name__: one for one in (fill_day, move_day, move_documents, documents_to_lake)}[sys.argv[1]]
     print(json.dumps(job(child.settings_of(arguments.pop("values")), **arguments)))
