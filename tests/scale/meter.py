@@ -88,7 +88,7 @@ def _wait_for_replica(site: LargeInstallation) -> None:
     site.wait_until(lambda: site.sql(REPLICATION)[0][1] >= flushed, "the replica has caught up")
 
 
-def _read_memory_mb(pid: int, name: str) -> float:
+def read_memory_mb(pid: int, name: str) -> float:
     """Read a field of a process's status; 0 if it has exited."""
     with suppress(OSError):
         if found := re.search(rf"{name}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text()):
@@ -96,7 +96,7 @@ def _read_memory_mb(pid: int, name: str) -> float:
     return 0.0
 
 
-def _list_python_processes() -> dict[int, str]:
+def list_python_processes() -> dict[int, str]:
     """Return pid → name for commands, flow runs, services, workers and Prefect's server."""
     harness = psutil.Process()
     processes = {}
@@ -125,7 +125,7 @@ class Sampler:
         self._hot_tables = list(site.layout.due_rows)
         self._stopping = threading.Event()
         self._reads = {relid: reads for relid, _, _, reads in self._query(TABLES)}
-        self._processes = _list_python_processes()
+        self._processes = list_python_processes()
         for pid in self._processes:
             with suppress(FileNotFoundError, ProcessLookupError):
                 Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets VmHWM
@@ -148,7 +148,7 @@ class Sampler:
         count = 0
         while not self._stopping.wait(SAMPLE_SECONDS):
             if count % SAMPLES_PER_SURVEY == 0:
-                self._processes = _list_python_processes()
+                self._processes = list_python_processes()
                 self._sample_tables()
             self._sample_memory()
             self._sample_backends()
@@ -157,7 +157,7 @@ class Sampler:
 
     def _sample_memory(self) -> None:
         for pid, name in self._processes.items():
-            peak_mb = _read_memory_mb(pid, "VmHWM")
+            peak_mb = read_memory_mb(pid, "VmHWM")
             if peak_mb > self._figures.peak_mb:
                 self._figures.peak_mb = peak_mb
                 self._figures.peak_process = name
@@ -165,7 +165,7 @@ class Sampler:
     def _sample_backends(self) -> None:
         figures = self._figures
         for pid, query, seconds in self._query(BACKENDS, APPLICATION_NAME):
-            figures.backend_peak_mb = max(figures.backend_peak_mb, _read_memory_mb(pid, "RssAnon"))
+            figures.backend_peak_mb = max(figures.backend_peak_mb, read_memory_mb(pid, "RssAnon"))
             if seconds > figures.transaction_seconds:
                 figures.transaction_seconds = seconds
                 figures.transaction_query = " ".join(query.split())
