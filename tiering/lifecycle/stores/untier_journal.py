@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from bson.raw_bson import RawBSONDocument
+from pymongo import IndexModel
 from pymongo.client_session import ClientSession
 from pymongo.read_concern import ReadConcern
 
@@ -53,7 +54,7 @@ class InsertJournal:
         self._bypasses_validator = server.bypasses_validator(collection)
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
         with map_errors("read", COLLECTION):
-            self._entries.create_index("unit", **majority_quorum(server.database))
+            self._entries.create_indexes([IndexModel("unit")], **majority_quorum(server.database))
             self._returned = KeySet(scratch)
             for entry in self._entries.find(self._of, batch_size=100):
                 self._returned.update(entry["ids"])
