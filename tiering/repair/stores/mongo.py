@@ -157,6 +157,7 @@ def replace_document(hot: MongoDatabase, collection: str, key: bytes, today: byt
     write: ReplaceOne[Any] = ReplaceOne(
         same_document_filter(key, today), Replacement(document), collation=binary_collation(key)
     )
+    hot.pace(collection, 1, len(document))
     with map_errors("repair", collection):  # unlike those of `replace_one`, a bulk's errors are mapped without values
         return bool(hot.writable_collection(collection).bulk_write([write]).matched_count)
 
