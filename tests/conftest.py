@@ -200,6 +200,7 @@ def _drop_fresh(stack: Stack, databases: list[str], name: str) -> None:
     with MongoClient[dict[str, object]](stack.mongo.url("admin")) as client:
         for database in databases:
             client.drop_database(database)
+        client.tiering_recovery.archiver.delete_many({})  # or later moves would wait for this test's archiver
     for kind in ("lake", "backup", "files"):
         # SeaweedFS drops a bucket with its contents, except locked objects; those go with the session's stack.
         with contextlib.suppress(stack.s3.client().exceptions.ClientError):
