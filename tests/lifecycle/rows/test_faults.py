@@ -23,7 +23,8 @@ def migrating(shop, statement):
     # The pause ends when the statement waits for the batch, or when the test has moved on, whether it failed or not.
     ends = "EXISTS (SELECT FROM pg_locks WHERE relation = TG_RELID AND NOT granted) OR pg_try_advisory_xact_lock(7)"
     shop.own(TRIGGER.format("pause", when, f"WHILE NOT ({ends}) LOOP PERFORM pg_sleep(0.01); END LOOP; RETURN NULL"))
-    sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+    sleeping = """SELECT 1 FROM pg_stat_activity
+        WHERE wait_event = 'PgSleep' AND datname = current_database() AND application_name <> 'tiering watchdog'"""
     with ThreadPoolExecutor(1) as pool:
         with shop.uncommitted("SELECT pg_advisory_xact_lock(7)"):
             ran = pool.submit(shop.run, "events")

@@ -28,7 +28,7 @@ def test_sessions_override_idle_timeouts(fresh_settings):
     limits = ("idle_session_timeout", "idle_in_transaction_session_timeout")
     alter_database(fresh_settings.hot_pg_url, *(f"{limit} = '1h'" for limit in limits))
     with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database, database.transaction("ask", "") as session:
-        assert [fetch(session, f"SHOW {limit}") for limit in limits] == [[("0",)]] * 2
+        assert [fetch(session, f"SHOW {limit}") for limit in limits] == [[("0",)], [("75s",)]]
 
 
 def test_a_configuration_backup_has_the_settings_that_sessions_override(fresh_settings):

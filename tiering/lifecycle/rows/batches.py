@@ -22,6 +22,7 @@ from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, map_errors
+from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
@@ -80,6 +81,7 @@ class BatchConnection:
         tables = [member.table for member in self.members]
         requested_at = time.perf_counter()
         with self.transaction() as connection:
+            limit_blocking(connection)  # a new child row waits for the lock on its parent
             # A batch that a server crash loses has moved nothing, so its locks need not wait for the WAL flush.
             # The owner's triggers can test `tiering.moving`, and `tiering.late` disables the checks of late writes.
             execute_format(

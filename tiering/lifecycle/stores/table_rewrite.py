@@ -27,6 +27,7 @@ from tiering.stores.postgres.connection import (
     fetch_value,
     map_errors,
 )
+from tiering.stores.postgres.liveness import BLOCKING_SILENCE_SECONDS, hold_session, watch_program
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.sessions import inspect_program
 from tiering.stores.postgres.startup import settings_after_login
@@ -39,7 +40,7 @@ REPACK_DIRECTORIES = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin")
 REPACK_WAIT_SECONDS = 60
 REPACK_POLL_SECONDS = 3
 """Longer than one second, the interval at which pg_repack reports that it waits for older transactions."""
-_REPACK_SETTINGS = ("row_security", "statement_timeout", "idle_in_transaction_session_timeout", "idle_session_timeout")
+_REPACK_SETTINGS = ("row_security", "statement_timeout", "idle_session_timeout")
 """The session settings that pg_repack needs.
 
 Rows hidden by row-level security would be lost, and one of its two sessions idles in a transaction during the copy.
@@ -110,6 +111,7 @@ def _run_repack(database: Postgres, connection: Connection, table: str) -> str:
     """Run pg_repack and return its messages. Credentials are passed in libpq's variables, not as arguments."""
     parameters = parse_url(database.url, database.name) | {"dbname": connection.info.dbname}
     settings = {name: SESSION_SETTINGS[name] for name in _REPACK_SETTINGS}
+    settings["idle_in_transaction_session_timeout"] = "0"  # one of its sessions holds a lock while the other works
     settings |= settings_after_login(connection.server_version // 10_000)
     parameters["options"] = f"{parameters.get('options', '')} {format_options(settings)}"
     # The unique name identifies its sessions for the stall detection.
@@ -120,9 +122,18 @@ def _run_repack(database: Postgres, connection: Connection, table: str) -> str:
 
     options = ("--no-password", "--no-superuser-check", "--no-kill-backend", f"--wait-timeout={REPACK_WAIT_SECONDS}")
     command = [str(_find_repack(connection)), *options, f"--table={regclass(table)}"]
-    with subprocess.Popen(
-        command, bufsize=0, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment
-    ) as process:
+    hold_session(connection, BLOCKING_SILENCE_SECONDS)
+    with (
+        watch_program(connection, parameters["application_name"]),
+        subprocess.Popen(
+            command,
+            bufsize=0,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=environment,
+        ) as process,
+    ):
         try:
             inspect = partial(inspect_program, connection, database.url, parameters["application_name"])
             return _follow_repack(process, inspect, table)

@@ -37,6 +37,7 @@ from tiering.errors import AlreadyExists, NotFound, NotReconciled
 from tiering.model.buckets import strip_scheme
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import BeforeWrite, Bucket
+from tiering.stores.postgres.liveness import SILENCE_SETTINGS
 from tiering.stores.postgres.sessions import track_session
 from tiering.stores.postgres.startup import open_session
 from tiering.stores.postgres.urls import parse_url
@@ -58,7 +59,7 @@ def open_catalog(database_url: SecretStr, objects: Bucket) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
     parameters = {"application_name": "tiering", "connect_timeout": 5} | parse_url(database_url, "lake catalog")
     track = partial(track_session, url=database_url)
-    connect = partial(open_session, parameters, {"search_path": CATALOG_SCHEMA}, track)
+    connect = partial(open_session, parameters, {"search_path": CATALOG_SCHEMA, **SILENCE_SETTINGS}, track)
     catalog = StagingCatalog(
         CATALOG,
         create_engine("postgresql+psycopg2://", creator=connect, pool_pre_ping=True),

@@ -40,6 +40,7 @@ from tiering.stores.postgres.connection import (
     map_errors,
     take_advisory_lock,
 )
+from tiering.stores.postgres.liveness import hold_session
 
 STEP_GATE = "tiering.steps"
 """No step of a move begins while this advisory lock is held. A logical backup uses it to get its snapshots."""
@@ -163,7 +164,7 @@ class Ledger:
         connection = self.database.connect(f"lease move {subject}")
         try:
             with map_errors("lease move", subject):
-                connection.autocommit = True
+                hold_session(connection)
                 # In autocommit mode the lock is released at once, so this only waits until the gate is open.
                 take_advisory_lock(connection, STEP_GATE, shared=True)
                 leases = _acquire_leases(connection, move_ids, owner)

@@ -18,6 +18,7 @@ from tiering.stores import stalls
 from tiering.stores.activity import current_activity, record_store_call
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
+from tiering.stores.postgres.liveness import SILENCE_SETTINGS, hold_session, limit_blocking
 from tiering.stores.postgres.pool import ConnectionPool
 from tiering.stores.postgres.startup import REJECTED_OPTIONS, open_session
 from tiering.stores.postgres.urls import parse_url
@@ -45,13 +46,8 @@ SESSION_SETTINGS = {
     "exit_on_error": "off",  # we recover from expected errors with savepoints
     "client_min_messages": "notice",
     "synchronous_commit": "on",
-    # Server-side keepalives: otherwise the lease of a host that disappeared would last for hours, until TCP gives up.
-    "tcp_keepalives_idle": "30",
-    "tcp_keepalives_interval": "10",
-    "tcp_keepalives_count": "3",
     "statement_timeout": "0",  # a statement runs for as long as it makes progress: see sessions.py
-    # Many servers end idle sessions, but ours wait for the object store in the middle of a transaction.
-    "idle_in_transaction_session_timeout": "0",
+    **SILENCE_SETTINGS,
     "idle_session_timeout": "0",
     "row_security": "off",  # fail if a policy hides rows: rows that we cannot see would be lost
     "jit": "off",  # our scans are too short for JIT compilation to pay off
@@ -88,6 +84,7 @@ READ_ONLY = "25006"
 """The SQLSTATE of a write to a former primary, whose connections survive a failover."""
 
 _ENCODING_HINT = "Correct the value. If its row has moved, see docs/reference/limits.md#values-that-cannot-return."
+_SILENCE_HINT = "This process or its network paused, so the server released its locks; it will be retried."
 _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is the server
     ("28", errors.AccessDenied, "Check the user and password in the TIERING_*_PG_URL."),
     ("3D000", errors.NotFound, "Create the database, or correct its name in the TIERING_*_PG_URL."),
@@ -111,6 +108,8 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
         "{} is read-only. To reconnect to the new primary after a failover, list all hosts in the URL "
         "with target_session_attrs=read-write. Otherwise set default_transaction_read_only to off there.",
     ),
+    ("25P03", errors.StoreUnavailable, _SILENCE_HINT),
+    ("57P05", errors.StoreUnavailable, _SILENCE_HINT),
     ("57P", errors.StoreUnavailable, "The server is starting or stopping; it will be retried."),
     ("57014", errors.StoreUnavailable, "The statement was cancelled or timed out; it will be retried."),
     ("58", errors.StoreUnavailable, "The server reports a system error; see its log."),
@@ -224,7 +223,8 @@ class Postgres:
         Args:
             operation: for error messages.
             subject: for error messages.
-            lock_timeout_ms: stop waiting for a lock after this long, raising CommitConflict.
+            lock_timeout_ms: stop waiting for a lock after this long, raising CommitConflict. Give it for any lock that
+                blocks the application: the server then also ends the transaction soon after we go silent.
             read_only: use one REPEATABLE READ snapshot, and have the server reject writes.
 
         Raises:
@@ -239,7 +239,7 @@ class Postgres:
                     readonly=True if read_only else "default",
                 )
                 if lock_timeout_ms is not None:
-                    execute(connection, "SELECT set_config('lock_timeout', %s, true)", (f"{lock_timeout_ms}ms",))
+                    limit_blocking(connection, lock_timeout_ms=lock_timeout_ms)
                 yield connection
                 connection.commit()
             except BaseException as exc:
@@ -268,17 +268,17 @@ class Postgres:
     def lock_operation(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
         """Prevent other processes from running the same operation on this database while the body runs.
 
-        A killed process loses the lock with its connection. A server restart also releases it; the yielded function
-        returns whether the lock is still held.
+        A killed or frozen process loses the lock with its connection. A server restart also releases it; the
+        yielded function returns whether the lock is still held.
 
         Raises:
             LeaseHeld: another process is running the operation.
         """
         connection = self.connect(operation)
         try:
-            connection.autocommit = True
             try:
                 with map_errors(operation, subject):
+                    hold_session(connection)
                     # The server takes a moment to notice that the holder was killed.
                     execute(connection, "SET lock_timeout = '2s'")
                     execute(connection, "SELECT pg_advisory_lock(hashtextextended(%s, 0))", (f"tiering.{operation}",))

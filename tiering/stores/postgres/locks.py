@@ -14,6 +14,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch
+from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.partitions import regclass
 
 _PAUSE_SECONDS = 0.01
@@ -31,6 +32,7 @@ def lock_exclusively(connection: Connection, *tables: str) -> None:
     Raises:
         CommitConflict: such a transaction did not end in time.
     """
+    limit_blocking(connection)
     _await_holders(connection, tables, time.monotonic() + LOCK_TIMEOUT_MS / 1000)
     for table in tables:
         execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE", table)
@@ -39,8 +41,9 @@ def lock_exclusively(connection: Connection, *tables: str) -> None:
 def lock_briefly(connection: Connection, *tables: str) -> None:
     """Like `lock_exclusively`, for an owner's tables: leave the queue after `BRIEF_MS`, and try again.
 
-    Further locks of the transaction time out as quickly.
+    Further locks of the transaction time out as quickly. The caller must not wait for anything else before it commits.
     """
+    limit_blocking(connection, may_wait=False)
     for table in tables:  # blocks no reader or writer, and queues long enough for autovacuum to yield
         execute_format(connection, "LOCK TABLE ONLY {} IN SHARE UPDATE EXCLUSIVE MODE", table)
     deadline = time.monotonic() + LOCK_TIMEOUT_MS / 1000
@@ -90,4 +93,5 @@ def _lock_holders(connection: Connection, tables: Sequence[str]) -> set[tuple[st
 
 def block_unit_changes(connection: Connection) -> None:
     """Keep the ledger's units and read copies from changing until the transaction ends."""
+    limit_blocking(connection)
     execute(connection, "LOCK TABLE tiering.rehydrated, tiering.unit IN SHARE MODE")

@@ -22,6 +22,7 @@ from tiering.model.table_time import time_axis
 from tiering.model.trash_name import trash_name
 from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
+from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.times import dated_condition as dated_condition
 from tiering.stores.postgres.times import period_start as period_start
 from tiering.stores.postgres.times import unit_condition as unit_condition
@@ -396,6 +397,8 @@ def copy_not_null(connection: Connection, table: str, like: str) -> None:
 
 def lock_table(connection: Connection, table: str, mode: str) -> None:
     """Lock a table in a LOCK TABLE `mode` until the transaction ends, waiting up to its lock_timeout."""
+    if mode not in ("ACCESS SHARE", "SHARE UPDATE EXCLUSIVE"):
+        limit_blocking(connection)
     execute_format(connection, "LOCK TABLE {} IN {} MODE", table, sql.SQL(mode))
 
 

@@ -28,6 +28,7 @@ from typing_extensions import override
 from tiering.errors import SettingsError, StoreUnavailable
 from tiering.stores import stalls
 from tiering.stores.activity import RunActivity, current_activity
+from tiering.stores.postgres.liveness import PING
 from tiering.stores.postgres.startup import SessionConnection, open_session
 from tiering.stores.postgres.urls import parse_url
 from tiering.stores.stalls import ANSWER_SECONDS, RequestState, RequestStatus
@@ -36,7 +37,8 @@ _PROGRESS_VIEWS = ("copy", "basebackup", "vacuum", "analyze", "cluster", "create
 _COUNTERS = ", ".join(f"(SELECT p::text FROM pg_stat_progress_{view} p WHERE pid = a.pid)" for view in _PROGRESS_VIEWS)
 _IS_WORKING = """coalesce(a.wait_event_type, '') NOT IN ('Lock', 'BufferPin', 'Client', 'Activity')
     AND a.wait_event IS DISTINCT FROM 'SyncRep'"""
-_STATUS = f"a.pid, concat_ws(' ', a.query_start, {_COUNTERS}), {_IS_WORKING}, a.wait_event, pg_blocking_pids(a.pid)"
+_POSITION = f"concat_ws(' ', CASE WHEN a.query <> '{PING}' THEN a.query_start END, {_COUNTERS})"
+_STATUS = f"a.pid, {_POSITION}, {_IS_WORKING}, a.wait_event, pg_blocking_pids(a.pid)"
 _INSPECT = f"SELECT {_STATUS} FROM pg_stat_activity a"
 _SAMPLE = f"""
     SELECT {_STATUS}, CASE WHEN {_IS_WORKING} THEN (

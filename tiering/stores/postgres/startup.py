@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import psycopg2
@@ -16,6 +17,8 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import make_dsn
 
 from tiering.errors import SettingsError
+from tiering.stores.postgres import server_watchdog
+from tiering.stores.postgres.liveness import SILENCE_SETTINGS, PingedConnection
 from tiering.stores.postgres.urls import format_options, parse_options
 
 _POOLER_HINT = "Connect to the server directly, or to a pooler in session mode (PgBouncer: pool_mode = session)."
@@ -30,7 +33,7 @@ _ADDRESS_PARAMETERS = ("host", "hostaddr", "port", "dbname", "user")
 _session_poolers: set[tuple[Any, ...]] = set()
 
 
-class SessionConnection(Connection):
+class SessionConnection(PingedConnection):
     """A connection that knows its settings, and its backend's PID, for which a pooler reports a number of its own."""
 
     settings: Mapping[str, str]
@@ -50,6 +53,7 @@ def open_session(
     """Connect, with the settings of the parameter `options`, then `settings`, and without a `transaction_timeout`.
 
     `track` is called before the first statement, and again when the backend is known. `script` runs last.
+    A session with `SILENCE_SETTINGS` is pinged.
 
     Raises:
         SettingsError: the address is that of a pooler in transaction mode.
@@ -75,10 +79,22 @@ def open_session(
             with connection.cursor() as cursor:
                 cursor.execute(script)
         connection.autocommit = False
+        if SILENCE_SETTINGS.keys() <= settings.keys():
+            connection.start_pings(_create_watchdog(parameters, connection))
     except BaseException:
         connection.close()
         raise
     return connection
+
+
+def _create_watchdog(parameters: Mapping[str, Any], watched: Connection) -> server_watchdog.ServerWatchdog:
+    """Return a watchdog that connects to the very server that a session has reached, of those in its URL."""
+    address = {"host": watched.info.host, "port": watched.info.port, "target_session_attrs": "any"}
+    if "," in parameters.get("hostaddr", ""):
+        address["hostaddr"] = ""
+    login = {**parameters, **address, "application_name": server_watchdog.APPLICATION_NAME}
+    connect = partial(open_session, login, server_watchdog.SETTINGS, script=server_watchdog.LOGIN_SCRIPT)
+    return server_watchdog.ServerWatchdog(connect)
 
 
 def settings_after_login(major_version: int) -> dict[str, str]:

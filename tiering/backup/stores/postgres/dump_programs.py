@@ -25,6 +25,7 @@ from tiering.backup.stores.postgres.facts import is_behind_pooler
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.stores.activity import record_store_call
 from tiering.stores.postgres.connection import KEEPALIVES, fetch, fetch_value
+from tiering.stores.postgres.liveness import watch_program
 from tiering.stores.postgres.urls import parse_url
 
 _POLL_SECONDS = 5.0
@@ -71,8 +72,10 @@ def open_dump(
         startup_options = "-c timescaledb.restoring=on"
     elif dumped.has_timescale:
         options.append("--rows-per-insert=100")
-    login, environment = _login_options(url, "tiering backup", startup_options)
-    with _start([tools.program("pg_dump"), *options, *extra_options, *login], environment) as pg_dump:
+    session = f"tiering backup {secrets.token_hex(4)}"
+    login, environment = _login_options(url, session, startup_options)
+    command = [tools.program("pg_dump"), *options, *extra_options, *login]
+    with watch_program(snapshot, session), _start(command, environment) as pg_dump:
         yield pg_dump.stdout
         code, messages = pg_dump.finish()
     if code:

@@ -11,14 +11,11 @@ from tiering.backup.stores.postgres.wal import ADVANCE_SLOT, WalServer
 from tiering.errors import TieringError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.connection import execute, fetch, map_errors
+from tiering.stores.postgres.liveness import hold_session
 
 log = logging.getLogger(__name__)
 
 _OPERATION = "retain WAL on"
-# The keepalives release the slot of a machine that has disappeared.
-_SESSION_SETTINGS = """
-    SET idle_session_timeout = 0;
-    SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3"""
 _CREATE = "SELECT pg_create_physical_replication_slot(%s, immediately_reserve => true, temporary => true)"
 _WAL_END = "SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END)"
 _NO_SLOT = "the backup has no replication slot, and fails if a checkpoint removes its WAL before that is copied: %s"
@@ -56,7 +53,7 @@ class TemporarySlot:
     def _open(self) -> None:
         self._connection = self._session.enter_context(self._server.open_connection(_OPERATION))
         self._name = f"tiering_backup_{secrets.token_hex(4)}"
-        execute(self._connection, _SESSION_SETTINGS)
+        hold_session(self._connection)
         try:
             with map_errors(_OPERATION, "server"):
                 execute(self._connection, _CREATE, (self._name,))

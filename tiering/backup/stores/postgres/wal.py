@@ -22,6 +22,7 @@ from tiering.model.backup import lsn_number, lsn_text
 from tiering.model.text import abbreviate
 from tiering.process.waiting import wait_while
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, map_errors
+from tiering.stores.postgres.liveness import SILENCE_SETTINGS
 from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track_session
 from tiering.stores.postgres.startup import open_session
@@ -34,7 +35,7 @@ _LONG_HEADER = struct.Struct("<HHIQI4xQII")  # magic, info, timeline, address, r
 _LONG = 0x0002
 _RELEASE_SECONDS = 3.0
 _RELOAD_SECONDS = 10.0
-_SETTINGS = {"statement_timeout": "0", "TimeZone": "UTC"}
+_SETTINGS = {"statement_timeout": "0", "TimeZone": "UTC", **SILENCE_SETTINGS}
 
 ADVANCE_SLOT = """
     SELECT pg_replication_slot_advance(slot_name, %s::pg_lsn) FROM pg_replication_slots

@@ -32,6 +32,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.sql import LEDGER_VERSION, read
 from tiering.stores.ledger.version import read_version, require_known_version
 from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors
+from tiering.stores.postgres.liveness import limit_blocking
 
 LOCK_TIMEOUT = "10s"
 """How long a migration may wait for a table. While it waits, it blocks that table's readers."""
@@ -84,6 +85,7 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
 def _run_revisions(connection: Connection, transaction: sqlalchemy.Connection, repair: bool) -> None:
     """Run Alembic. New tables get the owner and the privileges of `tiering.unit`, so every role goes on working."""
     execute(connection, "SELECT set_config('lock_timeout', %s, true)", (LOCK_TIMEOUT,))
+    limit_blocking(connection)
     execute(connection, _BECOME_OWNER)
     execute(connection, "CREATE SCHEMA IF NOT EXISTS tiering")
     old_tables = set(fetch(connection, _TABLES))

@@ -19,6 +19,7 @@ from tiering.errors import StoreUnavailable, TieringError
 from tiering.stores.postgres import pq
 from tiering.stores.postgres.connection import SESSION_SETTINGS, classify_sqlstate, map_errors
 from tiering.stores.postgres.copy import receive
+from tiering.stores.postgres.liveness import watch_copy
 
 _TEXT_SETTINGS = ("client_encoding", "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output")
 """The session settings that affect the text form of values."""
@@ -158,17 +159,20 @@ def open_copy_stream(
         prepare_session(connection)
         text = statement.as_string(connection)
     stream = CopyStream(connection, operation, subject)
-    try:
-        stream.start(text, is_out)
-        yield stream
-    finally:
-        if not stream.is_done:
-            connection.close()
+    with map_errors(operation, subject), watch_copy(connection):
+        try:
+            stream.start(text, is_out)
+            yield stream
+        finally:
+            if not stream.is_done:
+                connection.close()
 
 
 def prepare_session(connection: Connection) -> None:
     """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server."""
     settings = {name: SESSION_SETTINGS[name] for name in _TEXT_SETTINGS} | {"lc_monetary": "C"}
     calls = [sql.SQL("set_config({}, {}, false)").format(sql.Literal(k), sql.Literal(v)) for k, v in settings.items()]
+    # A reader may pause for as long as its consumer needs, which the kernel would take for a lost client.
+    calls.append(sql.SQL("set_config('tcp_user_timeout', '0', true)"))
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT {}").format(sql.SQL(", ").join(calls)))

@@ -1,0 +1,224 @@
+"""Have the server end a session whose client has gone silent, so that its locks and its snapshot are released.
+
+TCP keepalives notice neither a frozen process nor a lost client behind a proxy. Our sessions therefore have idle
+timeouts, and one thread pings those that wait for slow work elsewhere. No timeout interrupts a COPY that waits for its
+client, so each COPY has a `ServerWatchdog`. docs/reference/footprint.md lists the limits.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any
+from weakref import WeakSet
+
+import psycopg2
+from psycopg2.extensions import TRANSACTION_STATUS_ACTIVE, TRANSACTION_STATUS_IDLE
+from psycopg2.extensions import connection as Connection
+from psycopg2.extensions import cursor as Cursor
+from typing_extensions import override
+
+from tiering.stores.postgres.server_watchdog import ServerWatchdog
+
+SILENCE_SECONDS = 75
+BLOCKING_SILENCE_SECONDS = 12
+"""The limit for a transaction whose locks may block the application's writes."""
+
+SILENCE_SETTINGS = {
+    "idle_in_transaction_session_timeout": f"{SILENCE_SECONDS}s",
+    # For a server that is sending: it is not idle then, and Linux sends no keepalives.
+    "tcp_user_timeout": "60000",
+    "tcp_keepalives_idle": "30",
+    "tcp_keepalives_interval": "10",
+    "tcp_keepalives_count": "3",
+}
+
+PING = "-- tiering is alive"
+"""An empty statement takes no snapshot, and is accepted in a failed transaction."""
+
+_PINGS_PER_LIMIT = 6
+_TICK_SECONDS = 0.5
+
+
+class _WatchedCursor(Cursor):
+    @override
+    def copy_expert(self, sql: Any, file: Any, size: int = 8192) -> None:
+        with watch_copy(self.connection):
+            super().copy_expert(sql, file, size)
+
+
+class PingedConnection(Connection):
+    """A connection that another thread may ping.
+
+    psycopg2 serializes statements. The lock here keeps a ping from interrupting a COPY, and from beginning a new
+    transaction just after a commit.
+    """
+
+    def __init__(self, dsn: str) -> None:
+        super().__init__(dsn)
+        self._ping_lock = threading.RLock()
+        self._watchdog: ServerWatchdog | None = None
+        self._is_copying = False
+        self._holds_session = False
+        self._reset_limit()
+
+    def start_pings(self, watchdog: ServerWatchdog) -> None:
+        """Keep this session's transactions alive for as long as this process runs."""
+        self._watchdog = watchdog
+        self.cursor_factory = _WatchedCursor
+        _pinger.add(self)
+
+    @override
+    def commit(self) -> None:
+        with self._ping_lock:
+            self._reset_limit()
+            super().commit()
+
+    @override
+    def rollback(self) -> None:
+        with self._ping_lock:
+            self._reset_limit()
+            super().rollback()
+
+    @override
+    def close(self) -> None:
+        with self._ping_lock:
+            super().close()
+            if self._watchdog:
+                self._watchdog.close()
+
+    def _reset_limit(self) -> None:
+        self._limit_seconds = SILENCE_SECONDS
+        self._may_wait = True
+        self._pinged_at: float | None = None
+
+    def _is_in_use(self) -> bool:
+        return self._holds_session or self.get_transaction_status() != TRANSACTION_STATUS_IDLE
+
+    def _start_ping_if_due(self, now: float) -> None:
+        pinged_at = self._pinged_at
+        if not self._is_in_use():
+            self._release_watchdog()
+        elif pinged_at is None:
+            self._pinged_at = now
+        elif self._may_wait and now - pinged_at >= self._limit_seconds / _PINGS_PER_LIMIT:
+            self._pinged_at = now
+            # In a thread of its own, so that a hung server does not cost us our sessions on another.
+            threading.Thread(target=self._ping, name="session ping", daemon=True).start()
+
+    def _release_watchdog(self) -> None:
+        if self._watchdog and self._ping_lock.acquire(blocking=False):
+            if not self._watchdog.is_armed:
+                self._watchdog.close()
+            self._ping_lock.release()
+
+    def _ping(self) -> None:
+        if not self._ping_lock.acquire(blocking=False):
+            return
+        try:
+            # psycopg2 raises for an empty statement. A broken connection is left for its user to find.
+            with suppress(psycopg2.Error):
+                if self._is_in_use() and self._watchdog:
+                    self._watchdog.renew()
+                is_busy = self._is_copying or self.get_transaction_status() == TRANSACTION_STATUS_ACTIVE
+                if self._is_in_use() and not is_busy:
+                    Cursor(self).execute(PING)
+        finally:
+            self._ping_lock.release()
+
+    @contextmanager
+    def _watch(self, watchdog: ServerWatchdog, program: str) -> Iterator[None]:
+        with self._ping_lock:
+            is_nested = watchdog.is_armed
+            if not is_nested:
+                watchdog.arm(self.get_backend_pid(), self._limit_seconds, program)
+            self._is_copying = not program
+        try:
+            yield
+        finally:
+            with self._ping_lock:
+                self._is_copying = False
+                if not is_nested:
+                    watchdog.disarm(self)
+
+
+def limit_blocking(connection: Connection, *, lock_timeout_ms: int | None = None, may_wait: bool = True) -> None:
+    """Give the current transaction the limit for locks that block the application, before it takes one.
+
+    Args:
+        connection: not in autocommit mode.
+        lock_timeout_ms: also limit its waits for locks, in the same round trip.
+        may_wait: if false, it is not pinged either, so that not even a hung store makes a live client hold its locks.
+    """
+    statement = f"SELECT set_config('idle_in_transaction_session_timeout', '{BLOCKING_SILENCE_SECONDS}s', true)"
+    if lock_timeout_ms is not None:
+        statement += f", set_config('lock_timeout', '{lock_timeout_ms:d}ms', true)"
+    if isinstance(connection, PingedConnection):
+        connection._limit_seconds = BLOCKING_SILENCE_SECONDS
+        connection._may_wait &= may_wait
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+def hold_session(connection: Connection, limit_seconds: int = SILENCE_SECONDS) -> None:
+    """Prepare a connection for a session lock or a temporary slot. It must stay in autocommit mode until it closes."""
+    assert isinstance(connection, PingedConnection)
+    connection.autocommit = True
+    connection._holds_session = True
+    connection._limit_seconds = limit_seconds
+    with connection.cursor() as cursor:
+        cursor.execute("SET idle_session_timeout = %s", (f"{limit_seconds}s",))
+
+
+def watch_copy(connection: Connection) -> AbstractContextManager[None]:
+    """Have the server end the COPY in the body if this process goes silent."""
+    return watch_program(connection, "")
+
+
+def watch_program(connection: Connection, application_name: str) -> AbstractContextManager[None]:
+    """Have the server end a child program's sessions if it ends `connection`, which holds a transaction or session."""
+    if isinstance(connection, PingedConnection) and connection._watchdog:
+        return connection._watch(connection._watchdog, application_name)
+    return nullcontext()
+
+
+class _Pinger:
+    """The pinged connections of this process, and the thread that runs while there are any."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all connections. A forked child must not write to those of its parent."""
+        self._lock = threading.Lock()
+        self._connections: WeakSet[PingedConnection] = WeakSet()
+        self._is_running = False
+
+    def add(self, connection: PingedConnection) -> None:
+        """Ping a connection until it is closed."""
+        with self._lock, suppress(RuntimeError):  # the interpreter is exiting, and its handlers may still connect
+            self._connections.add(connection)
+            if not self._is_running:
+                threading.Thread(target=self._run, name="session pinger", daemon=True).start()
+                self._is_running = True
+
+    def _run(self) -> None:
+        while self._ping_all():
+            time.sleep(_TICK_SECONDS)
+
+    def _ping_all(self) -> bool:
+        with self._lock:
+            connections = [connection for connection in self._connections if not connection.closed]
+            self._is_running = bool(connections)
+        for connection in connections:
+            with suppress(psycopg2.InterfaceError, RuntimeError):  # it was just closed, or no thread can start
+                connection._start_ping_if_due(time.monotonic())
+        return bool(connections)
+
+
+_pinger = _Pinger()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_pinger.reset)

@@ -1,0 +1,139 @@
+"""A statement that runs on the server beside one of our sessions, and ends what no timeout can.
+
+A backend that waits for its client in mid-COPY ignores `statement_timeout` and `transaction_timeout`, and obeys only
+`pg_terminate_backend` (`ProcessClientReadInterrupt` and `ProcessClientWriteInterrupt` in postgres.c). pg_dump and
+pg_repack need their idle timeouts off.
+"""
+
+from __future__ import annotations
+
+import logging
+import select
+from collections.abc import Callable
+from functools import lru_cache
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INTRANS
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres import pq
+
+log = logging.getLogger(__name__)
+
+APPLICATION_NAME = "tiering watchdog"
+SETTINGS = {"statement_timeout": "0", "idle_session_timeout": "75s", "jit": "off"}
+LOGIN_SCRIPT = "SET ROLE NONE; SELECT pg_cancel_backend(pid), pg_terminate_backend(pid) FROM pg_stat_get_activity(0)"
+"""Signals nobody, but fails if the owner has revoked these functions."""
+
+_ANSWER_MS = 5000
+_CANCEL = """SELECT pg_stat_clear_snapshot(); SELECT pg_cancel_backend(pid) FROM pg_stat_get_activity(%s)
+             WHERE application_name = %s AND pg_has_role(usesysid, 'USAGE')"""
+_WATCH = sql.SQL(
+    """DO $$ DECLARE backend record; last_progress text; progressed_at timestamptz;
+    BEGIN
+        RAISE INFO 'armed';
+        LOOP
+            PERFORM pg_sleep(0.5), pg_stat_clear_snapshot();
+            SELECT a.state, a.wait_event_type, concat(a.query_start, c.bytes_processed) AS progress INTO backend
+            FROM pg_stat_get_activity({pid}) a LEFT JOIN pg_stat_progress_copy c USING (pid)
+            WHERE a.backend_start < now() AND pg_get_userbyid(a.usesysid) = session_user;
+            EXIT WHEN NOT FOUND;
+            IF backend.state = 'idle' AND {program} = '' THEN
+                RETURN;
+            ELSIF (backend.state, backend.wait_event_type, backend.progress)
+                  IS DISTINCT FROM ('active', 'Client', last_progress) THEN
+                last_progress := backend.progress;
+                progressed_at := clock_timestamp();
+            ELSIF clock_timestamp() > progressed_at + make_interval(secs => {seconds}) THEN
+                PERFORM pg_terminate_backend({pid});
+            END IF;
+        END LOOP;
+        PERFORM pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = nullif({program}, '');
+    EXCEPTION WHEN query_canceled THEN RETURN;
+    END $$"""
+)
+
+
+class ServerWatchdog:
+    """Watches one session from a second connection. Not thread-safe.
+
+    If the server refuses that connection, the work goes on without a watchdog.
+    """
+
+    def __init__(self, connect: Callable[[], Connection]) -> None:
+        self._connect = connect
+        self._connection: Connection | None = None
+        self._statement: sql.Composed | None = None
+
+    @property
+    def is_armed(self) -> bool:
+        """Whether it is between `arm` and `disarm`."""
+        return self._statement is not None
+
+    def arm(self, pid: int, limit_seconds: int, program: str) -> None:
+        """End a backend that waits this long for us in mid-statement, and a program's sessions once it has ended."""
+        self._statement = _WATCH.format(
+            pid=sql.Literal(pid), seconds=sql.Literal(limit_seconds), program=sql.Literal(program)
+        )
+        self._connection = self._connection or self._open()
+        self._send()
+
+    def renew(self) -> None:
+        """Restart the limit, if it is armed. Both connections are busy, so a successor cancels the statement."""
+        if self.is_armed and (successor := self._open()):
+            self._cancel(successor)
+            self.close()
+            self._connection = successor
+            self._send()
+
+    def disarm(self, session: Connection) -> None:
+        """Stop the statement now, or its snapshot would keep the caller's next VACUUM from removing rows."""
+        self._statement = None
+        usable_states = (TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INTRANS)
+        if session.closed or session.get_transaction_status() not in usable_states or not self._cancel(session):
+            self.close()
+
+    def close(self) -> None:
+        """Disconnect. A running statement goes on until the session or its transaction has ended."""
+        if self._connection:
+            self._connection.close()
+            self._connection = None
+
+    def _open(self) -> Connection | None:
+        try:
+            connection = self._connect()
+        except psycopg2.Error as exc:
+            _warn_once(" ".join(str(exc).split()))
+            return None
+        connection.autocommit = True
+        return connection
+
+    def _send(self) -> None:
+        if self._connection and self._statement:
+            statement = self._statement.as_string(self._connection).encode()
+            if not pq.send_query(self._connection.pgconn_ptr, statement):
+                self.close()
+
+    def _cancel(self, through: Connection) -> bool:
+        """Cancel the statement, and return whether its connection can be used again."""
+        if not self._connection:
+            return False
+        address = self._connection.pgconn_ptr
+        poller = select.poll()
+        poller.register(self._connection, select.POLLIN)
+        poller.poll(_ANSWER_MS)  # for "armed": an earlier cancellation would be lost
+        with through.cursor() as cursor:
+            cursor.execute(_CANCEL, (self._connection.get_backend_pid(), APPLICATION_NAME))
+            is_cancelled = cursor.fetchall() == [(True,)]
+        while is_cancelled and poller.poll(_ANSWER_MS) and pq.consume_input(address):
+            while not pq.is_busy(address):
+                if not (result := pq.get_result(address)):
+                    return True
+                pq.clear_result(result)
+        return False
+
+
+@lru_cache
+def _warn_once(cause: str) -> None:
+    log.warning("no watchdog connection, so the server keeps this process's locks if it freezes in a COPY: %s", cause)
