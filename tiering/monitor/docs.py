@@ -17,8 +17,8 @@ from urllib.parse import parse_qsl, unquote, urlencode
 from tiering import errors
 from tiering.context import load_policies
 from tiering.context.suite_files import load_suite
-from tiering.lifecycle.checkpoints import render_expectations, render_overview, render_results
 from tiering.lifecycle.integrity import DATA_DOCS_PATH, StoredResult, read_result
+from tiering.monitor.docs_process import RenderProcess
 from tiering.monitor.pages.rendering import render_multiline
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
@@ -42,6 +42,8 @@ _WITHOUT_SAMPLES = {
     "withheld": "Sample rows and observed values are shown only if the monitor has a login (TIERING_MONITOR_LOGIN) "
     f"and its database role may read {validations.SAMPLES}.",
 }
+
+_renderer = RenderProcess()
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +116,8 @@ class DataDocs:
         if dataset is None:
             raise errors.NotFound("show the suite of", name, "the policy file has no such dataset")
         suite = load_suite(dataset)
-        sections = render_expectations(expectation.to_json() for expectation in suite.expectations)
-        return render_multiline("docs_suite.html", root=root, sections=sections, dataset=name, suite=suite)
+        parts = _renderer.render_suite([expectation.to_json() for expectation in suite.expectations])
+        return render_multiline("docs_suite.html", root=root, dataset=name, suite=suite, **parts)
 
 
 def _result_page(root: str, stored: StoredResult, only_failed: bool) -> str:
@@ -125,8 +127,7 @@ def _result_page(root: str, stored: StoredResult, only_failed: bool) -> str:
         root=root,
         stored=stored,
         samples_note=_WITHOUT_SAMPLES.get(stored.samples),
-        statistics=render_overview(stored.validation),
-        sections=render_results(results),
+        **_renderer.render_result(stored.validation, results),
     )
 
 
