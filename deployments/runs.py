@@ -122,11 +122,12 @@ def free_slots(server: PrefectServer, deployment: Entry) -> None:
     server.request("PATCH", f"/v2/concurrency_limits/{limit_id}", {"active_slots": 0})
 
 
-def start_run(name: str) -> bool:
+def start_run(name: str, **parameters: object) -> bool:
     """Start a run of our deployment `flow/name`; return False if there is none, or if it is another project's."""
     with closing(current_server()) as server:
         deployment = server.find("/deployments/name", name)
         if deployment is None or not read_mark(deployment):
             return False
-        server.request("POST", f"/deployments/{deployment['id']}/create_flow_run", {"state": {"type": "SCHEDULED"}})
+        run = {"state": {"type": "SCHEDULED"}, "parameters": parameters}
+        server.request("POST", f"/deployments/{deployment['id']}/create_flow_run", run)
     return True

@@ -7,13 +7,15 @@ from pydantic import AwareDatetime
 
 from flows.runs import completed, failed, inherits_parameters, name_run, owner, run_now
 from tasks.outcomes import result_of
-from tasks.reconcile import reconcile_stores, show_reconciled
+from tasks.reconcile import reconcile_stores, reconcile_unattended, show_reconciled
 from tiering.model.reconcile import Reconciled
 
 
 @inherits_parameters
 @flow(name="reconcile", flow_run_name=name_run)
-def reconcile(at: AwareDatetime | None = None, dry_run: bool = False, accept_loss: bool = False) -> Reconciled:
+def reconcile(
+    at: AwareDatetime | None = None, dry_run: bool = False, accept_loss: bool = False, unattended: bool = False
+) -> Reconciled:
     """Bring the ledger, the databases and the lake together after a restore or a failover.
 
     The run ends as Failed if rows are lost; its artifact lists them.
@@ -22,8 +24,14 @@ def reconcile(at: AwareDatetime | None = None, dry_run: bool = False, accept_los
         at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: list the repairs, and change nothing.
         accept_loss: continue without the lake objects that are in no store.
+        unattended: act only after a failover of PostgreSQL, and only if that loses and erases nothing.
     """
-    result = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
+    if unattended and not dry_run:
+        result = reconcile_unattended(run_now(at), owner())
+        if result is None:
+            return completed(Reconciled((), (), ()), "not reconciled: this needs a person")
+    else:
+        result = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
     show_reconciled(result)
     message = f"{'dry run: ' if dry_run else ''}{result.summary}"
     return failed(result, message) if result.losses else completed(result, message)

@@ -11,6 +11,7 @@ from prefect.states import Completed, Failed
 
 from tasks import report
 from tasks.options import EFFECT, PLAN
+from tasks.reconcile import reconcile_if_routine
 from tasks.stores import open_task_stores
 from tiering import context
 from tiering.lifecycle.plan import LateRows, MoveStep, StepFailed
@@ -47,7 +48,9 @@ def prepare_dataset(dataset: str, now: datetime, owner: str, forces_search: bool
 
     with open_task_stores() as stores:
         install_schemas(stores)  # a command asks for `tiering install`, but nobody is there to answer a schedule
-        if warning := lifecycle.prepare_dataset(stores, dataset, now, owner, forces_search=forces_search):
+        if warning := lifecycle.prepare_dataset(
+            stores, dataset, now, owner, forces_search=forces_search, reconcile=reconcile_if_routine
+        ):
             get_run_logger().warning("%s", warning)
 
 

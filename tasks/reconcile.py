@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from prefect import task
 
@@ -12,6 +13,9 @@ from tasks.outcomes import failed_if
 from tasks.watchdog import watch_progress
 from tiering.context import open_current_stores
 from tiering.model.reconcile import Reconciled
+
+if TYPE_CHECKING:
+    from tiering.stores.opening import Stores
 
 
 @task(name="reconcile stores", **EFFECT)
@@ -27,6 +31,22 @@ def reconcile_stores(now: datetime, owner: str, dry_run: bool, accept_loss: bool
     with open_current_stores() as stores:
         result = run_reconciliation(stores, now, owner, reapply_erasures, dry_run=dry_run, accept_loss=accept_loss)
     return failed_if(result.summary if result.losses else "", result)
+
+
+@task(name="reconcile after failover", **EFFECT)
+@watch_progress()
+def reconcile_unattended(now: datetime, owner: str) -> Reconciled | None:
+    """Reconcile if a failover has made the stores diverge and nothing is lost; otherwise return None."""
+    with open_current_stores() as stores:
+        return reconcile_if_routine(stores, now, owner)
+
+
+def reconcile_if_routine(stores: Stores, now: datetime, owner: str) -> Reconciled | None:
+    """Reconcile after a harmless failover. Only a run that needs them pays for the imports."""
+    from tiering.erasure.api import reapply_erasures
+    from tiering.recovery import reconcile_after_failover
+
+    return reconcile_after_failover(stores, now, owner, reapply_erasures)
 
 
 def show_reconciled(result: Reconciled) -> None:

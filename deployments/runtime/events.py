@@ -1,6 +1,7 @@
 """Publish alerts as Prefect events, so that automations can start a flow or send a notification.
 
-A change of a replication lag alert also starts the flow `replication`, whose table shows the details.
+A change of a replication lag alert also starts the flow `replication`, whose table shows the details. A
+divergence starts `reconcile`, which acts only after a harmless failover.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from tiering.model.text import one_line
 from tiering.monitor.plan import BY_NAME, AlertStates, Notification
 
 REPLICATION = "replication/all"
+RECONCILE = "reconcile/all"
 
 
 def emit_alert_events(notification: Notification, states: AlertStates) -> None:
@@ -31,3 +33,5 @@ def emit_alert_events(notification: Notification, states: AlertStates) -> None:
             emit_event(event, resource=resource, payload={"value": value, "text": BY_NAME[name].text})
     if any(BY_NAME[name].metric == "region_lag" for name, _ in (*notification.firing, *notification.resolved)):
         start_run(REPLICATION)
+    if any(BY_NAME[name].metric == "divergences" for name, _ in notification.firing):
+        start_run(RECONCILE, unattended=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,6 +14,7 @@ from tiering.context import open_current_stores
 
 if TYPE_CHECKING:
     from tiering.model.reconcile import Reconciled
+    from tiering.stores.opening import Stores
 
 
 def reconcile(
@@ -55,6 +57,14 @@ def reconcile(
         output.note("not checked: the contents of moved units (use `tiering fsck --deep`), hot rows and files")
     if result.losses:
         raise typer.Exit(output.DIFFERENCES)
+
+
+def reconcile_if_routine(stores: Stores, now: datetime, owner: str) -> Reconciled | None:
+    """Reconcile after a harmless failover. Only a run that needs them pays for the imports."""
+    from tiering.erasure.api import reapply_erasures
+    from tiering.recovery import reconcile_after_failover
+
+    return reconcile_after_failover(stores, now, owner, reapply_erasures)
 
 
 def reconciled_tables(result: Reconciled, *, dry_run: bool = False) -> list[output.Table]:

@@ -21,6 +21,7 @@ from .rebuild.plan import format_point as format_point
 from .rebuild.run import open_machine as open_machine
 from .rebuild.run import plan_rebuild as plan_rebuild
 from .rebuild.run import run_rebuild as run_rebuild
+from .reconcile import reconcile_after_failover as reconcile_after_failover
 from .reconcile import run_reconciliation as run_reconciliation
 from .recover import RecoveryPlan as RecoveryPlan
 from .recover import RecoveryRun as RecoveryRun

@@ -14,6 +14,7 @@ import typer
 from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
 from tiering.cli.lifecycle import tenants
+from tiering.cli.reconcile import reconcile_if_routine
 from tiering.context import choose_datasets, open_current_stores, select_families
 from tiering.model import State, Transition
 from tiering.model.conflicts import CONFLICTS_COMMAND
@@ -61,7 +62,15 @@ def run(
             confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
         expire_tenants = partial(tenants.run_expiry, stores, now)
         result = run_due_moves(
-            stores, targets, transition, now, actor(), settings.fan_out, output.progress, expire_tenants
+            stores,
+            targets,
+            transition,
+            now,
+            actor(),
+            settings.fan_out,
+            output.progress,
+            expire_tenants,
+            reconcile_if_routine,
         )
     _show_run(transition, now, result, as_json)
 

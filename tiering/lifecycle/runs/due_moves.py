@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.run_report import RunReport, is_finished
 from tiering.lifecycle.planning.survey import plan_dataset
-from tiering.lifecycle.runs.in_place import InPlaceSteps
+from tiering.lifecycle.runs.in_place import InPlaceSteps, Reconcile
 from tiering.lifecycle.runs.run import MoveRun
 from tiering.lifecycle.space.reclaim import read_usage
 from tiering.model import Dataset, Receipt, Transition
@@ -54,11 +54,19 @@ def run_due_moves(
     fan_out: int,
     progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]],
     expire_tenants: Callable[[str], TenantExpiry],
+    reconcile: Reconcile,
 ) -> DueMovesResult:
     """Run a transition for whole families. A merge also runs the searches that scheduled runs skip for their cost."""
     is_merge = transition is Transition.MERGE
     steps = InPlaceSteps(
-        stores, now, owner, fan_out, checks_conflicts=is_merge, forces_search=is_merge, progress_bar=progress_bar
+        stores,
+        now,
+        owner,
+        fan_out,
+        checks_conflicts=is_merge,
+        forces_search=is_merge,
+        progress_bar=progress_bar,
+        reconcile=reconcile,
     )
     run = MoveRun(steps, pass_bytes=stores.policies.run_budget_bytes, expire_tenants=expire_tenants)
     report = run.run(datasets, [transition])

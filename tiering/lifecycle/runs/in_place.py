@@ -20,13 +20,24 @@ from tiering.lifecycle.retention.expire import find_family_expiries
 from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.lifecycle.space.budget import begin_wave, record_wait
 from tiering.lifecycle.steps import run_group
-from tiering.model import Plan, Receipt, Transition
+from tiering.model import Dataset, Plan, Receipt, Transition
+from tiering.model.reconcile import Reconciled
 from tiering.model.space import BudgetWait
 from tiering.stores.opening import Stores
 
+Reconcile = Callable[[Stores, datetime, str], Reconciled | None]
+"""Reconciles the stores, or returns None if that needs a person. This package may not import `tiering.recovery`."""
+
 
 def prepare_dataset(
-    stores: Stores, name: str, now: datetime, owner: str, *, checks_conflicts: bool = False, forces_search: bool = False
+    stores: Stores,
+    name: str,
+    now: datetime,
+    owner: str,
+    *,
+    checks_conflicts: bool = False,
+    forces_search: bool = False,
+    reconcile: Reconcile | None = None,
 ) -> str:
     """Create the dataset's supporting tables, and finish what a crashed run left incomplete. Return a warning, or "".
 
@@ -34,10 +45,12 @@ def prepare_dataset(
     its time is searched for due rows when planning/table_search.py says so, or now with `forces_search`.
     """
     dataset = lifecycle.require_dataset(stores, name)
-    install.install_dataset(stores, dataset)
-    install.prepare_units(stores, dataset, now)
-    unusual_expiry.record_retention(stores, dataset)
-    lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
+    try:
+        _install_and_resume(stores, dataset, now, owner)
+    except errors.NotReconciled:
+        if reconcile is None or reconcile(stores, now, owner) is None:
+            raise
+        _install_and_resume(stores, dataset, now, owner)
     require_movable(stores, dataset)
     if dataset.table:
         with stores.hot.transaction("survey", name, read_only=True) as connection:
@@ -45,6 +58,13 @@ def prepare_dataset(
         if estimate:
             table_search.search_if_due(stores, estimate, read_grid(stores, dataset), now, is_forced=forces_search)
     return lifecycle.check_conflicts(stores, dataset, now, owner, is_forced=checks_conflicts)
+
+
+def _install_and_resume(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> None:
+    install.install_dataset(stores, dataset)
+    install.prepare_units(stores, dataset, now)
+    unusual_expiry.record_retention(stores, dataset)
+    lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
 
 
 def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: int) -> tuple[list[MoveGroup], str]:
@@ -78,6 +98,7 @@ class InPlaceSteps:
     checks_conflicts: bool = False
     forces_search: bool = False
     progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]] | None = None
+    reconcile: Reconcile | None = None
     conflict_warnings: list[str] = field(default_factory=list)
     expiry_warnings: list[str] = field(default_factory=list)
 
@@ -89,6 +110,7 @@ class InPlaceSteps:
             self.now,
             self.owner,
             checks_conflicts=self.checks_conflicts,
+            reconcile=self.reconcile,
             forces_search=self.forces_search,
         )
         if warning:

@@ -6,3 +6,4 @@ to the trash for two weeks. docs/runbooks/reconcile.md has the rules.
 """
 
 from tiering.recovery.reconcile.api import run_reconciliation as run_reconciliation
+from tiering.recovery.reconcile.unattended import reconcile_after_failover as reconcile_after_failover

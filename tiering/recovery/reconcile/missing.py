@@ -17,6 +17,7 @@ from tiering.stores.ledger.records import UnitRecord
 
 log = logging.getLogger(__name__)
 
+WOULD_RETURN = "would return to its superseded copy"
 REMEDY = "Restore the object and reconcile again, or continue without these rows by --accept-loss"
 
 
@@ -26,7 +27,7 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
     if run.dry_run:
         if unit.begin not in run.units_with_trash:
             return False
-        run.report_repair(unit, "would return to its superseded copy")
+        run.report_repair(unit, WOULD_RETURN)
         return True
 
     try:

@@ -55,6 +55,12 @@ def is_ledger_unused(ledger: Postgres) -> bool:
     return not _fetch_rows(ledger, statement)
 
 
+def read_newest_mark_time(ledger: Postgres) -> datetime | None:
+    """Return when the ledger made its newest mark."""
+    rows = _fetch_rows(ledger, "SELECT made_at FROM tiering.mark ORDER BY number DESC LIMIT 1")
+    return rows[0][0] if rows else None
+
+
 def known_tokens(ledger: Postgres, marks: Collection[Mark]) -> set[str]:
     """Return the tokens of those marks that the ledger has."""
     statement = "SELECT token FROM tiering.mark WHERE number = ANY(%s)"

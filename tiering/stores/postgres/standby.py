@@ -36,8 +36,26 @@ _HAS_PATRONI = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE starts_with(ap
 
 _BLOCKERS = """
 SELECT pg_is_in_recovery() AND pg_is_wal_replay_paused(),
-       CASE WHEN NOT EXISTS (SELECT FROM pg_stat_replication) THEN current_setting('synchronous_standby_names') END,
+       CASE WHEN NOT EXISTS (SELECT FROM pg_stat_replication WHERE application_name !~ '^tiering ')
+            THEN current_setting('synchronous_standby_names') END,
        has_function_privilege('pg_promote(boolean, integer)', 'EXECUTE'), current_user"""
+
+# Only a server that has streamed has a receive LSN, until its next start. A delayed standby serves as a restore.
+_PROMOTION = """
+SELECT coalesce(pg_last_xact_replay_timestamp(), pg_postmaster_start_time())
+WHERE NOT pg_is_in_recovery() AND pg_last_wal_receive_lsn() IS NOT NULL AND NOT EXISTS (
+    SELECT FROM pg_settings WHERE name ~ '^recovery_(min_apply_delay|target_(lsn|name|time|xid))$'
+       AND setting NOT IN ('', '0'))"""
+
+
+def read_promotion_time(database: Postgres) -> datetime | None:
+    """Return the time of the last commit that a promoted standby replayed; None for any other server."""
+    try:
+        with database.transaction("inspect", database.name, read_only=True) as connection:
+            rows = fetch(connection, _PROMOTION)
+    except errors.PermanentError:  # Aurora does not have these functions
+        return None
+    return rows[0][0] if rows else None
 
 
 def read_role(database: Postgres, promoter: Promoter | None = None) -> tuple[Role, datetime, str]:

@@ -1,0 +1,60 @@
+"""Reconcile without a person after the promotion of a standby, if that loses and destroys nothing."""
+
+from __future__ import annotations
+
+import logging
+from datetime import datetime, timedelta
+
+from tiering.lifecycle.integrity import find_divergences
+from tiering.lifecycle.plan import HOT_POSTGRES
+from tiering.model.marks import Divergence, DivergenceKind
+from tiering.model.reconcile import Reconciled
+from tiering.recovery.reconcile.api import EraseAgain, run_reconciliation
+from tiering.recovery.reconcile.missing import WOULD_RETURN
+from tiering.stores.ledger.marks import read_newest_mark_time
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.standby import read_promotion_time
+
+log = logging.getLogger(__name__)
+
+_LAG_MAX = timedelta(hours=1)
+
+
+def reconcile_after_failover(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled | None:
+    """Reconcile if a failover explains every divergence and a dry run is harmless; otherwise return None.
+
+    A restore is left to a person, who alone knows whether another store is still to be restored.
+    """
+    divergences = find_divergences(stores)
+    if not all(_follows_failover(stores, divergence) for divergence in divergences):
+        return None
+    if not divergences:  # another run was first
+        return Reconciled((), (), ())
+
+    erasures: list[str] = []
+
+    def note_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
+        erasures.extend(erase_again(stores, now, actor, dry_run=dry_run))
+        return erasures
+
+    forecast = run_reconciliation(stores, now, actor, note_erasures, dry_run=True)
+    # A dry run does not count the rows that a superseded copy lacks.
+    if forecast.losses or erasures or any(repair.text == WOULD_RETURN for repair in forecast.repairs):
+        log.warning("not reconciled after the failover, because that may lose or erase rows")
+        return None
+    result = run_reconciliation(stores, now, actor, erase_again)
+    log.warning("reconciled after a failover of PostgreSQL: %s", result.summary)
+    return result
+
+
+def _follows_failover(stores: Stores, divergence: Divergence) -> bool:
+    """Return whether the database that lacks a mark is a promoted standby."""
+    if divergence.kind is DivergenceKind.AHEAD:
+        promoted_at = read_promotion_time(stores.warm)
+    elif (divergence.store, divergence.kind) == (HOT_POSTGRES, DivergenceKind.BEHIND):
+        promoted_at = read_promotion_time(stores.hot)
+    else:
+        return False
+    marked_at = read_newest_mark_time(stores.warm)
+    # A much later mark shows that the stores still agreed after that promotion.
+    return promoted_at is not None and (marked_at is None or marked_at < promoted_at + _LAG_MAX)
