@@ -263,6 +263,10 @@ class RegionSettings(BackupLocation):
         return init_settings, dotenv_settings
 
 
+class _RegionKey(RegionSettings):
+    backup_key: SecretStr | None = None
+
+
 class ServerSettings(BaseSettings):
     """Where the embedded servers' programs come from, where they are installed, and the memory of Redis."""
 
@@ -317,6 +321,12 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
             return RegionSettings(_env_file=None, **values)  # type: ignore[call-arg]
     file = own.regions_dir / f"{ENV_FILE}.{name}"
     return _load_model(RegionSettings, file, f"Correct {file} (docs/guides/regions.md).") if file.exists() else None
+
+
+def read_region_backup_key(own: Settings, name: str) -> SecretStr | None:
+    """Read the backup keys in another region's file; None if it has none."""
+    file = own.regions_dir / f"{ENV_FILE}.{name}"
+    return _load_model(_RegionKey, file, f"Correct {file} (docs/guides/regions.md).").backup_key
 
 
 def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:

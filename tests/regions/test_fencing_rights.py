@@ -108,7 +108,7 @@ def test_an_ordinary_role_fences_with_the_guides_grants(lease):
         stop.set()
         thread.join()
         assert "GRANT pg_signal_backend TO guard" in obstacle
-        for grant in re.findall("^(GRANT .* TO) tiering;$", GUIDE.read_text(), re.MULTILINE):
+        for grant in re.findall("^ *(GRANT .* TO) tiering;$", GUIDE.read_text(), re.MULTILINE):
             query(admin_url, f"{grant} guard")
         wait_until(lambda: not find_obstacle())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tempfile
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -15,17 +16,22 @@ import pytest
 import yaml
 from pydantic import SecretStr
 
+from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.etcd import ETCD, run_server, start_etcd
 from tests.support.setups.flow_runs import environment
+from tests.support.setups.postgres_backup import KEY
 from tests.support.wait import wait_until
 from tiering import errors
-from tiering.backup.catalogue import open_catalogue
+from tiering.backup.catalogue import Catalogue, open_catalogue
 from tiering.backup.postgres.service import WalArchiveService
 from tiering.backup.postgres.wal.slot import release_slot
+from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import chown_to_nobody
+from tiering.model.backup import lsn_number
 from tiering.model.regions import Role
 from tiering.monitor.replication import check_replication
 from tiering.regions.stores.fence import PostgresFence
@@ -59,6 +65,10 @@ class Cluster:
     def write(self, statement):
         with self.database.transaction("write", "orders") as connection:
             execute(connection, statement)
+
+    def read(self, statement):
+        with self.database.transaction("read", "the server", read_only=True) as connection:
+            return fetch(connection, statement)
 
     def orders(self):
         with suppress(errors.NotFound), self.database.transaction("read", "orders", read_only=True) as connection:
@@ -144,6 +154,37 @@ def test_slot_of_the_archive_survives_a_restart_until_it_is_released(clusters, f
     assert server.slot("tiering") == kept
     assert "dropped" in next(release_slot(open_catalogue(), east.database.url, "main", east.patroni()))
     wait_until(lambda: not east.patroni().keeps_slot("tiering") and server.slot("tiering") is None)
+
+
+def test_strict_mode_blocks_commits_although_the_archiver_streams(tmp_path):
+    def set_strict(is_on):
+        mode = {"synchronous_mode": is_on, "synchronous_mode_strict": is_on}
+        api = f"http://tiering:{PASSWORD}@127.0.0.1:{strict.api_port}"
+        httpx.patch(f"{api}/config", json=mode, timeout=None).raise_for_status()
+        wait_until(lambda: strict.read("SHOW synchronous_standby_names") == [("*" if is_on else "",)])
+        for _ in range(2):  # commits wait only when the checkpointer has read the setting
+            strict.write("CHECKPOINT")
+
+    waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    with ExitStack() as until_end:
+        home = Path(until_end.enter_context(tempfile.TemporaryDirectory(prefix="tiering-patroni-")))
+        chown_to_nobody([home])
+        strict = start_cluster(until_end, home, "strict", start_etcd(until_end, home))
+        receiver = WalReceiver(Catalogue(Vault(DirectoryObjects(tmp_path), Keyring(KEY))), strict.database.url, "main")
+        pool = until_end.enter_context(ThreadPoolExecutor(2))
+        stop = threading.Event()
+        until_end.callback(stop.set)
+        pool.submit(receiver.run, stop)
+        wait_until(lambda: receiver.progress.objects, "WAL is archived")
+
+        set_strict(True)
+        until_end.callback(set_strict, False)
+        commit = pool.submit(strict.write, "CREATE TABLE public.orders (n int)")
+        wait_until(lambda: commit.done() or strict.read(waiting))
+        [(lsn,)] = strict.read("SELECT pg_current_wal_flush_lsn()::text")
+        wait_until(lambda: receiver.progress.stored >= lsn_number(lsn), "the commit is archived")
+        assert strict.read("SELECT DISTINCT sync_state FROM pg_stat_replication") == [("async",)]
+        assert strict.read(waiting)
 
 
 def test_one_cluster_is_fenced_and_patroni_promotes_the_other(clusters):

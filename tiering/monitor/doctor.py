@@ -52,6 +52,7 @@ from tiering.monitor.plan.doctor import (
 from tiering.monitor.postgres_server import check_postgres_server
 from tiering.monitor.readers import check_readers
 from tiering.monitor.recovery import check_aof, check_mongo_recovery, check_probes, check_slots
+from tiering.monitor.region_setup import check_region_setup
 from tiering.monitor.replication import check_replication
 from tiering.monitor.restores import check_restores
 from tiering.monitor.schedules import check_schedules
@@ -137,6 +138,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
         yield from _run_check("policy", partial(check_slots, settings))
         yield from _run_check("regions", partial(check_replication, settings))
+        yield from _run_check("regions", partial(check_region_setup, settings))
         yield from _run_check("policy", partial(check_aof, settings))
         yield from _run_check("policy", partial(check_mongo_recovery, settings))
         yield from _run_check("policy", partial(check_restores, settings))

@@ -1,6 +1,7 @@
 from .abort import abort_failover as abort_failover
 from .buckets import find_pairs as find_pairs
 from .candidate import open_candidate as open_candidate
+from .config import RegionConfiguration as RegionConfiguration
 from .config import find_regions as find_regions
 from .config import read_region_policy as read_region_policy
 from .config import read_regions as read_regions
@@ -17,8 +18,11 @@ from .failover import open_failover as open_failover
 from .failover import plan_switch as plan_switch
 from .failover import run_switch as run_switch
 from .guard import RegionGuard as RegionGuard
+from .lease import TTL as TTL
+from .lease import RegionLease as RegionLease
 from .loss import count_lost_rows as count_lost_rows
 from .mirrors import MirrorService as MirrorService
+from .preflight import find_obstacles as find_obstacles
 from .reconcile import reconcile_region as reconcile_region
 from .status import collect_status as collect_status
 from .status import open_lag_collector as open_lag_collector

@@ -174,7 +174,7 @@ class S3Bucket:
     def require_bucket(self) -> None:
         """Raise NotFound if the bucket does not exist."""
         if not self.is_shared:  # HeadBucket needs the right to list the whole bucket
-            with contextlib.suppress(AccessDenied), map_errors("inspect bucket", self.bucket):
+            with contextlib.suppress(AccessDenied, NotFound), map_errors("inspect bucket", self.bucket):
                 self._client.head_bucket(Bucket=self.bucket)
                 return
         # Unlike a refused HEAD, a refused listing has a body with the store's reason.

@@ -88,7 +88,8 @@ _HINTS: dict[type[TieringError], str] = {
 }
 
 _HINTS_BY_CAUSE = {
-    "NoSuchBucket": "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET or TIERING_FILES_BUCKET.",
+    "NoSuchBucket": "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET, TIERING_FILES_BUCKET or "
+    "TIERING_WITNESS_BUCKET.",
     "InvalidStorageClass": "The store lacks this storage class: remove `storage` from the dataset in the policy file.",
     "DomainForbidden": "The store needs virtual-host addressing: add `?addressing=virtual` to its URL.",
     "CERTIFICATE_VERIFY_FAILED": "If the store has a private CA, add `?ca_file=/path/to/ca.pem` to its URL.",

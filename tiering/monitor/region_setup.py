@@ -1,0 +1,72 @@
+"""The checks of `tiering doctor` for the set-up steps in docs/guides/regions.md. replication.py checks the buckets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from tiering.errors import TieringError
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.regions import TTL, RegionConfiguration, RegionLease, collect_status, find_obstacles, read_regions
+from tiering.settings import Settings, read_region_backup_key
+
+_GUIDE = "See docs/guides/regions.md#set-up-your-own-servers."
+
+
+def check_region_setup(settings: Settings) -> Iterator[DoctorRemark]:
+    """Check the keys, the grants, the replicas and the services, if another region has a database."""
+    regions = read_regions(settings)
+    if regions is None:
+        return
+    others = [name for name, region in regions.places.items() if name != regions.own and region.hot_pg_url]
+    if not others:
+        return
+    for name in others:
+        yield from _check_key(settings, name)
+    status = collect_status(settings, regions.policy, only=list(regions.places))
+    for problem in status.problems:
+        yield DoctorRemark("regions", "replicas", DoctorVerdict.LIMIT, problem, _GUIDE)
+    lease = regions.lease()
+    if lease is None:
+        text = f"without the witness, no failover is possible: create .env.{regions.policy.witness}"
+        yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.PROBLEM, text, _GUIDE)
+    elif status.primary:
+        for name in (regions.own, *others):
+            if name != status.primary:
+                yield from _check_grants(regions, lease, status.primary, name)
+        with suppress(TieringError):  # replication.py reports a witness that cannot be read
+            yield _check_guard(lease, status.primary)
+
+
+def _check_key(settings: Settings, region: str) -> Iterator[DoctorRemark]:
+    if settings.backup_key is None:
+        return
+    remedy = f"Copy TIERING_BACKUP_KEY from .env to .env.{region}. Do not generate a new key."
+    key = read_region_backup_key(settings, region)
+    if key is None:
+        text = "its file has no backup key, so after a failover it could neither read backups nor take them"
+        yield DoctorRemark(region, "key", DoctorVerdict.LIMIT, text, remedy)
+    elif key != settings.backup_key:
+        yield DoctorRemark(region, "key", DoctorVerdict.PROBLEM, "its backup keys differ from this region's", remedy)
+    else:
+        yield DoctorRemark(region, "key", DoctorVerdict.OK, "it has this region's backup keys")
+
+
+def _check_grants(
+    regions: RegionConfiguration, lease: RegionLease, primary: str, successor: str
+) -> Iterator[DoctorRemark]:
+    obstacles = find_obstacles(regions.places, lease, primary, successor, is_planned=True)
+    for subject, cause in obstacles:
+        yield DoctorRemark(successor, "switchover", DoctorVerdict.PROBLEM, f"{subject}: {cause}", _GUIDE)
+    if not obstacles:
+        yield DoctorRemark(successor, "switchover", DoctorVerdict.OK, f"our role may fence the databases of {primary}")
+
+
+def _check_guard(lease: RegionLease, primary: str) -> DoctorRemark:
+    tenure = lease.current_tenure()
+    if tenure and tenure.region == primary and not tenure.is_revoked and tenure.silent_for < TTL:
+        return DoctorRemark(
+            primary, "guard", DoctorVerdict.OK, f"its lease was renewed {tenure.silent_for.seconds} s ago"
+        )
+    text = "no guard renews its lease, so nothing would fence it if it were cut off"
+    return DoctorRemark(primary, "guard", DoctorVerdict.LIMIT, text, f"Run `tiering guard` as a service in {primary}.")
