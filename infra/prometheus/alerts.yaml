@@ -27,8 +27,17 @@ groups:
       severity: critical
     annotations:
       summary: A replica or the WAL archiver, `tiering`, is more than a minute behind.
-      description: 'Check that it is running and has disk space. Never drop the slot `tiering`: backups depend on it.'
+      description: 'Check that it is running and has disk space. Backups need the primary''s slot `tiering`: never drop that.'
       runbook: docs/runbooks/alerts.md#replicationlags
+  - alert: SlotUnreachable
+    expr: tiering_unreachable_slots > 0
+    for: 600s
+    labels:
+      severity: warning
+    annotations:
+      summary: The WAL archiver cannot look after its replication slot on a member of the cluster.
+      description: List every member in the URL and let our role connect to it, or drop the slot there.
+      runbook: docs/runbooks/alerts.md#slotunreachable
   - alert: RegionFarBehind
     expr: tiering_region_lag > 30
     for: 0s

@@ -44,6 +44,7 @@ from tiering.monitor.plan.state import MonitorState
 from tiering.monitor.polling import ANSWER_SECONDS, PolledStore, Poller
 from tiering.monitor.record import RunningMarker
 from tiering.monitor.runs import RunCollector
+from tiering.monitor.slots import collect_unreachable_slots
 from tiering.monitor.stores.collectors import (
     BucketCollector,
     RedisCollector,
@@ -125,6 +126,7 @@ def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[
         catalogue = open_catalogue(settings)
         checks.append(("the backups", partial(collect_backups, settings, catalogue), DATA_POLLS))
         checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue), ARCHIVE_POLLS))
+        checks.append(("the replication slots", partial(collect_unreachable_slots, settings), DATA_POLLS))
     targets = _targets_of(checks, every_seconds)
     with ExitStack() as stack:
         if server := load_prefect_server():

@@ -99,7 +99,7 @@ def test_each_ddl_statement_that_blocks_writes_has_the_short_limit(open_shop):
     shop.own(LOG_LOCKS)
     for dataset in ("events", "orders"):
         shop.move(dataset, "hot-to-warm")
-        shop.ok("untier", dataset, "--yes")
+        shop.ok("untier", dataset)
     shop.ok("install")
     assert shop.sql("SELECT FROM public.locks WHERE name = 'events'")
     assert shop.sql("SELECT * FROM public.locks WHERE timeout NOT BETWEEN '1 s' AND '15 s'") == []

@@ -37,6 +37,7 @@ _DEPENDENCIES = {
     "TestRestoreOverdue": _BACKUP_LOCATIONS,
     "ErrorRateHigh": (*_DATABASES, "s3", "redis"),
     "GatewayRecallsFail": (*_DATABASES, "s3"),
+    "SlotUnreachable": ("postgresql",),
     "FollowLags": _DATABASES,
     "CacheHitRatioLow": ("redis",),
 }

@@ -111,6 +111,7 @@ METRICS = (
     MetricDefinition("silence", "seconds", "store", "For how long a server has not responded."),
     MetricDefinition("server_restarted", "count", "store", "1 for two minutes after a database server has restarted."),
     MetricDefinition("unclean_shutdown", "count", "", "1 for two minutes after a start that follows no clean stop."),
+    MetricDefinition("unreachable_slots", "count", "store", "Members on which the archiver cannot reach its slot."),
 )
 BY_NAME = {metric.name: metric for metric in METRICS}
 
