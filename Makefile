@@ -38,6 +38,8 @@ SHARDED := $(if $(SHARD),--shard $(SHARD))
 DEADLINE ?=
 # Minutes for which `make soak` writes, before its final checks.
 MINUTES ?= 20
+# If set, `make soak` runs on replicated databases, with switchovers, failovers and elections.
+CLUSTER ?=
 # For `make scale`: the size of its database, a directory with three times that space, and its operations (empty: the lifecycle).
 GB ?= 20
 DIR ?= /var/tmp
@@ -188,10 +190,10 @@ faults: $(TEST_STAMP) ## run or resume the fault campaigns (FULL=1: full size; N
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.faults.all $(if $(FULL),--full) $(if $(N),--n $(N))
 
-soak: $(TEST_STAMP) ## run the stack on schedules for MINUTES, with a writer and faults (SEED=n); writes build/soak.json
+soak: $(TEST_STAMP) ## run the stack on schedules for MINUTES, with a writer and faults (SEED=n, CLUSTER=1); writes build/soak.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
 	$(VENV)/bin/tiering servers install >/dev/null
-	exec $(PY) -m tests.soak --minutes $(MINUTES)
+	exec $(PY) -m tests.soak --minutes $(MINUTES) $(if $(CLUSTER),--cluster)
 
 scale: $(TEST_STAMP) ## measure the lifecycle on a database of GB=20 (DIR=path, ONLY=operations); writes build/scale.json
 	@$(VENV)/bin/tiering servers install >/dev/null

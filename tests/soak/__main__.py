@@ -1,4 +1,4 @@
-"""`python -m tests.soak [--minutes 20] [--faults N]`: run a soak, and report its checks and figures.
+"""`python -m tests.soak [--minutes 20] [--faults N] [--cluster]`: run a soak, and report its checks and figures.
 
 A slow machine makes a soak longer, and does not change its verdict: each fault waits for the recovery from the one
 before, and the final waits are limited by a number of scheduled runs.
@@ -12,13 +12,15 @@ import shutil
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 
 from deployments.runtime.interrupts import ignore_interrupts
 from tests.faults.rows import OUT, merge
 from tests.soak.campaign import Campaign
-from tests.soak.scenario import Scenario
+from tests.soak.cluster import ClusterCampaign, ClusterInstallation
+from tests.soak.scenario import CLUSTER_FAULTS, Scenario
 from tests.soak.stack import SupervisedInstallation
 from tests.support.interrupts import run_interruptible
 from tests.support.seeds import choose_seed
@@ -38,35 +40,42 @@ def report(campaign: Campaign, out: Path) -> None:
     figures = campaign.figures()
     for name, figure in figures.items():
         print(f"{name}: {json.dumps(figure)}")
-    row = {"name": f"soak.{scenario.minutes}min", "seed": scenario.seed, "ok": campaign.has_passed, **figures}
+    mode = "soak.cluster" if scenario.is_cluster else "soak"
+    row = {"name": f"{mode}.{scenario.minutes}min", "seed": scenario.seed, "ok": campaign.has_passed, **figures}
     row["checks"] = campaign.problems
     row["received"] = [asdict(notification) for notification in campaign.notifications]
     merge(out, [row])
     failed = "; ".join(name for name, problems in campaign.problems.items() if problems)
     verdict = f"FAILED ({failed})" if failed else "passed"
-    print(f"soak {verdict}: MINUTES={scenario.minutes} SEED={scenario.seed}; wrote {out}")
+    print(f"{mode} {verdict}: MINUTES={scenario.minutes} SEED={scenario.seed}; wrote {out}")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--minutes", type=int, default=20)
     parser.add_argument("--faults", type=int, help="default: one for every six minutes, and at least four")
+    parser.add_argument("--cluster", action="store_true", help="on replicated databases, with failovers")
     parser.add_argument("--out", type=Path, default=OUT.with_name("soak.json"))
     arguments = parser.parse_args()
     if arguments.minutes < 1:
         parser.error("--minutes must be at least 1")
-    fault_count = max(4, arguments.minutes // 6) if arguments.faults is None else arguments.faults
-    scenario = Scenario(choose_seed(), arguments.minutes, time.time())
-    with tempfile.TemporaryDirectory(prefix="tiering-soak-") as directory, http_receiver() as (port, inbox):
-        site = SupervisedInstallation(Path(directory), scenario, port)
-        campaign = Campaign(site, scenario, inbox)
+    faults_min = len(CLUSTER_FAULTS) if arguments.cluster else 4
+    fault_count = max(faults_min, arguments.minutes // 6) if arguments.faults is None else arguments.faults
+    scenario = Scenario(choose_seed(), arguments.minutes, time.time(), arguments.cluster)
+    with ExitStack() as until_end:
+        directory = Path(until_end.enter_context(tempfile.TemporaryDirectory(prefix="tiering-soak-")))
+        port, inbox = until_end.enter_context(http_receiver())
+        if scenario.is_cluster:
+            campaign = ClusterCampaign(ClusterInstallation(directory, scenario, port, until_end), scenario, inbox)
+        else:
+            campaign = Campaign(SupervisedInstallation(directory, scenario, port), scenario, inbox)
         try:
             campaign.run(fault_count)
         finally:
             ignore_interrupts()
             campaign.check("the stack stops", campaign.stop)
             if not campaign.has_passed:
-                keep_logs(campaign, arguments.out.with_name(site.directory.name))
+                keep_logs(campaign, arguments.out.with_name(directory.name))
         report(campaign, arguments.out)
     return 0 if campaign.has_passed else 1
 

@@ -71,10 +71,7 @@ class Campaign:
             return
         has_recovered = self.check("it recovers from every fault", lambda: self._inject_faults(fault_count))
         if has_recovered:
-            self._sleep_until(self.scenario.time_at(1))
-            self.check("every due unit moves while late rows arrive", self._catch_up)
-            self.check("the last late rows move", self._drain)
-            self.check("the sweep, the backups and the drill end", lambda: self._wait(self._find_busy))
+            self._check_schedules()
         self.check("all tiers together equal the log", self._check_all_rows)
         self.check("the hot tier equals the log", self._check_hot_rows)
         self.check("every order has its items", lambda: verdicts.check_family(self._rows))
@@ -114,6 +111,12 @@ class Campaign:
             "recovery_seconds": [(fault.kind, round(fault.recovered_at - fault.released_at)) for fault in recovered],
             "notifications": Counter(notification.title for notification in self.notifications),
         }
+
+    def _check_schedules(self) -> None:
+        self._sleep_until(self.scenario.time_at(1))
+        self.check("every due unit moves while late rows arrive", self._catch_up)
+        self.check("the last late rows move", self._drain)
+        self.check("the sweep, the backups and the drill end", lambda: self._wait(self._find_busy))
 
     def _set_up(self) -> Iterator[str]:
         self._say(f"starting in {self.site.directory}")

@@ -48,7 +48,7 @@ disaster_recovery:
   tiers:
     1: {{components: [postgresql_primary, mongodb, archival_data], rto: 1d, rpo: 1d}}
 schedules:
-  dr-drill/tier-1: {{cron: "{drill.minute} {drill.hour} * * *", parameters: {{quick: true}}}}
+  dr-drill/tier-1: {{cron: "{drill}", parameters: {{quick: true}}}}
   backup-retention/all: off
   compact/all: off
   log-gaps/all: off
@@ -57,7 +57,7 @@ schedules:
 
 
 class FaultKind(StrEnum):
-    """Every soak has the first four, and a longer one continues down the list."""
+    """A soak of one server has the first four, and a longer one continues down to `CLUSTER_FAULTS`."""
 
     KILL_WORKER = "kill the worker"
     KILL_POSTGRES = "kill PostgreSQL"
@@ -66,6 +66,20 @@ class FaultKind(StrEnum):
     KILL_S3 = "kill the object store"
     STOP_POSTGRES = "stop PostgreSQL"
     STOP_STACK = "stop the stack"
+    SWITCH_OVER = "switch over"
+    FAIL_OVER = "fail over"
+    RESTART_WITHOUT_S3 = "restart PostgreSQL while the object store is down"
+    FREEZE_WORKER = "freeze a move"
+    KILL_MONGO = "kill MongoDB's primary"
+
+
+CLUSTER_FAULTS = (
+    FaultKind.SWITCH_OVER,
+    FaultKind.FAIL_OVER,
+    FaultKind.RESTART_WITHOUT_S3,
+    FaultKind.FREEZE_WORKER,
+    FaultKind.KILL_MONGO,
+)
 
 
 @dataclass(frozen=True)
@@ -75,6 +89,7 @@ class Scenario:
     seed: int
     minutes: int
     began_at: float
+    is_cluster: bool = False
 
     @property
     def last_hour(self) -> int:
@@ -122,18 +137,29 @@ class Scenario:
         for name, share in (("lake", 0.3), ("postgresql", 0.4), ("mongodb", 0.5), ("drill", 0.8)):
             # A short soak does not bring these forward, or the drill could come before the first backups.
             times[name] = datetime.fromtimestamp(self.began_at + share * max(self.minutes, 20) * 60, UTC)
-        text = POLICY.format(warm=WARM_HOURS, cold=COLD_HOURS, retention=self.retention_hours, **times)
+        drill = "{0.minute} {0.hour} * * *".format(times.pop("drill"))
+        if self.is_cluster:  # nobody repeats an interrupted run, so these recur too
+            drill = self._cron(10, 2 * ROUND_MINUTES)
+        text = POLICY.format(warm=WARM_HOURS, cold=COLD_HOURS, retention=self.retention_hours, drill=drill, **times)
+        if self.is_cluster:
+            for minute, name in enumerate(BACKUPS, start=7):
+                text += self._schedule(name, minute, 2 * ROUND_MINUTES)
         for name, minute in ROUND.items():
             text += self._schedule(name, minute, ROUND_MINUTES)
         return text + self._schedule(SWEEP, 8, 2 * ROUND_MINUTES)
 
     def _schedule(self, name: str, minute: int, interval_minutes: int) -> str:
+        return f'  {name}: "{self._cron(minute, interval_minutes)}"\n'
+
+    def _cron(self, minute: int, interval_minutes: int) -> str:
         first_minute = (int(self.began_at // 60) + minute) % interval_minutes
-        return f'  {name}: "{first_minute}-59/{interval_minutes} * * * *"\n'
+        return f"{first_minute}-59/{interval_minutes} * * * *"
 
     def draw_faults(self, count: int) -> list[tuple[float, FaultKind]]:
         """Draw the faults and their earliest times. The last third of the soak is left for catching up."""
         dice = random.Random(self.seed)
-        kinds = (list(FaultKind) * count)[:count]
+        kinds = ([kind for kind in FaultKind if (kind in CLUSTER_FAULTS) == self.is_cluster] * count)[:count]
         dice.shuffle(kinds)
+        if self.is_cluster:  # the rebuild after a failover would remove the slot that a switchover has left
+            kinds.append(FaultKind.SWITCH_OVER)
         return [(self.time_at(0.15 + 0.5 * (index + dice.random()) / count), kind) for index, kind in enumerate(kinds)]

@@ -11,13 +11,21 @@ from dataclasses import dataclass
 from tests.soak.scenario import BACKUPS, DATASETS, DEPLOYMENTS, DRILL, LOG_GAPS, FaultKind, Scenario
 
 STACK_FAULTS = {FaultKind.KILL_STACK, FaultKind.STOP_STACK}
-POSTGRES_FAULTS = {FaultKind.KILL_POSTGRES, FaultKind.STOP_POSTGRES, *STACK_FAULTS}
-S3_FAULTS = {FaultKind.KILL_S3, FaultKind.STOP_S3, *STACK_FAULTS}
+PROMOTIONS = {FaultKind.SWITCH_OVER, FaultKind.FAIL_OVER}
+POSTGRES_FAULTS = {
+    FaultKind.KILL_POSTGRES,
+    FaultKind.STOP_POSTGRES,
+    FaultKind.RESTART_WITHOUT_S3,
+    *PROMOTIONS,
+    *STACK_FAULTS,
+}
+S3_FAULTS = {FaultKind.KILL_S3, FaultKind.STOP_S3, FaultKind.RESTART_WITHOUT_S3, *STACK_FAULTS}
+MONGO_FAULTS = {FaultKind.KILL_MONGO, *STACK_FAULTS}
 CAUSES = {
     "StoreSilent (s3)": S3_FAULTS,
     "StoreSilent (postgresql/main)": POSTGRES_FAULTS,
     "ServerRestarted (postgresql/main)": POSTGRES_FAULTS,
-    "ServerRestarted (mongodb/main)": STACK_FAULTS,
+    "ServerRestarted (mongodb/main)": MONGO_FAULTS,
     "UncleanShutdown": {FaultKind.KILL_STACK},
 }
 """The alerts that faults explain. Those about a run are explained by that run."""
@@ -124,8 +132,8 @@ def check_family(rows: Sequence[Row]) -> Iterator[str]:
 def check_writes(writes: Iterable[Write], faults: Sequence[Fault]) -> Iterator[str]:
     """A statement fails only during a fault of its own server, and finds every row that is too young to move."""
     for write in writes:
-        kinds = STACK_FAULTS if write.keys[0][0] == "clicks" else POSTGRES_FAULTS
-        if write.matched is None and not _meets_fault(faults, kinds, write.began_at, write.ended_at):
+        kinds = MONGO_FAULTS if write.keys[0][0] == "clicks" else POSTGRES_FAULTS
+        if write.matched is None and not meets_fault(faults, kinds, write.began_at, write.ended_at):
             yield f"the {write.verb} of {write.keys[0]} failed without a fault: {write.error}"
         if write.matched == 0 and write.is_young:
             yield f"the {write.verb} of {write.keys[0]} missed a row that must be hot"
@@ -159,9 +167,9 @@ def check_causes(notifications: Iterable[Notification], faults: Sequence[Fault],
             if run.due_at <= notification.at and is_interrupted(run, faults):
                 explained.append(f"{BAD_STATES[run.state]} ({run.deployment})")
         for alert, kinds in CAUSES.items():
-            if _meets_fault(faults, kinds, notification.at - ALERT_SECONDS_MAX, notification.at):
+            if meets_fault(faults, kinds, notification.at - ALERT_SECONDS_MAX, notification.at):
                 explained.append(alert)
-        if _meets_fault(faults, set(FaultKind), 0, notification.at):
+        if meets_fault(faults, set(FaultKind), 0, notification.at):
             explained.append("RunsLate")  # how long a fault's backlog lasts depends on the machine
         for alert, is_firing in _read_alerts(notification):
             if is_firing and alert not in explained:
@@ -191,9 +199,9 @@ def _read_alerts(notification: Notification) -> Iterator[tuple[str, bool]]:
 def is_interrupted(run: Run, faults: Sequence[Fault]) -> bool:
     kinds = set(FaultKind)
     if run.deployment in BACKUPS:  # they have a worker of their own
-        kinds.remove(FaultKind.KILL_WORKER)
-    return run.state in BAD_STATES and _meets_fault(faults, kinds, run.due_at, run.changed_at)
+        kinds -= {FaultKind.KILL_WORKER, FaultKind.FREEZE_WORKER}
+    return run.state in BAD_STATES and meets_fault(faults, kinds, run.due_at, run.changed_at)
 
 
-def _meets_fault(faults: Iterable[Fault], kinds: Collection[FaultKind], begin: float, end: float) -> bool:
+def meets_fault(faults: Iterable[Fault], kinds: Collection[FaultKind], begin: float, end: float) -> bool:
     return any(fault.kind in kinds and fault.began_at <= end and begin <= fault.recovered_at for fault in faults)

@@ -76,7 +76,8 @@ class Documents:
     """A connection to MongoDB."""
 
     def __init__(self, site: Installation) -> None:
-        self._clicks = pymongo.MongoClient(site.setting("hot_mongo_url"), journal=True).get_default_database().clicks
+        client = pymongo.MongoClient(site.setting("hot_mongo_url"), w="majority", journal=True)
+        self._clicks = client.get_default_database().clicks
 
     def execute(self, verb: str, key: RowKey, amount: int | None) -> int:
         _, row_id, created_at = key
