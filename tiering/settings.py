@@ -326,7 +326,9 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
 def read_region_backup_key(own: Settings, name: str) -> SecretStr | None:
     """Read the backup keys in another region's file; None if it has none."""
     file = own.regions_dir / f"{ENV_FILE}.{name}"
-    return _load_model(_RegionKey, file, f"Correct {file} (docs/guides/regions.md).").backup_key
+    region = _load_model(_RegionKey, file, f"Correct {file} (docs/guides/regions.md).")
+    assert isinstance(region, _RegionKey)
+    return region.backup_key
 
 
 def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
