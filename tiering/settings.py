@@ -25,6 +25,10 @@ from tiering.launch import PROJECT
 from tiering.model.buckets import check_endpoint, normalize_location
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 
+LEDGER_HINT = (
+    "PostgreSQL is needed even if all your data is in MongoDB: it holds the ledger, which records where moved data is. "
+    "`tiering stack up` starts one, and leaves out the servers whose URLs are exported."
+)
 ENV_FILE = Path(".env")
 
 _CONFIG = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, defer_build=True)
@@ -521,4 +525,6 @@ def load_url(variable: str) -> SecretStr:
 
 def _invalid_settings_error(exc: ValidationError, hint: str) -> SettingsError:
     names = ", ".join("TIERING_" + str(err["loc"][0]).upper() + f" ({err['msg'].lower()})" for err in exc.errors())
+    if any(err["type"] == "missing" and err["loc"][0] == "hot_pg_url" for err in exc.errors()):
+        hint = f"{hint} {LEDGER_HINT}"
     return SettingsError("read settings", names, "missing or malformed", hint)

@@ -85,6 +85,7 @@ def test_a_sharded_collection_needs_an_acknowledgement(fresh_settings, tmp_path,
         site.database.client.admin.command("shardCollection", "crm.leads", key={"at": 1})
         site.fill()
         site.assert_refused_alike("leads", "leads is sharded")
+        assert "one shard needs the disk space" in site.tiering("doctor", "--json").out
         site.set_policy(("unit:", "acknowledge: [sharding], unit:"))
         site.tier()
         assert (len(site.raw("leads")), site.count("leads")) == (10, 30)

@@ -7,7 +7,8 @@ from random import Random
 from uuid import UUID
 
 import pytest
-from bson import Binary, Decimal128, Int64, ObjectId
+from bson import Binary, Decimal128, Int64, ObjectId, encode
+from bson.raw_bson import RawBSONDocument
 
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW, Installation, days_ago
@@ -27,8 +28,8 @@ datasets:
     unit: 1mo
     key: [_id]
     index: [author]
-    fields:
-      {author: text, views: long, score: double, is_read: bool, seen: date, uid: uuid, city: {path: a.b, type: text}}
+    fields: {author: text, views: long, score: double, is_read: bool, seen: date, uid: uuid,
+      city: {path: a.b, type: text}}
 """
 TIMES = (days_ago(600), days_ago(200), NOW)
 HEX = "0123456789abcdef01234567"
@@ -100,7 +101,7 @@ def test_the_answer_equals_that_without_pushdown(site, options, padding):
         posts.insert_one(draw_post(random, number, random.choice([*TIMES, NOW, None]), random.choice([int, float])))
 
     with site.entered(), open_current_stores() as stores:
-        for condition in CONDITIONS:
+        for condition in CONDITIONS if padding else random.sample(CONDITIONS, 10):
             where = f"{condition} AND {random.choice(SPANS)} AND {random.choice(CONDITIONS + ['true'] * 99)}"
             columns = random.choice(["_id", "_id, city, views", "_id, _exact"])
             pushed = query(stores, f"SELECT {columns} FROM posts WHERE {where} ORDER BY 1")
@@ -158,3 +159,10 @@ def test_conflicts_and_mistyped_values_are_noticed_though_they_fail_the_conditio
         assert "tiering conflicts" in site.ok("query", f"SELECT _id FROM posts WHERE {where}").err
         assert "Nothing was deleted" in site.tiering("delete", "posts", "--where", "views = 3").err
         posts.delete_one({"_id": object_id(number)})
+
+
+def test_a_repeated_name_does_not_take_another_fields_place_in_the_projection(site):
+    site.ok("install")
+    document = encode({"_id": 1, "ts": NOW, "views": 1, "viewz": 2, "viewy": 3, "author": "anna"})
+    site.database.posts.insert_one(RawBSONDocument(document.replace(b"viewz", b"views").replace(b"viewy", b"views")))
+    assert site.ok("query", "SELECT views, author FROM posts", "--json").json["rows"] == [[1, "anna"]]

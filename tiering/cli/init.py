@@ -67,6 +67,7 @@ def init(
     """
     from tiering.onboarding import ExistingPolicy, inspect_databases
     from tiering.onboarding.plan import draft_policy, estimate_saving
+    from tiering.settings import LEDGER_HINT
 
     now = parse_time_option(at)
     age = parse_span(after)
@@ -93,6 +94,7 @@ def init(
             time_names,
             lambda *args: advance(1, *args),
             existing.policies.datasets if existing else (),
+            existing.age if existing else age,
         )
     if existing:
         _show_added(existing, candidates, existing.add(candidates), now, as_json)
@@ -111,6 +113,8 @@ def init(
         return
     count_text = plural(sum(len(candidate.family) for candidate in candidates if candidate.is_ready), "dataset")
     output.note(f"Wrote {file} with {count_text}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
+    if not postgres:
+        output.note(LEDGER_HINT)
 
 
 def _check_addition(context: typer.Context, names: list[str] | None) -> None:

@@ -154,7 +154,7 @@ class Field:
 
     Attributes:
         path: its path in the document, in dot notation.
-        kind: TEXT, FLOAT8, INT8, BOOL, TIMESTAMPTZ, UUID or EXACT_TEXT (any value, as canonical extended JSON).
+        kind: one of `policy.field_kinds`. EXACT_TEXT holds any value, as canonical extended JSON.
     """
 
     name: str

@@ -64,7 +64,7 @@ from tiering.settings import Settings, load_settings, read_policies
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
-from tiering.stores.mongo.obstacles import find_obstacles
+from tiering.stores.mongo.obstacles import find_obstacles, find_validator_obstacles
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.ports import Bucket
@@ -283,7 +283,8 @@ def _check_definitions(stores: Stores) -> Iterator[DoctorRemark]:
 def _check_collection(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Report the obstacles, and a definition or a `time_format` that does not fit the documents."""
     is_installed = read_ownership(stores, dataset).is_installed
-    for obstacle in find_obstacles(stores.hot_documents, dataset, is_installed=is_installed):
+    obstacles = find_obstacles(stores.hot_documents, dataset, is_installed=is_installed)
+    for obstacle in (*obstacles, *find_validator_obstacles(stores.hot_documents, dataset)):
         verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking else DoctorVerdict.LIMIT
         yield DoctorRemark(dataset.name, "collection", verdict, obstacle.cause, obstacle.remedy)
     if refusal := find_refusal(stores, dataset, checks_names=True):

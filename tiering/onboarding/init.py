@@ -24,9 +24,11 @@ from tiering.lifecycle.schema import find_problems, table_layout_of
 from tiering.lifecycle.space import read_table_profile, size_documents, size_table_rows
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField, time_field
+from tiering.model.text import abbreviate
 from tiering.onboarding.children import find_chains, find_referring_tables
 from tiering.onboarding.plan import candidates, time_columns
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate
+from tiering.onboarding.plan.document_fields import draft_fields
 from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
 from tiering.onboarding.plan.names import Source, datasets_by_source, name_datasets
 from tiering.onboarding.plan.subjects import suggest_subject
@@ -35,10 +37,11 @@ from tiering.onboarding.stores import sampling
 from tiering.onboarding.stores.reflection import DatabaseReflection, open_reflection
 from tiering.policy.obstacles import Obstacle
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import unit_bounds
+from tiering.policy.spans import is_never_longer, unit_bounds
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.indexes import Index, find_missing, time_index
-from tiering.stores.mongo.obstacles import find_obstacles, find_type_obstacles
+from tiering.stores.mongo.obstacles import find_obstacles, find_type_obstacles, find_validator_obstacles
+from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, map_errors
 from tiering.stores.postgres.ownership import find_foreign_names
@@ -56,11 +59,12 @@ def inspect_databases(
     time_names: Mapping[str, str],
     progress: Callable[[str, int], None] = lambda name, total: None,
     existing_datasets: Sequence[Dataset] = (),
+    age: Span | None = None,
 ) -> list[TieringCandidate]:
     """Inspect the tables and collections in `only`, or else all of at least that size. The largest comes first.
 
     `zone` is proposed for times that have none. `time_names` has the owner's time columns, by table or collection.
-    Those of `existing_datasets` are left out.
+    Those of `existing_datasets` are left out. `age` is that at which rows would go to the lake.
 
     Raises:
         BadArgument: a name in `only` or `time_names` does not exist, or such a column has no times.
@@ -92,7 +96,7 @@ def inspect_databases(
         selection = [candidate for candidate in selection if (candidate.kind, candidate.name) not in existing]
         selection.sort(key=lambda candidate: (-candidate.size_bytes, candidate.name))
         names = name_datasets([(candidate.kind, candidate.name) for candidate in all_candidates], existing_datasets)
-        inspection = _Inspection(zone, stated_times, names, existing)
+        inspection = _Inspection(zone, stated_times, names, existing, age)
         for candidate in selection:
             with _record_errors(candidate):
                 if database and candidate.kind == "table":
@@ -137,6 +141,7 @@ class _Inspection:
     stated_times: Mapping[str, str]
     dataset_names: Mapping[Source, str]
     existing: Mapping[Source, Dataset]
+    age: Span | None
 
     def inspect_table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft a table's dataset with those of its children, and list their findings."""
@@ -186,7 +191,9 @@ class _Inspection:
             return
         self._assign_name(candidate)
         self._draft_entry(candidate, column, ["_id"])
-        [dataset] = parse_policies(trial_policy(candidate), "the draft").datasets
+        _add_fields(server, candidate)
+        self._add_retention(server, candidate)
+        dataset = _parse_entry(candidate)
         time = TimeField(column.name, column.format, self.zone)
         instants = (time.instant(document.get(time.name)) for document in documents)
         days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
@@ -194,10 +201,23 @@ class _Inspection:
         self._complete_entry(candidate, column)
         candidate.findings += _collection_findings(server, dataset, indexes)
         paths = set[str]().union(*documents, *(index["key"] for index in indexes))
-        candidate.findings += suggest_subject(paths, is_collection=True)
+        candidate.findings += suggest_subject(paths, is_collection=True, fields=dataset.fields)
         candidate.profile = CopyProfile(hot_copies=1, writes_oplog=server.has_transactions)  # to the trash
         with suppress(errors.PermanentError):
             candidate.sizes = size_documents(server, candidate.name, dataset)
+
+    def _add_retention(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
+        """Draft a TTL on the time as the retention, because the index cannot delete documents that have moved."""
+        for index in list_ttl_indexes(server, candidate.name):
+            if not (retention := retention_of(index, _parse_entry(candidate))):
+                continue
+            if self.age and not is_never_longer(self.age, retention):
+                text = f"the TTL index {index['name']} deletes documents within {retention}, before they go to the lake"
+                candidate.findings.append(CandidateFinding(text, "Choose a lower age, or drop the index.", True))
+            else:
+                candidate.entry["overrides"] = {"retention": str(retention)}
+                text = f"its retention of {retention} is that of the TTL index {index['name']}"
+                candidate.findings.append(CandidateFinding(text, "To keep moved documents longer, edit `overrides`."))
 
     def _choose_time(
         self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None
@@ -268,6 +288,21 @@ class _Inspection:
                 parent.children.append(child)
 
 
+def _parse_entry(candidate: TieringCandidate) -> Dataset:
+    return parse_policies(trial_policy(candidate), "the draft").datasets[0]
+
+
+def _add_fields(server: MongoDatabase, candidate: TieringCandidate) -> None:
+    fields, omitted_paths = draft_fields(sampling.sample_fields(server, candidate.name), _parse_entry(candidate))
+    if fields:
+        candidate.entry["fields"] = fields
+        if _parse_entry(candidate).index:  # some names get an index by default, which the owner has not asked for
+            candidate.entry["index"] = []
+    if omitted_paths:
+        text = f"some fields are kept, but get no column in queries: {abbreviate(omitted_paths)}"
+        candidate.findings.append(CandidateFinding(text, "Add those that you need at the end of `fields`."))
+
+
 def _key_entry(key: list[str]) -> dict[str, object]:
     return {"key": key} if key else {"append_only": True}
 
@@ -329,6 +364,7 @@ def _collection_findings(
     ownership = survey_collections(server, server, dataset, recorded_names=(), is_installed=False)
     yield from _name_findings(dataset, [taken_name for _, taken_name in ownership.foreign])
     yield from _obstacle_findings(find_obstacles(server, dataset, is_installed=ownership.is_installed))
+    yield from _obstacle_findings(find_validator_obstacles(server, dataset))
     if find_missing([time_index(time)], indexes):
         yield CandidateFinding(f"`tiering install` will build an index on ({time.name}, _id)")
     yield from _view_findings(

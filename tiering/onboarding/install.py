@@ -20,6 +20,7 @@ from tiering.lifecycle.schema import (
     require_sources,
     survey_subjects,
 )
+from tiering.model import Dataset, Form
 from tiering.onboarding.buckets import require_capable_buckets, used_buckets
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
@@ -70,6 +71,8 @@ def install_policy(
         record_retention(stores, dataset)
         adopted = prepare_units(stores, dataset, now)
         installed.append(InstalledDataset(dataset.name, len(columns), len(adopted)))
+        if dataset.form is Form.DOCUMENTS and dataset.is_tiered:
+            _warn_of_validator(stores, dataset, warn)
         try:
             require_movable(stores, dataset)
         except errors.SchemaMismatch as exc:  # no failure: containers start the workers and archivers after this
@@ -78,3 +81,10 @@ def install_policy(
         if problem.effect.is_outstanding:
             warn(f"An erasure cannot search {problem.dataset}: {problem.cause}. {problem.remedy}")
     return installed
+
+
+def _warn_of_validator(stores: Stores, dataset: Dataset, warn: Callable[[str], None]) -> None:
+    from tiering.stores.mongo.obstacles import find_validator_obstacles  # imports MongoDB's driver
+
+    for obstacle in find_validator_obstacles(stores.hot_documents, dataset):
+        warn(f"{dataset.name}: {obstacle.cause}. {obstacle.remedy}")

@@ -6,6 +6,7 @@ FIELD_KINDS = {
     "text": Kind.TEXT,
     "double": Kind.FLOAT8,
     "long": Kind.INT8,
+    "decimal": Kind.DECIMAL,
     "bool": Kind.BOOL,
     "date": Kind.TIMESTAMPTZ,
     "uuid": Kind.UUID,

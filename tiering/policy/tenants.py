@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tiering.model import Dataset, Form, Span, TenantLookup, TenantRetention
+from tiering.model import Dataset, Form, Kind, Span, TenantLookup, TenantRetention
 from tiering.policy.reader import PolicyKey
 from tiering.policy.sources import read_collection, read_table
 from tiering.policy.spans import is_never_longer
@@ -21,6 +21,10 @@ def read_tenant_retention(value: object, dataset: Dataset, at: PolicyKey) -> Ten
     column = _read_name(body.get("column"), at / "column")
     if dataset.form is Form.DOCUMENTS and all(field.name != column for field in dataset.fields):
         raise (at / "column").error(f"{column!r} is not among the declared fields", "Declare it in `fields`.")
+    if any(field.name == column and field.kind is Kind.DECIMAL for field in dataset.fields):
+        raise (at / "column").error(
+            "tenants are compared as text, and a decimal has several", "Use text, long or uuid."
+        )
     lookup = _read_lookup(body["lookup"], at / "lookup") if "lookup" in body else None
     if lookup and "keep" not in body:
         return TenantRetention(column, lookup=lookup)

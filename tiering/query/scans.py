@@ -17,6 +17,7 @@ from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan, 
 from tiering.query.kinds import scan_class_of
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
+from tiering.stores.bson import decimals
 
 _UNCHANGED = "({})"
 _CONSTANTS_AT_ONCE = 500
@@ -93,9 +94,17 @@ def _evaluate_document_filter(engine: duck.Connection, condition: ColumnFilter, 
     elif kind is Kind.BOOL:
         values = tuple(_evaluate_constants(engine, condition.values, _UNCHANGED))
         is_safe = all(isinstance(value, bool) for value in values)
+    elif kind is Kind.DECIMAL:
+        values = tuple(_evaluate_constants(engine, condition.values, _UNCHANGED))
+        is_safe = all(map(_fits_decimal_field, values))
     else:
         return _evaluate_filter(engine, condition, kind)
     return BoundFilter(condition.column, condition.operator, values) if is_safe else None
+
+
+def _fits_decimal_field(value: Any) -> bool:
+    """Return whether neither DuckDB's column nor the 34 digits of a Decimal128 round a constant."""
+    return type(value) in (int, Decimal) and abs(value) < 2**63 and decimals.to_column_value(Decimal(value)) is not None
 
 
 def _is_comparable(kind: Kind, operator: str, value: object) -> bool:

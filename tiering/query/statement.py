@@ -40,6 +40,8 @@ _MACRO_CONSTANTS_MAX = 16
 _OVERFLOW = re.compile(r"Overflow in \w+ of DECIMAL|Needed scale \d+")
 _OTHER_ENGINE = "`--engine postgres` gives PostgreSQL's result."
 _JSON_HINT = "`->` and `->>` bind more loosely than AND in DuckDB. Add parentheses: `(props ->> 'plan') = 'a'`."
+_UNKNOWN_COLUMN = r"^Binder Error: .*(not found|does not have a column)"
+_COLUMNS_HINT = 'List the columns: `tiering query "DESCRIBE <dataset>"`.'
 _DIALECT_HINTS = (
     (
         r'timestamp field format: "[-\d]{10}([ T]\d\d:\d\d)? ?[-+Z]',
@@ -55,7 +57,7 @@ _HINTS = (
     (r"^Permission Error|^Catalog Error: Table with|^Parser Error", ONLY_DATA + " Tables: {tables}."),
     (_OVERFLOW.pattern, "A DECIMAL has at most 38 digits. Cast an operand to floating point: `close::double`."),
     (r"Overflow in", "Cast an operand to a wider type: `::hugeint` or `::double`."),
-    (r"^Binder Error: .*(not found|does not have a column)", 'List the columns: `tiering query "DESCRIBE <dataset>"`.'),
+    (_UNKNOWN_COLUMN, _COLUMNS_HINT),
     (r"^Conversion Error", "Correct the value or the cast. `TRY_CAST` gives NULL for a value that does not convert."),
     (r"^Invalid Input Error: column ", ""),  # a macro's error has its own hint
 )
@@ -229,6 +231,8 @@ def _choose_hint(cause: str, prepared: PreparedStatement) -> str:
             return prepared.with_other_engine(hint)
     if prepared.has_misread_json_operator and cause.startswith(("Conversion", "Binder")):
         return prepared.with_other_engine(_JSON_HINT)
+    if not prepared.has_only_tables and re.search(_UNKNOWN_COLUMN, cause):
+        return f"{_COLUMNS_HINT} A document's field is a column once the policy declares it under `fields`."
     return next((hint for pattern, hint in _HINTS if re.search(pattern, cause)), prepared.with_other_engine(DIALECT))
 
 

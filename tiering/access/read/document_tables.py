@@ -15,6 +15,7 @@ from tiering.access.stores.bson_values import extended_json, to_plain_value
 from tiering.access.stores.mongo import pack_documents, unpack_documents
 from tiering.model import Dataset, Kind
 from tiering.model.document_time import time_field
+from tiering.stores.bson import decimals
 from tiering.stores.bson.columns import RAW_COLUMN
 
 _TIME = pa.timestamp("us", "UTC")
@@ -23,6 +24,7 @@ _DECLARED: dict[Kind, tuple[pa.DataType, tuple[type, ...]]] = {
     Kind.UUID: (pa.string(), (str,)),
     Kind.FLOAT8: (pa.float64(), (float, int)),
     Kind.INT8: (pa.int64(), (int, float)),
+    Kind.DECIMAL: (pa.decimal128(decimals.PRECISION, decimals.SCALE), (Decimal, int)),
     Kind.BOOL: (pa.bool_(), (bool,)),
     Kind.TIMESTAMPTZ: (_TIME, (datetime,)),
     Kind.BYTES: (pa.binary(), (bytes,)),

@@ -66,7 +66,7 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
 def trial_policy(candidate: TieringCandidate) -> str:
     """Return a policy of one candidate, for the parser and the checks of an installation."""
     datasets = {member.dataset: member.entry for member in candidate.family}
-    return dump_yaml(CLASS_NAME, {"warm_to_cold": "1y", "retention": RETENTION}) + dump_yaml("datasets", datasets)
+    return dump_yaml(CLASS_NAME, {"warm_to_cold": "1d", "retention": RETENTION}) + dump_yaml("datasets", datasets)
 
 
 def inline_entry(candidate: TieringCandidate) -> str:

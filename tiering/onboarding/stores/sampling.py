@@ -5,8 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
+from bson import Binary, Decimal128
+from bson.binary import UUID_SUBTYPE
+
 from tiering.lifecycle.documents import looks_like_ours
 from tiering.onboarding.plan.candidates import TieringCandidate
+from tiering.onboarding.plan.document_fields import SampledField
+from tiering.stores.bson import decimals
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 
@@ -15,6 +20,7 @@ _DEPTH_MAX = 3
 _NESTED_FIELDS_MAX = 32
 """These bound the sample's size, because a subdocument can be a map with any number of keys."""
 _TIME_CHARACTERS_MAX = 40
+_PATHS_MAX = 200
 
 
 def list_collections(server: MongoDatabase, named: Collection[str]) -> list[TieringCandidate]:
@@ -47,6 +53,47 @@ def sample_documents(server: MongoDatabase, collection: str) -> list[dict[str, A
     with map_errors("sample", collection):
         cursor = server.database[collection].aggregate(pipeline, allowDiskUse=True)
         return [dict(_flatten(document["fields"])) for document in cursor]
+
+
+def sample_fields(server: MongoDatabase, collection: str) -> list[SampledField]:
+    """Describe the commonest fields of random documents and of their direct subdocuments. The server does the work."""
+    kind = {"$type": "$field.v"}
+    member = {"k": {"$concat": ["$field.k", ".", "$$this.k"]}, "v": "$$this.v", "name": "$$this.k"}
+    members = {"$map": {"input": {"$slice": [{"$objectToArray": "$field.v"}, _NESTED_FIELDS_MAX]}, "in": member}}
+    has_no_dot = {"$not": {"$regex": r"\."}}  # no path leads to such a name
+    size = {"$bsonSize": {"v": "$field.v"}}
+    # Only their values tell a UUID from other bytes, and whether a decimal fits into a column.
+    needs_value = {"$and": [{"$in": [kind, ["binData", "decimal"]]}, {"$lte": [size, 32]}]}
+    summary = {"types": {"$addToSet": {"$cond": [needs_value, "$field.v", kind]}}, "bytes": {"$avg": size}}
+    pipeline: list[Any] = [
+        {"$sample": {"size": SAMPLE_SIZE}},
+        {"$project": {"field": {"$objectToArray": "$$ROOT"}}},
+        {"$unwind": "$field"},
+        {"$match": {"field.k": has_no_dot}},
+        {"$project": {"field": {"$cond": [{"$eq": [kind, "object"]}, members, ["$field"]]}}},
+        {"$unwind": "$field"},
+        {"$match": {"field.name": has_no_dot, "$expr": {"$not": {"$in": [kind, ["null", "undefined"]]}}}},
+        {"$group": {"_id": "$field.k", "count": {"$sum": 1}, **summary}},
+        {"$sort": {"count": -1, "_id": 1}},
+        {"$limit": _PATHS_MAX},
+    ]
+    with map_errors("sample", collection):
+        groups = list(
+            server.database[collection].aggregate(pipeline, allowDiskUse=True, collation={"locale": "simple"})
+        )
+    fields = []
+    for group in groups:
+        types = frozenset(map(_type_name, group["types"]))
+        fields.append(SampledField(group["_id"], types, group["count"] / groups[0]["count"], group["bytes"]))
+    return fields
+
+
+def _type_name(name_or_value: object) -> str:
+    if isinstance(name_or_value, Decimal128):
+        return "wide decimal" if decimals.to_column_value(name_or_value.to_decimal()) is None else "decimal"
+    if isinstance(name_or_value, Binary) and name_or_value.subtype == UUID_SUBTYPE:
+        return "uuid"
+    return name_or_value if isinstance(name_or_value, str) else "binData"
 
 
 def _possible_times(document: str, depth: int) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
-from bson import Binary, ObjectId
+from bson import Binary, Decimal128, ObjectId
 
 from tiering.model import Field, Kind
 from tiering.model.document_time import Filter, time_field
@@ -107,6 +107,8 @@ def _value_tests(field: Field, bound: BoundFilter) -> list[Filter]:
 
 
 def _stored_forms(kind: Kind, value: Any) -> list[Any]:
+    if kind is Kind.DECIMAL:
+        return [Decimal128(str(value))]
     if kind is Kind.UUID:
         return [Binary.from_uuid(UUID(value))]
     if kind is Kind.TEXT and _OBJECT_ID_TEXT.fullmatch(value):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tiering.model import Column, Dataset, Kind
+from tiering.model import Column, Dataset, Field, Kind
+from tiering.stores.bson import decimals
 
 ID_COLUMN = "_id"
 RAW_COLUMN = "_raw"
@@ -30,6 +31,12 @@ def document_columns(dataset: Dataset) -> tuple[Column, ...]:
         Column(dataset.time_column, _PG_TYPES[Kind.TIMESTAMPTZ], Kind.TIMESTAMPTZ, field_id=TIME_FIELD_ID),
     )
     return fixed + tuple(
-        Column(field.name, _PG_TYPES[field.kind], field.kind, field_id=field_id)
-        for field_id, field in enumerate(dataset.fields, start=_FIRST_FIELD_ID)
+        _field_column(field, field_id) for field_id, field in enumerate(dataset.fields, start=_FIRST_FIELD_ID)
     )
+
+
+def _field_column(field: Field, field_id: int) -> Column:
+    if field.kind is Kind.DECIMAL:
+        pg_type = f"numeric({decimals.PRECISION},{decimals.SCALE})"
+        return Column(field.name, pg_type, field.kind, decimals.PRECISION, decimals.SCALE, field_id)
+    return Column(field.name, _PG_TYPES[field.kind], field.kind, field_id=field_id)

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from decimal import Decimal
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -23,10 +26,10 @@ from tiering.model.text import plural
 from tiering.stores.arrow.buffers import string_array, validity_bitmap
 from tiering.stores.arrow.exact import exact_array
 from tiering.stores.arrow.types import batch_schema, batch_type
-from tiering.stores.bson import kernels
+from tiering.stores.bson import decimals, kernels
 from tiering.stores.bson.batches import Array, RawBatch, ValueLocations, locate_values
 from tiering.stores.bson.columns import ID_COLUMN, document_columns
-from tiering.stores.bson.text import canonical_text, format_id, relaxed_text
+from tiering.stores.bson.text import canonical_text, decode_value, format_id, relaxed_text
 
 _TIME_PATH_INDEX = 1
 """The index of the time field among the located paths."""
@@ -165,6 +168,31 @@ def _convert_exact_text(
     return string_array(values), states
 
 
+def _convert_decimal(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+    states = np.zeros(len(batch), np.uint8)
+    values: list[Decimal | None] = [None] * len(batch)
+    for row in np.flatnonzero(~np.isin(cells.kinds[path], (0, kernels.NULL, kernels.UNDEFINED))).tolist():
+        values[row] = _decode_decimal(cells.element(batch, path, row))
+        states[row] = kernels.UNTYPED if values[row] is None else kernels.FOUND
+    return pa.array(values, arrow), states
+
+
+@lru_cache(maxsize=4096)
+def _decode_decimal128(data: bytes) -> Decimal | None:
+    """Cached, because the driver decodes in Python, and prices repeat."""
+    with suppress(ArithmeticError):  # more digits than the format allows
+        return decimals.to_column_value(Decimal128.from_bid(data).to_decimal())
+    return None
+
+
+def _decode_decimal(element: bytes) -> Decimal | None:
+    if element[0] == kernels.DECIMAL:
+        return _decode_decimal128(element[1:])
+    if element[0] in (kernels.INT32, kernels.INT64, kernels.DOUBLE):
+        return decimals.to_column_value(Decimal(decode_value(element)))
+    return None
+
+
 _TIME_DECODERS: dict[int, Callable[[bytes], object]] = {
     **dict.fromkeys((kernels.STRING, kernels.SYMBOL), lambda value: value[4:-1].decode("latin-1")),
     **dict.fromkeys((kernels.INT32, kernels.INT64), lambda value: int.from_bytes(value, "little", signed=True)),
@@ -178,6 +206,7 @@ _CONVERTERS: dict[Kind, Callable[[RawBatch, ValueLocations, int, Any], tuple[pa.
     Kind.TEXT: _convert_text,
     Kind.FLOAT8: _fixed_width_converter(kernels.to_float8, "f8"),
     Kind.INT8: _fixed_width_converter(kernels.to_int8, "i8"),
+    Kind.DECIMAL: _convert_decimal,
     Kind.BOOL: _fixed_width_converter(kernels.to_bool, "u1"),
     Kind.TIMESTAMPTZ: _fixed_width_converter(kernels.to_timestamp, "i8"),
     Kind.UUID: _convert_uuid,

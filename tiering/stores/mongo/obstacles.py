@@ -9,10 +9,13 @@ from typing import Any
 from tiering import errors
 from tiering.model import Dataset
 from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, Obstacle, unacknowledged
+from tiering.policy.spans import is_never_longer
 from tiering.stores.mongo import indexes
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.ttl import list_ttl_indexes
+from tiering.stores.mongo.ttl import list_ttl_indexes, retention_of
+
+VALIDATED_MAX = 2000
 
 
 def find_obstacles(server: MongoDatabase, dataset: Dataset, *, is_installed: bool) -> list[Obstacle]:
@@ -46,6 +49,27 @@ def find_type_obstacles(server: MongoDatabase, name: str, options: dict[str, Any
         yield Obstacle(cause, "Leave it out of the policy; if documents have moved, run `tiering untier` first.")
 
 
+def find_validator_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
+    """Check the first documents by `_id`, and a random sample. Unlike `find_obstacles`, this is not for every run."""
+    name = dataset.hot_collection
+    options = server.collection_options(name) or {}
+    is_enforced = options.get("validationLevel") != "off" and options.get("validationAction") != "warn"
+    if not (options.get("validator") and is_enforced):
+        return
+    samples: list[list[Any]] = [
+        [{"$sort": {"_id": 1}}, {"$limit": VALIDATED_MAX}],
+        [{"$sample": {"size": VALIDATED_MAX}}],
+    ]
+    count_invalid = [{"$match": {"$nor": [options["validator"]]}}, {"$count": "count"}]
+    with map_errors("check the validator of", name):
+        cursors = (server.database[name].aggregate([*sample, *count_invalid], allowDiskUse=True) for sample in samples)
+        count = max(next(cursor, {}).get("count", 0) for cursor in cursors)
+    if count:
+        cause = f"the validator of {name} rejects at least {count:,} of its documents, and would refuse their return"
+        remedy = "Correct them before they move, or grant our user `bypassDocumentValidation` for `untier` and `undo`."
+        yield Obstacle(cause, remedy, False)
+
+
 def _is_gridfs(server: MongoDatabase, name: str) -> bool:
     bucket, _, suffix = name.rpartition(".")
     return suffix in ("files", "chunks") and server.exists(f"{bucket}.files") and server.exists(f"{bucket}.chunks")
@@ -59,6 +83,9 @@ def _index_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstac
         if index["name"] in missing_names:
             yield Obstacle(f"the index {index['name']} of {name} exists, and is not ours", "Give it another name.")
     for index in list_ttl_indexes(server, name):
+        ttl = retention_of(index, dataset)
+        if ttl and dataset.policy.retention and is_never_longer(dataset.policy.retention, ttl):
+            continue
         cause = f"the TTL index {index['name']} deletes only documents that have not moved"
         yield Obstacle(cause, "Use `retention` instead.", False)
 

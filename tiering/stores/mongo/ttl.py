@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
 
+from tiering.model import Dataset, Span, TimeFormat
+from tiering.model.document_time import time_field
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.indexes import Index
@@ -26,6 +29,14 @@ def list_ttl_indexes(server: MongoDatabase, collection: str) -> list[Index]:
         if index.get("clustered"):
             index["expireAfterSeconds"] = (server.collection_options(collection) or {}).get("expireAfterSeconds")
     return [index for index in indexes if index.get("expireAfterSeconds") is not None]
+
+
+def retention_of(index: Index, dataset: Dataset) -> Span | None:
+    """Return a TTL index's limit, rounded up to days, if it deletes all of a dataset's documents by their time."""
+    time = time_field(dataset)
+    if list(index["key"]) != [time.name] or time.format is not TimeFormat.DATE or "partialFilterExpression" in index:
+        return None
+    return Span(days=max(1, math.ceil(index["expireAfterSeconds"] / 86_400)))
 
 
 def count_expired(server: MongoDatabase, collection: str, index: Index, batch: RawBatch) -> int:

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from decimal import Context, Decimal, Inexact, InvalidOperation
 from typing import Any
 
 from tiering.errors import SchemaMismatch
@@ -20,6 +21,7 @@ _TYPES = {
     Kind.TEXT: "text",
     Kind.FLOAT8: "double precision",
     Kind.INT8: "bigint",
+    Kind.DECIMAL: "numeric",
     Kind.BOOL: "boolean",
     Kind.TIMESTAMPTZ: ZONED,
     Kind.UUID: "uuid",
@@ -27,6 +29,7 @@ _TYPES = {
 }
 _BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "0"), False)
 _TICK_MICROS = {"epoch_seconds": 1_000_000, "epoch_millis": 1_000, "epoch_micros": 1}
+_DECIMAL128 = Context(prec=34, Emin=-6143, Emax=6144, traps=[Inexact, InvalidOperation])
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -72,8 +75,15 @@ def parse_value(text: str, pg_type: str, time_format: TimeFormat, *, is_rounded:
         if (word := text.strip().lower()) not in _BOOLEANS:
             raise ValueError("expected true or false")
         return _BOOLEANS[word]
-    parsers: dict[str, Any] = {"double precision": float, "bigint": int, "json": json.loads}
+    parsers: dict[str, Any] = {"double precision": float, "bigint": int, "numeric": _parse_decimal, "json": json.loads}
     return parsers.get(pg_type, str)(text)
+
+
+def _parse_decimal(text: str) -> Decimal:
+    try:
+        return _DECIMAL128.create_decimal(text)
+    except ArithmeticError:
+        raise ValueError(f"expected a number of at most {_DECIMAL128.prec} digits") from None
 
 
 def parse_instant(text: str) -> datetime:

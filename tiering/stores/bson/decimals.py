@@ -1,0 +1,17 @@
+"""The column type of a `decimal` field. Each Decimal128 has its own scale, but a column has one for all its values."""
+
+from __future__ import annotations
+
+from decimal import Context, Decimal
+
+PRECISION = 38
+SCALE = 9
+
+_STEP = Decimal(1).scaleb(-SCALE)
+_CONTEXT = Context(prec=PRECISION, traps=[])
+
+
+def to_column_value(number: Decimal) -> Decimal | None:
+    """Return a number with the column's scale; None if that would change it."""
+    scaled = number.quantize(_STEP, context=_CONTEXT)
+    return scaled if scaled.is_finite() and scaled == number else None
