@@ -18,9 +18,10 @@ import pyarrow as pa
 from tiering.lifecycle.documents import DatasetCollection, hot_collection, warm_collection
 from tiering.model import EXACT_COLUMN, Tier, TimeFormat
 from tiering.policy.spans import merge_ranges
+from tiering.query import document_filters
 from tiering.query.engine import BoundFilter, DatasetScan, Progress, quote_identifier
 from tiering.query.staging import append_batches, fill_table, wrap_in_view
-from tiering.query.stores import duck, mongo_filters
+from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN
@@ -51,8 +52,8 @@ class DocumentSources:
         self._span = span
         self._hot = hot_collection(stores, scan.dataset)
         self._warm = warm_collection(stores, scan.dataset)
-        self._bounds = mongo_filters.choose_bounds(scan)
-        self._fields = mongo_filters.choose_projection(scan)
+        self._bounds = document_filters.choose_bounds(scan)
+        self._fields = document_filters.choose_projection(scan)
         self._is_by_id = any(bound.column == ID_COLUMN for bound in self._bounds)
 
     @property
@@ -102,7 +103,7 @@ class DocumentSources:
     ) -> Iterator[pa.RecordBatch]:
         if span and span[0] >= span[1]:
             return iter(())
-        filters = [mongo_filters.build_filter(self._scan, bound) for bound in bounds]
+        filters = [document_filters.build_filter(self._scan, bound) for bound in bounds]
         if span and not self._is_by_id:
             filters.append(place.time_field.filter(*span))
         order = place.time_field.name if span and not bounds else ""

@@ -118,7 +118,7 @@ class DocumentScan(DatasetScan):
     @property
     @override
     def pushed_bounds(self) -> tuple[BoundFilter, ...]:
-        from tiering.query.stores.mongo_filters import choose_bounds  # imports MongoDB's driver
+        from tiering.query.document_filters import choose_bounds  # imports MongoDB's driver
 
         time_bounds = [bound for bound in self.bounds if bound.column == self.dataset.time_column]
         return (*time_bounds, *choose_bounds(self))

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 from bson import encode
-from bson.binary import UuidRepresentation
+from bson.binary import Binary, UuidRepresentation
 from bson.codec_options import CodecOptions, TypeRegistry
 from bson.decimal128 import Decimal128
 from bson.objectid import ObjectId
 
+from tiering.model import Kind
 from tiering.stores.bson.batches import RawBatch
 
 
@@ -34,3 +37,14 @@ def encode_document(document: Mapping[str, Any]) -> bytes:
 def encode_documents(documents: Sequence[Mapping[str, Any]]) -> RawBatch:
     """Encode documents into one batch with `encode_document`."""
     return RawBatch.from_documents([encode_document(document) for document in documents])
+
+
+def stored_forms(kind: Kind, value: Any) -> list[Any]:
+    """List the BSON values that a declared field's column shows as this value. Numbers of all types are equal."""
+    if kind is Kind.DECIMAL:
+        return [Decimal128(str(value))]
+    if kind is Kind.UUID:
+        return [Binary.from_uuid(UUID(value))]
+    if kind is Kind.TEXT and re.fullmatch("[0-9a-f]{24}", value):
+        return [value, ObjectId(value)]
+    return [value]

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from tiering.stores.mongo.remove import RemovalJournal
 
 _Document = Mapping[str, Any]
+Projection = Sequence[str] | Mapping[str, str]
+"""Names of fields, or an expression for each. Empty for whole documents."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -331,7 +333,7 @@ class MongoDatabase:
         collection: str,
         query: _Document,
         order: str = "",
-        fields: Sequence[str] = (),
+        fields: Projection = (),
         *,
         batch_bytes: int = _BATCH_BYTES,
     ) -> Iterator[RawBatch]:
@@ -345,7 +347,7 @@ class MongoDatabase:
             size = batch_bytes // self._mean_bytes[collection]
             cursor = self._collection(collection).find_raw_batches(
                 query,
-                dict.fromkeys(fields, 1) or None,
+                fields or None,
                 sort=[(order, ASCENDING)] if order else None,
                 batch_size=min(max(size, 16), 10_000),
             )
@@ -369,7 +371,7 @@ class MongoDatabase:
 
         return {key for batch in self.find_batches(collection, ids, ["_id"]) for key in document_keys(batch)}
 
-    def find_batches(self, collection: str, ids: Sequence[bytes], fields: Sequence[str] = ()) -> Iterator[RawBatch]:
+    def find_batches(self, collection: str, ids: Sequence[bytes], fields: Projection = ()) -> Iterator[RawBatch]:
         """Read the documents with these `_id`s, whatever their date, 16 MiB at a time. Missing ones are skipped."""
         from tiering.stores.bson.batches import RawBatch
         from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches

@@ -60,7 +60,7 @@ def find_validator_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterato
         [{"$sort": {"_id": 1}}, {"$limit": VALIDATED_MAX}],
         [{"$sample": {"size": VALIDATED_MAX}}],
     ]
-    count_invalid = [{"$match": {"$nor": [options["validator"]]}}, {"$count": "count"}]
+    count_invalid: list[Any] = [{"$match": {"$nor": [options["validator"]]}}, {"$count": "count"}]
     with map_errors("check the validator of", name):
         cursors = (server.database[name].aggregate([*sample, *count_invalid], allowDiskUse=True) for sample in samples)
         count = max(next(cursor, {}).get("count", 0) for cursor in cursors)

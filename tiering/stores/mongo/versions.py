@@ -11,7 +11,7 @@ from bson import ObjectId
 
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.keys import OBJECT_ID
-from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.documents import MongoDatabase, Projection
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import Replacement, binary_collation, iter_raw_batches, same_document_filter
 
@@ -41,7 +41,7 @@ def exclude_object_ids_after(text: str) -> dict[str, Any]:
 
 
 def read_first(
-    server: MongoDatabase, collection: str, query: Mapping[str, Any], fields: Sequence[str], count: int
+    server: MongoDatabase, collection: str, query: Mapping[str, Any], fields: Projection, count: int
 ) -> Iterator[RawBatch]:
     """Read at most `count` documents that match a filter, only with `fields` if given."""
     source = server.database[collection]

@@ -10,15 +10,13 @@ import math
 import re
 from collections.abc import Mapping
 from typing import Any
-from uuid import UUID
-
-from bson import Binary, Decimal128, ObjectId
 
 from tiering.model import Field, Kind
 from tiering.model.document_time import Filter, time_field
 from tiering.query.engine import BoundFilter, DatasetScan
 from tiering.stores.bson import edit
 from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN, RAW_COLUMN
+from tiering.stores.bson.encode import stored_forms
 from tiering.stores.bson.keys import DECIMAL, OBJECT_ID
 from tiering.stores.bson.text import parse_key
 from tiering.stores.mongo.remove import ids_filter
@@ -28,7 +26,6 @@ CHARACTERS_MAX = 1 << 20
 
 _BINARY = 5
 _ID_TYPES = (OBJECT_ID, edit.STRING, edit.INT32, edit.INT64, edit.DOUBLE, DECIMAL, edit.DATE, _BINARY, edit.DOCUMENT)
-_OBJECT_ID_TEXT = re.compile("[0-9a-f]{24}")
 _PLAIN_PATH = re.compile(r"[^.$\0]+(\.[^.$\0]+)*")
 _OPERATORS = {"<": "$lt", "<=": "$lte", ">": "$gt", ">=": "$gte"}
 _ORDERED_KINDS = (Kind.INT8, Kind.FLOAT8, Kind.DECIMAL, Kind.TIMESTAMPTZ)
@@ -73,14 +70,16 @@ def build_filter(scan: DatasetScan, bound: BoundFilter) -> Mapping[str, Any]:
     return {"$or": [{field.path: test} for test in tests]}
 
 
-def choose_projection(scan: DatasetScan) -> list[str]:
-    """List the top-level fields from which the scan's columns come; none if it needs whole documents."""
+def choose_projection(scan: DatasetScan) -> dict[str, str]:
+    """Project the top-level fields from which the scan's columns come; none if it needs whole documents."""
     names = {column.name for column in scan.columns}
     paths = [ID_COLUMN, time_field(scan.dataset).name]
     paths += [field.path for field in scan.dataset.fields if scan.shows_exact or field.name in names]
     if names & {RAW_COLUMN, MD5_COLUMN} or not all(map(_PLAIN_PATH.fullmatch, paths)):
-        return []
-    return sorted({path.partition(".")[0] for path in paths})
+        return {}
+    # With `{name: 1}` the server stops after that many fields, so one that a document repeats would displace another.
+    top_names = sorted({path.partition(".")[0] for path in paths})
+    return {name: f"${name}" for name in top_names}
 
 
 def _is_plain_id(text: str) -> bool:
@@ -95,7 +94,7 @@ def _is_plain_id(text: str) -> bool:
 
 
 def _value_tests(field: Field, bound: BoundFilter) -> list[Filter]:
-    values = [stored for value in bound.values for stored in _stored_forms(field.kind, value)]
+    values = [stored for value in bound.values for stored in stored_forms(field.kind, value)]
     if bound.operator == "=":
         return [{"$in": values}]
     if field.kind is Kind.TIMESTAMPTZ and bound.operator == "<":  # the driver rounds down to milliseconds
@@ -104,13 +103,3 @@ def _value_tests(field: Field, bound: BoundFilter) -> list[Filter]:
     if field.kind is Kind.FLOAT8 and bound.operator in (">", ">="):  # in SQL, NaN is the greatest number
         tests.append({"$eq": math.nan})
     return tests
-
-
-def _stored_forms(kind: Kind, value: Any) -> list[Any]:
-    if kind is Kind.DECIMAL:
-        return [Decimal128(str(value))]
-    if kind is Kind.UUID:
-        return [Binary.from_uuid(UUID(value))]
-    if kind is Kind.TEXT and _OBJECT_ID_TEXT.fullmatch(value):
-        return [value, ObjectId(value)]
-    return [value]
