@@ -79,7 +79,7 @@ def test_only_units_with_due_rows_are_read_again_and_rewritten(site):
     site.sql("INSERT INTO accounts SELECT n, 'free' FROM generate_series(10, 100000) n; ANALYZE accounts")
     assert site.expire(14)["searched_units"] == 0
     site.set_plans(3, "free")
-    assert site.expire(15)["searched_units"] == 2, "one unit, before and after its delete"
+    assert site.expire(15)["searched_units"] == 1
     site.write(2, [1])
     assert site.expire(19)["rows"] == {"orders/2024-01-03": 1}
 

@@ -8,7 +8,7 @@ hash. Units in which something changed are queried again in another round.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cache, partial
@@ -51,6 +51,7 @@ class SelectedRows:
         known: the units that existed then, in order.
         homes: the ledger's units from before the query, by their start.
         span: a time range that has them all.
+        recheck: returns those of a unit's keys whose hot rows still satisfy the condition, more cheaply than `find`.
     """
 
     dataset: Dataset
@@ -59,6 +60,7 @@ class SelectedRows:
     known: Sequence[Unit]
     homes: Mapping[datetime, UnitRecord]
     span: plan.Span
+    recheck: Callable[[Unit, Set[bytes]], Set[bytes]] | None = None
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
         """Summarise the selected rows, or these counts of deleted ones."""
@@ -239,11 +241,14 @@ def _snapshot_targets(
         DeleteSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
         for unit, keys in sorted(pending_keys.items(), reverse=True)
     ]
-    changed_units = {
-        target.unit
-        for target in targets
-        if not is_first or target.versions or not is_same_copy(target.home, selection.homes.get(target.unit.begin))
-    }
+    changed_units = set()
+    for position, target in enumerate(targets):
+        if not is_first or not is_same_copy(target.home, selection.homes.get(target.unit.begin)):
+            changed_units.add(target.unit)
+        elif target.versions and selection.recheck:
+            targets[position] = replace(target, keys=selection.recheck(target.unit, target.keys))
+        elif target.versions:
+            changed_units.add(target.unit)
     if changed_units:
         matching_keys = plan.group_by_unit(dataset, selection.known, selection.find(plan.span_of(changed_units)))
         for position, target in enumerate(targets):

@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.condition import encode_keys, key_expressions, number_duplicates, span_condition
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
+from tiering.deletion.tables import open_unit_rows
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
 from tiering.lifecycle.schema import find_dropped_relative
 from tiering.model import Dataset, Unit
@@ -50,16 +51,34 @@ def delete_children(request: DeleteRequest, parents: DeleteSelection, span: plan
     for child in reversed(request.dataset.family[1:]):
         child_request = replace(request, dataset=child)
         unit = replace(parents.unit, dataset=child.name)
-        keys = _find_child_keys(request, child, parents.keys, span)
+        hot_count = _count_unmoved_children(request, child, parents)
+        keys = _find_child_keys(request, child, parents.keys, span) if hot_count is None else set()
         record = request.stores.ledger.unit(child.name, unit.begin)
         versions = deletion_effects_of(child).hash_row_versions(child_request, unit, keys)
         # The parents may have been selected hours ago. One that was corrected since stays, and so must its children.
         if (record or versions) and not _are_unchanged(request, parents):
             return False
-        _, is_complete = delete_from_unit(child_request, DeleteSelection(unit, keys, record, versions))
+        _, is_complete = delete_from_unit(child_request, DeleteSelection(unit, keys, record, versions, hot_count or 0))
         if not is_complete:
             return False
     return True
+
+
+def _count_unmoved_children(request: DeleteRequest, child: Dataset, parents: DeleteSelection) -> int | None:
+    """Count a child's selected rows without reading the whole unit. None if any of its rows there have moved."""
+    if parents.home:
+        return None
+    unit = replace(parents.unit, dataset=child.name)
+    columns = request.read_layout(request.dataset).require_compatible()
+    with request.stores.hot.transaction("delete from", unit.name) as connection:
+        child_rows = open_unit_rows(connection, child, unit, ())
+        # In the order in which rows move: the late table, the sealed one, and at the end the ledger.
+        if child_rows.has_hot_rows() or child_rows.sealed_table():
+            return None
+        rows = open_unit_rows(connection, request.dataset, parents.unit, columns)
+        rows.load_keys(rows.hot_table, parents.keys)
+        count = rows.count_hot_children(child)
+    return None if request.stores.ledger.unit(child.name, unit.begin) else count
 
 
 def _are_unchanged(request: DeleteRequest, parents: DeleteSelection) -> bool:

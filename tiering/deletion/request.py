@@ -39,12 +39,14 @@ class DeleteSelection:
     Attributes:
         home: the unit's ledger record; None while it is hot. If the unit has another copy by now, nothing is deleted.
         versions: digests of the rows that can change in place. A row with another digest was written since, and stays.
+        hot_child_count: the rows of a child that go with their hot parents, and so need no keys.
     """
 
     unit: Unit
     keys: Set[bytes]
     home: UnitRecord | None
     versions: Set[bytes]
+    hot_child_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)

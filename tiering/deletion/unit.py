@@ -101,7 +101,8 @@ def _begin_delete(request: DeleteRequest, target: DeleteSelection) -> tuple[Move
             is_stored = bool(target.keys) and tier in (Tier.WARM, Tier.COLD)
             if is_stored:
                 unit = replace(unit, generation=unit.generation + 1)
-            details = MoveDetails(delete_number=request.number, selected_count=len(target.keys), tier=tier)
+            selected_count = len(target.keys) + target.hot_child_count
+            details = MoveDetails(delete_number=request.number, selected_count=selected_count, tier=tier)
             details |= request.details
             if dataset.time_format is not TimeFormat.DATE:  # an undo reads the trash by it
                 details |= MoveDetails(time_format=dataset.time_format, time_zone=dataset.time_zone)

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from io import BytesIO
+from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -20,7 +21,7 @@ from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
 from tiering.stores.postgres.rows import links, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.children import hot_relation
+from tiering.stores.postgres.rows.children import hot_relation, join_ancestors
 
 KEYS = "pg_temp.delete_keys"
 ROWS = "pg_temp.delete_rows"
@@ -131,6 +132,50 @@ class UnitRows:
                 self._format("COPY {keys} FROM STDIN"), BytesIO(b"".join(line + b"\n" for line in lines))
             )
         self._run("ANALYZE {keys}")
+
+    def _load_numbered_keys(self, lines: Sequence[bytes]) -> None:
+        """Like `load_keys`, with each line's position: a key's text depends on the session that has written it."""
+        self.load_keys(self.hot_table, [])
+        self._run('ALTER TABLE {keys} ADD "line number" integer')
+        data = b"".join(b"%s\t%d\n" % (line, number) for number, line in enumerate(lines))
+        with self.connection.cursor() as cursor:
+            cursor.copy_expert(self._format("COPY {keys} FROM STDIN"), BytesIO(data))
+        self._run("ANALYZE {keys}")
+
+    def _evaluate_by_key(self, table: str, expression: str) -> list[tuple[Any, ...]]:
+        """Return the line number of each key that a table has, with an expression of its row."""
+        matches = 'left(o."row hash", 64) = r."row hash"' if self.dataset.append_only else "{same}"
+        values = '{hash} AS "row hash"' if self.dataset.append_only else "{key}"
+        template = f"""SELECT o."line number", r."row value" FROM {{keys}} o JOIN (
+                           SELECT {values}, {{expression}} AS "row value" FROM {{table}} r WHERE {{within}}) r
+                       ON {matches}"""
+        return fetch(self.connection, self._format(template, table=table, expression=sql.SQL(expression)))
+
+    def find_keys_outside(self, lines: Sequence[bytes], expression: str, values: Set[str]) -> set[bytes]:
+        """Return those keys whose newest hot, late or sealed row has none of these values of an expression."""
+        self._load_numbered_keys(lines)
+        newest_values: dict[int, str] = {}
+        for table in (self.hot_table, partitions.sealed_parent(self.dataset.name)):  # the order in which rows move
+            newest_values = dict(self._evaluate_by_key(table, expression)) | newest_values
+        return {lines[number] for number, value in newest_values.items() if value not in values}
+
+    def find_needed_keys(self, lines: Sequence[bytes]) -> dict[bytes, str]:
+        """Return those keys whose hot row other rows refer to, each with the name of the foreign key."""
+        if not (self.dataset.table and links.list_links(self.connection, self.dataset)):
+            return {}
+        self._load_numbered_keys(lines)
+        numbers = {ctid: number for number, ctid in self._evaluate_by_key(self.hot_table, "ctid")}
+        chosen = transfer.ctid_condition(list(numbers))
+        needed_rows = links.find_needed_rows(self.connection, self.dataset, numbers.keys(), chosen)
+        return {lines[numbers[ctid]]: key.name for ctid, key in needed_rows.items()}
+
+    def count_hot_children(self, child: Dataset) -> int:
+        """Count the rows in a descendant's own table that belong to a row with one of the KEYS."""
+        relations: dict[str, sql.Composable] = {member.name: identifier(member.table) for member in self.dataset.family}
+        selected = "(SELECT * FROM {hot} r WHERE {within} AND {chosen})"
+        relations[self.dataset.name] = self._format(selected, chosen=self.selected_condition())
+        joins = join_ancestors(self.connection, child, relations=relations)
+        return int(fetch_value(self.connection, sql.SQL("SELECT count(*) FROM {}").format(joins)))
 
     def read_keys(self, table: str) -> set[bytes]:
         """Return a table's keys as the lines that `load_keys` takes."""

@@ -1,15 +1,18 @@
 """Expire the rows that are past their tenant's retention, as one delete. Can be killed at any time, and run again.
 
 All units are searched before any is changed, because the total decides how long the trash is kept. A unit enters the
-index only when a search finds nothing due in it, so no crash, race or undo makes a later run skip due rows.
+index only when nothing is due in it, or all that was has been deleted, so no crash, race or undo makes a later run skip
+due rows. A table's due unit is searched twice: for the counts of its tenants, and for the keys.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 
 from tiering import errors
 from tiering.deletion import api as deletion
@@ -98,6 +101,8 @@ class _ExpiryRun:
     index: TenantIndex
     result: TenantExpiry
     due_tenants: set[str] = field(default_factory=set)
+    needed_counts: Counter[str] = field(default_factory=Counter)
+    """By unit, the due rows that stay because other rows refer to them."""
 
     def run(self, residences: list[Residence]) -> None:
         search.require_searchable(self.stores, self.dataset)
@@ -126,10 +131,25 @@ class _ExpiryRun:
         self._save_index(reason)
         if due_units:
             self._delete_units(due_units, reason)
-        if self.result.rows:
-            residences, _ = lifecycle.survey_dataset(self.stores, self.dataset, is_routine=True)
-            remaining_units = self._search_units(residences, cutoffs, last_cutoffs)
-            self._save_index(reason if remaining_units else "")
+            self._index_expired_units(due_units, residences)
+            settled_counts = Counter(self.result.rows) + self.needed_counts
+            is_unfinished = any(settled_counts[due.unit.name] < due.due_count for due in due_units)
+            self._save_index(reason if is_unfinished else "")
+
+    def _index_expired_units(self, due_units: list[plan.DueUnit], searched: list[Residence]) -> None:
+        """Spare the next run the units that have lost exactly their due rows."""
+        residences, _ = lifecycle.survey_dataset(self.stores, self.dataset, is_routine=True)
+        old_homes = {residence.unit.begin: residence for residence in searched}
+        homes = {residence.unit.begin: residence for residence in residences}
+        old_versions = plan.list_versions(searched, self.now)
+        versions = plan.list_versions(residences, self.now)
+        for due in due_units:
+            begin = due.unit.begin
+            if self.result.rows.get(due.unit.name) != due.due_count or begin not in homes:
+                continue
+            has_stayed_hot = homes[begin].tier is Tier.HOT and versions[begin] == old_versions[begin]
+            if has_stayed_hot or plan.has_only_lost_rows(old_homes[begin], homes[begin], due):
+                self.index.versions[begin] = versions[begin]
 
     def _report_lookup(self, cutoffs: plan.TenantCutoffs, *, is_empty: bool) -> None:
         lookup = f"The lookup of {self.dataset.name}"
@@ -177,8 +197,9 @@ class _ExpiryRun:
                     due_count = sum(counts[tenant] for tenant in tenants)
                     sudden_count = sum(counts[tenant] for tenant in last_cutoffs.select_due(tenants, unit.end))
                     due_units.append(plan.DueUnit(unit, counts.total(), due_count, sudden_count))
-                else:
-                    plan.index_unit(self.index, unit, versions[unit.begin], counts)
+                else:  # the version is from before the search, so a write meanwhile is not missed
+                    self.index.versions[unit.begin] = versions[unit.begin]
+                plan.index_tenants(self.index, unit, counts.keys() - set(tenants))
         return due_units
 
     def _require_readable(self, unit: Unit) -> None:
@@ -235,7 +256,24 @@ class _ExpiryRun:
             return search.find_tenant_keys(stores, self.dataset, self.rule.column, tenants, span, self.moved_at)
 
         selection = deletion.select_rows(stores, self.dataset, find_keys, span)
+        if self.dataset.form is Form.TABLE:
+            recheck = partial(search.recheck_tenant_keys, stores, self.dataset, self.rule.column, set(tenants))
+            selection = replace(selection, keys=self._leave_out_needed_rows(selection.keys), recheck=recheck)
         deleted = deletion.delete(stores, selection, self.moved_at, self.actor, "tenant retention", details=details)
         if deleted.row_count:
             self.result.number = deleted.number
             self.result.rows[unit.name] = self.result.rows.get(unit.name, 0) + deleted.row_count
+
+    def _leave_out_needed_rows(self, keys_by_unit: deletion.KeysByUnit) -> deletion.KeysByUnit:
+        """Keep the rows that others refer to. An ON DELETE action would change those in a way that no undo reverts."""
+        free_keys = {}
+        for unit, keys in keys_by_unit.items():
+            needed_keys = search.find_needed_keys(self.stores, self.dataset, unit, keys)
+            if needed_keys:
+                self.needed_counts[unit.name] += len(needed_keys)
+                rows = plural(len(needed_keys), "due row stays", "due rows stay")
+                names = ", ".join(sorted(set(needed_keys.values())))
+                self.result.warnings.append(f"In {unit.name}, {rows} while referenced by {names}.")
+            if len(needed_keys) < len(keys):
+                free_keys[unit] = keys.difference(needed_keys)
+        return free_keys

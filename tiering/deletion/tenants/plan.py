@@ -149,9 +149,16 @@ def forget_stale_units(
     }
 
 
-def index_unit(index: TenantIndex, unit: Unit, version: str, tenants: Iterable[str]) -> None:
-    """Add a unit in which nothing is due. `version` is from before its search, so a write meanwhile is not missed."""
-    index.versions[unit.begin] = version
+def has_only_lost_rows(before: Residence, after: Residence, due: DueUnit) -> bool:
+    """Return whether a stored unit differs from its search by no more than the deletes of its due rows."""
+    if Tier.HOT in (before.tier, after.tier) or before.late_count or after.late_count:
+        return False
+    was_merged = after.unit.generation > before.unit.generation + len(due.split())
+    return not was_merged and after.row_count == due.row_count - due.due_count
+
+
+def index_tenants(index: TenantIndex, unit: Unit, tenants: Iterable[str]) -> None:
+    """Record that tenants have rows in a unit."""
     for tenant in tenants:
         begin, end = index.ranges.get(tenant, (unit.begin, unit.end))
         index.ranges[tenant] = min(begin, unit.begin), max(end, unit.end)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
+from contextlib import contextmanager
 from datetime import datetime
 
 from psycopg2 import sql
@@ -13,6 +14,8 @@ from tiering import errors
 from tiering.deletion.condition import build_condition, span_condition
 from tiering.deletion.plan import SelectedKeys, Span
 from tiering.deletion.stores.mongo import decode_documents
+from tiering.deletion.stores.postgres import UnitRows
+from tiering.deletion.tables import open_unit_rows
 from tiering.deletion.tenants.plan import HASH_LENGTH
 from tiering.lifecycle.planning import read_estimate
 from tiering.lifecycle.schema import read_layout
@@ -126,6 +129,27 @@ def find_tenant_keys(
         for key, at in build_condition(stores, dataset, text, now).find_keys(span):
             if at is not None:  # a key without a time, such as a UUIDv4, can sort into the range
                 yield key, at
+
+
+def recheck_tenant_keys(
+    stores: Stores, dataset: Dataset, column: str, tenants: Set[str], unit: Unit, keys: Set[bytes]
+) -> Set[bytes]:
+    """Leave out the keys of a table's hot rows that have gone to another tenant. Only these rows are read."""
+    with _open_rows(stores, dataset, unit) as rows:
+        return keys - rows.find_keys_outside(list(keys), _hash_expression(dataset, column), tenants)
+
+
+def find_needed_keys(stores: Stores, dataset: Dataset, unit: Unit, keys: Set[bytes]) -> dict[bytes, str]:
+    """Return those keys of a table that other rows refer to, each with the name of the foreign key."""
+    with _open_rows(stores, dataset, unit) as rows:
+        return rows.find_needed_keys(list(keys))
+
+
+@contextmanager
+def _open_rows(stores: Stores, dataset: Dataset, unit: Unit) -> Iterator[UnitRows]:
+    columns = read_layout(stores, dataset).live
+    with stores.hot.transaction(OPERATION, unit.name) as connection:
+        yield open_unit_rows(connection, dataset, unit, columns)
 
 
 def _hash_expression(dataset: Dataset, column: str) -> str:

@@ -8,7 +8,7 @@ A group that reaches beyond its unit stays. Functions join the caller's transact
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 
 from psycopg2 import sql
@@ -111,6 +111,28 @@ def find_keys_from_other_rows(connection: Connection, dataset: Dataset, where: s
         if fetch(connection, statement.format(incoming_pairs, identifier(dataset.table), where)):
             keys.append(link.key)
     return keys
+
+
+def find_needed_rows(
+    connection: Connection, dataset: Dataset, ctids: Set[str], where: sql.Composable
+) -> dict[str, ForeignKey]:
+    """Return the chosen rows that other rows refer to, also through chosen ones, each with the key that keeps it.
+
+    `where` chooses the rows with these `ctids`.
+    """
+    tables = {member.name: member.table for member in dataset.family}
+    targets: dict[str, list[tuple[str, ForeignKey]]] = defaultdict(list)
+    for link in list_links(connection, dataset):
+        _, incoming_pairs = _select_pairs(connection, link, tables, where)
+        for near, far in fetch(connection, incoming_pairs):
+            targets[far].append((near, link.key))
+    needed_rows = {}
+    staying_rows = [row for row in targets if row not in ctids]
+    while staying_rows:
+        for row, key in targets.pop(staying_rows.pop(), ()):
+            needed_rows[row] = key
+            staying_rows.append(row)
+    return needed_rows
 
 
 def _select_pairs(
