@@ -29,6 +29,11 @@ def repair(
     into: str = "",
     collection: bool = False,
     reason: str = "",
+    insert_missing: bool = False,
+    fire: list[str] | None = None,
+    suppress: list[str] | None = None,
+    same_rows: bool = False,
+    keep_hours: float | None = None,
 ) -> FlowResult | None:
     """Get rows back after a mistaken DELETE, UPDATE or DROP. The run shows the differences and pauses for approval.
 
@@ -41,16 +46,29 @@ def repair(
         into: copy the missing and changed rows to this new table or collection instead.
         collection: `table` names a MongoDB collection.
         reason: for the audit trail, where it stays; do not name a person.
+        insert_missing: with `replace` and `columns`, also insert the missing rows.
+        fire: the triggers and rules that fire; `all` stands for those that are not named.
+        suppress: the triggers and rules that do not fire; `all` likewise.
+        same_rows: rows whose key seems to be used again were only updated.
+        keep_hours: keep the side copy on the worker, for runs with the same `to`: at most 24; 0 removes it.
     """
     if not table or to is None:
         return failed(None, "set `table`, and `to` to a time before the mistake")
-    request = RepairRequest(table, to, where, replace, tuple(columns or ()), into, collection, reason)
+    request = RepairRequest(
+        table, to, where, replace, tuple(columns or ()), into, collection, reason,
+        inserts_missing=insert_missing, fire=tuple(fire or ()), suppress=tuple(suppress or ()),
+        trusts_keys=same_rows, keep_hours=keep_hours,
+    )  # fmt: skip
     with resource_scope():
         compared = tasks.repair.compare_rows(request, return_state=True)
-        if not (approved_by := tasks.drill.request_approval(result_of(compared), APPROVAL_SECONDS)):
+        plan = result_of(compared)
+        if plan.obstacles:
+            tasks.repair.show_repair(plan)
+            return conclude_run(FlowResult(plan.verdict, 0, plan.problems))
+        if not (approved_by := tasks.drill.request_approval(plan, APPROVAL_SECONDS)):
             return cast(None, cancel_unapproved())
         actor = f"{owner()}, approved by {approved_by}"
         report = result_of(tasks.repair.put_rows_back(actor, wait_for=after_stages(compared), return_state=True))
     tasks.repair.show_repair(report)
-    summary = f"{plural(report.written_count, 'row')} written; approved by {approved_by}"
+    summary = f"{report.verdict}: {plural(report.written_count, 'row')} written; approved by {approved_by}"
     return conclude_run(FlowResult(summary, report.written_count, report.problems))

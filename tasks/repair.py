@@ -39,5 +39,8 @@ def put_rows_back(actor: str) -> RepairReport:
 
 def show_repair(report: RepairReport) -> None:
     """Publish the counts of each table."""
-    rows = [{"table": table.table, **plain(table.counts)} for table in report.tables]
-    publish_table(rows, artifact_key("repair"), " ".join([f"{report.action}.", *report.warnings]))
+    rows = [
+        {"table": table.table, **plain(table.counts), "inserted": table.inserted, "replaced": table.replaced}
+        for table in report.tables
+    ]
+    publish_table(rows, artifact_key("repair"), " ".join([f"{report.action}.", *report.obstacles, *report.warnings]))

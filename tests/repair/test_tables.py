@@ -79,10 +79,10 @@ def test_refused_rows_follow_in_the_next_repair_which_also_ends_a_killed_ones_un
     before = shop.back_up()
     shop.own(
         f"""{delete_orders("id < 9")}; INSERT INTO orders (number) VALUES ('N1');
-        CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.sku := 0; RETURN new; END';
+        CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'no'; END$$;
         CREATE TRIGGER stamp BEFORE INSERT ON items FOR EACH ROW WHEN (new.id = 10) EXECUTE FUNCTION stamp()"""
     )
-    ran = shop.tiering("repair", "orders", "--to", before, "--yes")
+    ran = shop.tiering("repair", "orders", "--to", before, "--fire", "stamp", "--yes")
     assert (ran.code, shop.count("orders WHERE id < 9")) == (1, 7)
     assert "orders_number_key" in ran.err
     assert "1 row refused: a trigger" in ran.err
@@ -103,15 +103,15 @@ def test_children_of_moved_parents_take_a_few_inserts_however_many_they_are(shop
     items = f"items WHERE order_id <= {orders} OR order_id > 600 OR order_id IS NULL"
     shop.own(f"DELETE FROM notes WHERE item_id IN (SELECT id FROM {items}); DELETE FROM {items}")
     shop.move("orders", "hot-to-warm")
-    with shop.compare("items", before) as repair:
-        shop.own(  # a sequence also counts the statements that are rolled back
-            """CREATE SEQUENCE inserts;
-            CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS $$
-            BEGIN PERFORM nextval('"Shop".inserts') WHERE current_query() ~ 'tiering_number'; RETURN NULL; END $$;
-            CREATE TRIGGER tally BEFORE INSERT ON items EXECUTE FUNCTION tally()"""
-        )
+    shop.own(  # a sequence also counts the statements that are rolled back
+        """CREATE SEQUENCE inserts;
+        CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN PERFORM nextval('"Shop".inserts') WHERE current_query() ~ 'tiering_number'; RETURN NULL; END $$"""
+    )
+    with shop.compare("items", before, fire=("all",)) as repair:
+        shop.own("CREATE TRIGGER tally BEFORE INSERT ON items EXECUTE FUNCTION tally()")
         assert not repair.apply(NOW, "test").problems
-    assert shop.own("SELECT last_value FROM inserts") == [(5,)]
+    assert shop.own("SELECT last_value FROM inserts") == [(6,)]
     shop.assert_same_answer(*FAMILY)
 
 

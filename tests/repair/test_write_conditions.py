@@ -6,7 +6,8 @@ from tests.support.small_database import open_small_database
 from tiering import errors
 from tiering.model.repair import RowState
 from tiering.repair.plan import TableColumn, check_columns, plan_shape
-from tiering.repair.stores.rows import SelectedRow, find_rows, write_rows_back
+from tiering.repair.stores import writes
+from tiering.repair.stores.rows import SelectedRow, find_rows
 from tiering.stores.postgres.connection import identifier
 
 ID = TableColumn("id", "integer", False, False)
@@ -22,6 +23,11 @@ def database(module_settings):
                 INSERT INTO app.notes (note) VALUES ('bad'), ('bad')"""
     with open_small_database(module_settings, tables) as opened:
         yield opened
+
+
+def write_rows_back(connection, shape, rows):
+    (states,) = writes.write_rows_back(connection, writes.WritePlan([[writes.RowBatch(shape, rows)]]))
+    return states
 
 
 def good_row(row_id, today):
@@ -50,7 +56,9 @@ def test_a_change_at_the_end_of_a_long_value_is_kept(database):
 
 
 def test_a_missing_row_yields_to_a_new_one_and_keeps_its_id_from_reuse(database):
-    database.call(write_rows_back, SHAPE, [good_row(2, None), good_row(4, None), good_row(5, None)])
+    with pytest.raises(writes.KeysTaken):
+        database.call(write_rows_back, SHAPE, [good_row(2, None), good_row(4, None)])
+    database.call(write_rows_back, SHAPE, [good_row(4, None), good_row(5, None)])
     database.call(write_rows_back, SHAPE, [good_row(3, None)])
     assert database.column(NOTES) == ["bad", "bad", "good", "good", "good"]
     assert database.column("INSERT INTO app.notes DEFAULT VALUES RETURNING id") == [6]
@@ -60,7 +68,7 @@ def test_a_row_that_a_trigger_skips_is_not_called_repaired(database):
     database.run("""
         CREATE FUNCTION app.skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
         CREATE TRIGGER skip BEFORE UPDATE ON app.notes FOR EACH ROW WHEN (NEW.id = 2) EXECUTE FUNCTION app.skip()""")
-    with pytest.raises(errors.RowsRefused):
+    with pytest.raises(writes.WrongOutcome):
         database.call(write_rows_back, SHAPE, [good_row(1, ["bad"]), good_row(2, ["bad"])])
 
 

@@ -38,6 +38,7 @@ from .mongo.oplog import stream_oplog as stream_oplog
 from .mongo.restore import contiguous_end as contiguous_end
 from .mongo.service import OplogArchiveService as OplogArchiveService
 from .mongo.take import take_mongo_backup as take_mongo_backup
+from .mongo.timelines import consistent_at as consistent_at
 from .overview import read_backup_overview as read_backup_overview
 from .past.vault import PastVault as PastVault
 from .past.vault import measure_clock_offset as measure_clock_offset

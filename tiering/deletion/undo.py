@@ -177,9 +177,10 @@ def undo_deletes(
         return replace(entry, row_count=count, late_count=0 if entry.tier is Tier.HOT else count)
 
     results = []
-    with block_erasures(stores, dataset):
+    with block_erasures(stores, dataset) as require_lock:
         try:
             for entry in entries:
+                require_lock()
                 results.append(entry if entry.refusal else undo_delete(entry))
                 progress(entry.unit)
         finally:

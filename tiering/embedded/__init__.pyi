@@ -59,6 +59,7 @@ from .restored import write_restore_journal as write_restore_journal
 from .s3 import REGION as REGION
 from .scratch.directories import configured_scratch_dir as configured_scratch_dir
 from .scratch.directories import remove_abandoned as remove_abandoned
+from .scratch.directories import scratch_directory as scratch_directory
 from .scratch.postgres import LocalScratchPostgres as LocalScratchPostgres
 from .scratch.redis import scratch_redis as scratch_redis
 from .scratch.servers import scratch_mongo as scratch_mongo

@@ -48,6 +48,7 @@ from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.side_copies import end_kept_side_copies
 
 WAIT_SECONDS = 600.0
 
@@ -120,6 +121,7 @@ def erase_people(
 
         # A round of `tiering adopt` that began before the requests were recorded can still copy the people's documents.
         wait_for_adoption(stores, wait_seconds)
+        end_kept_side_copies(stores.warm)
         certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)
         return [certificates[person] for person in people]
 

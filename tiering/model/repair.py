@@ -10,6 +10,9 @@ from enum import StrEnum
 from tiering.model.text import TimeStyle, format_time, markdown, plural
 
 EXAMPLE_ROWS = 5
+NAMED_ROWS_MAX = 100
+KEEP_HOURS_MAX = 24
+ALL_TRIGGERS = "all"
 
 
 class RowState(StrEnum):
@@ -41,6 +44,11 @@ class RepairRequest:
         replaces: changed rows get their earlier values too.
         columns: the only columns or top-level fields that are compared and replaced; empty for all.
         into: a new table or collection that gets the missing and changed rows instead.
+        inserts_missing: missing rows return although only some columns are replaced.
+        fire, suppress: names of triggers and rules, or `all` for those that neither names.
+        trusts_keys: a row that has an earlier row's key is that row, whatever speaks against it.
+        keep_hours: how long the side copy stays for the next try; None leaves a kept one its deadline.
+        is_dry_run: nothing will be written, so no choice is needed yet.
     """
 
     name: str
@@ -51,10 +59,23 @@ class RepairRequest:
     into: str = ""
     is_collection: bool = False
     reason: str = ""
+    inserts_missing: bool = False
+    fire: tuple[str, ...] = ()
+    suppress: tuple[str, ...] = ()
+    trusts_keys: bool = False
+    keep_hours: float | None = None
+    is_dry_run: bool = False
+
+    @property
+    def inserts(self) -> bool:
+        """Whether missing rows return. An UPDATE of some columns has deleted none."""
+        return self.inserts_missing or not (self.replaces and self.columns)
 
     @property
     def chosen_states(self) -> tuple[RowState, ...]:
         """The states of the named table's rows that are to be written."""
+        if not self.inserts:
+            return (RowState.CHANGED,)
         return DIFFERING if self.replaces or self.into else (RowState.MISSING,)
 
 
@@ -66,6 +87,8 @@ class TableDifference:
         pending_count: the rows that have yet to be written.
         changed_columns: column → the number of changed rows that differ in it.
         refusals: cause → the number of rows that production has refused for it.
+        inserted, replaced: the two kinds of written rows.
+        differing: the written rows that were unlike the side copy's after the last write.
     """
 
     table: str
@@ -73,6 +96,9 @@ class TableDifference:
     pending_count: int
     changed_columns: Mapping[str, int] = field(default_factory=dict)
     refusals: Mapping[str, int] = field(default_factory=dict)
+    inserted: int = 0
+    replaced: int = 0
+    differing: int = 0
 
     def __str__(self) -> str:
         counts = ", ".join(f"{count:,} {state}" for state, count in self.counts.items() if count)
@@ -106,6 +132,7 @@ class RepairReport:
         action: what is done with the pending rows.
         phrase: what an approver has to type; empty unless rows are replaced.
         tables: parents first.
+        obstacles: why nothing, or nothing more, is written; each with its remedy.
     """
 
     restored_at: datetime
@@ -113,6 +140,7 @@ class RepairReport:
     phrase: str
     tables: Sequence[TableDifference]
     warnings: Sequence[str]
+    obstacles: Sequence[str] = ()
 
     @property
     def pending_count(self) -> int:
@@ -126,12 +154,29 @@ class RepairReport:
 
     @property
     def problems(self) -> dict[str, str]:
-        """Table → why rows of it have not come back."""
+        """Table, or the repair as a whole → why rows have not come back."""
         problems = {}
+        if self.obstacles:
+            problems["stopped" if self.written_count else "nothing was written"] = " ".join(self.obstacles)
         for table in self.tables:
+            texts = []
             if causes := [f"{plural(count, 'row')} refused: {cause}" for cause, count in table.refusals.items()]:
-                problems[table.table] = f"{'; '.join(causes)}. Remove the cause, and repeat the repair."
+                texts.append(f"{'; '.join(causes)}. Remove the cause, and repeat the repair.")
+            if table.differing:
+                texts.append(
+                    f"{plural(table.differing, 'written row differs', 'written rows differ')} from the side copy "
+                    "again, by a trigger or the application. `tiering repair --dry-run` shows how."
+                )
+            if texts:
+                problems[table.table] = " ".join(texts)
         return problems
+
+    @property
+    def verdict(self) -> str:
+        """The result in a few words."""
+        if self.problems:
+            return "not repaired"
+        return "repaired" if self.written_count else "no row to repair"
 
     @property
     def proposal(self) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -18,13 +19,14 @@ from tiering.lifecycle.plan import ErasureRegistry
 from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
-from tiering.model.repair import ExampleRow, RepairReport, RepairRequest
+from tiering.model.repair import KEEP_HOURS_MAX, ExampleRow, RepairReport, RepairRequest, RowState, TableDifference
 from tiering.model.subjects import SubjectColumn, TypedId, canonical_text
-from tiering.model.text import TimeStyle, format_time
+from tiering.model.text import TimeStyle, format_time, plural
 from tiering.repair.comparison import Comparison
 from tiering.repair.documents import DocumentComparison, list_stores_to_restore
+from tiering.repair.preflight import check_table_request
 from tiering.repair.side_copy import open_side_copy
-from tiering.repair.tables import TableComparison, check_table_request
+from tiering.repair.tables import TableComparison
 from tiering.repair.units import release_untiered_units, untier_blocking_units
 from tiering.stores.ledger.audit import list_actions_since
 from tiering.stores.ledger.units import append_audit
@@ -47,9 +49,18 @@ class Repair:
             action = f"Copy the missing and changed rows to {request.into}"
         elif request.replaces:
             action = f"Insert the missing rows, and replace the changed ones of {request.name}"
+            if not request.inserts:
+                action = f"Replace {', '.join(request.columns)} in the changed rows of {request.name}"
             phrase = f"overwrite rows with {format_time(comparison.restored_at, TimeStyle.SECOND)}"
         warnings = tuple(dict.fromkeys(comparison.warnings))  # some steps run twice
-        return RepairReport(comparison.restored_at, action, phrase, comparison.summarize(), warnings)
+        tables = comparison.summarize()
+        if request.into:
+            tables = [replace(table, inserted=table.counts[RowState.WRITTEN], replaced=0) for table in tables]
+        return RepairReport(comparison.restored_at, action, phrase, tables, warnings, tuple(comparison.obstacles))
+
+    def read_flagged_keys(self) -> dict[str, list[str]]:
+        """Return, by table, the keys of the first rows that a problem is about. They must not be logged."""
+        return self._comparison.read_flagged_keys()
 
     def read_examples(self) -> list[ExampleRow]:
         """Return a few differing rows. They may be personal data, so they must not be logged."""
@@ -58,28 +69,32 @@ class Repair:
     def apply(self, now: datetime, actor: str) -> RepairReport:
         """Write the pending rows, except those that were written, erased or expired since the comparison.
 
-        A row that production refuses is in the result's `problems`, and the others are written.
+        With an obstacle, nothing is written. If production refuses a row, the others are. Both are among the result's
+        `problems`, as are the rows that differ from the side copy after the last write.
 
         Raises:
             LeaseHeld, HeldError: another repair or an erasure is running, or an erasure is unfinished.
             NotReconciled, NotOwner: a store was restored, or the database is a copy.
+            StoreUnavailable: a lock was lost.
         """
         comparison = self._comparison
         stores = comparison.stores
         with ExitStack() as held:
-            held.enter_context(stores.warm.lock_operation("repair", "rows", "Wait until it has finished."))
-            if personal := next((dataset for dataset in comparison.datasets if dataset.subject), None):
-                held.enter_context(block_erasures(stores, personal, "repair"))
+            comparison.require_locks = held.enter_context(_lock_repair(stores, comparison.personal_datasets))
             require_reconciled(stores, "repair")
             # An approval can take hours. The registry is read under the lock, so no erasure falls in between.
             _exclude_rows(comparison, now)
             comparison.recheck_moved()
+            comparison.inspect()
+            if comparison.obstacles:
+                return self.report()
             self._audit("repair", actor)  # before the first write, so that a killed repair has a record too
             if comparison.request.into:
                 comparison.write_copy()
             else:
                 held.callback(invalidate_cache, stores)
                 self._write_back(now, actor)
+                comparison.verify()
             return self._audit("repair-done", actor)
 
     def _write_back(self, now: datetime, actor: str) -> None:
@@ -90,7 +105,8 @@ class Repair:
         comparison.write_back()
         for root in stores.policies.datasets:
             if root.name in root_names:
-                if self.report().pending_count and untier_blocking_units(comparison, root, now, actor):
+                has_work = self.report().pending_count and not comparison.obstacles
+                if has_work and untier_blocking_units(comparison, root, now, actor):
                     comparison.write_back()
                 release_untiered_units(stores, root, actor)
 
@@ -100,18 +116,40 @@ class Repair:
         report = self.report()
         counts = {table.table: table.counts for table in report.tables}
         details = {"to": report.restored_at, "action": report.action, "rows": counts, "reason": request.reason}
+        details |= {"fire": request.fire, "suppress": request.suppress, "same_rows": request.trusts_keys}
+        details["problems"] = list(report.problems)
         with self._comparison.stores.warm.transaction("repair", request.name) as connection:
             append_audit(connection, actor, action, request.name, None, details)
         return report
 
 
 @contextmanager
+def _lock_repair(stores: Stores, personal_datasets: Sequence[Dataset]) -> Iterator[Callable[[], None]]:
+    """Keep out other repairs, and erasures. The yielded function raises StoreUnavailable if a lock was lost."""
+    with ExitStack() as held:
+        is_held = held.enter_context(stores.warm.lock_operation("repair", "rows", "Wait until it has finished."))
+        require_no_erasure = None
+        if personal_datasets:
+            require_no_erasure = held.enter_context(block_erasures(stores, personal_datasets[0], "repair"))
+
+        def require_locks() -> None:
+            if require_no_erasure:
+                require_no_erasure()
+            if not is_held():
+                cause = "its lock was lost with its connection"
+                raise errors.StoreUnavailable("repair", "rows", cause, "Repeat the repair.")
+
+        yield require_locks
+
+
+@contextmanager
 def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterator[Repair]:
-    """Restore a side copy and compare it with production, which is only read. The copy is removed on exit.
+    """Compare a side copy with production, which is only read. Unless it is kept, the copy is removed on exit.
 
     Raises:
         BadArgument: the request is invalid, or names nothing that existed at its time.
         NotFound: no backup reaches that time.
+        RowsRefused: the table has triggers, and the request does not say whether they fire.
         SchemaMismatch: a table has no key, or columns to which its earlier rows do not fit.
     """
     request = _resolve_request(stores, request)
@@ -124,7 +162,7 @@ def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterat
         check_table_request(stores, request)
         comparison_class = TableComparison
         store_names = [StoreName.POSTGRESQL]
-    with open_side_copy(stores, store_names, request.to) as (side, restored_at):
+    with open_side_copy(stores, store_names, request.to, request.keep_hours) as (side, restored_at):
         comparison = comparison_class(stores, side, request, store_names, restored_at, now)
         if restored_at < request.to:
             moment = format_time(restored_at, TimeStyle.SECOND)
@@ -134,7 +172,24 @@ def open_repair(stores: Stores, request: RepairRequest, now: datetime) -> Iterat
         for dataset in comparison.datasets:
             require_definition(stores, dataset)
             comparison.warnings += _describe_later_commands(stores, dataset, restored_at)
+        comparison.inspect()
+        comparison.warnings += _describe_unwritten(request, comparison.summarize())
         yield Repair(comparison)
+
+
+def _describe_unwritten(request: RepairRequest, tables: Sequence[TableDifference]) -> Iterator[str]:
+    """Say why there is nothing to write, or less than differs."""
+    counts = Counter[RowState]()
+    for table in tables:
+        counts.update(table.counts)
+    if counts.total() == counts[RowState.EQUAL]:
+        finding = "No row differs from the side copy" if counts.total() else "No row of the side copy is selected"
+        yield f"{finding}. If the mistake was before `--to`, try an earlier time: docs/guides/repair.md#find-the-time."
+    elif counts[RowState.MISSING] and not request.inserts:
+        rows = plural(counts[RowState.MISSING], "missing row stays", "missing rows stay")
+        yield f"{rows} away, unless you add `--insert-missing`."
+    elif counts[RowState.CHANGED] and not any(table.pending_count for table in tables):
+        yield "No row is missing. Try an earlier time, or `--replace` for the table whose rows have changed."
 
 
 def _is_erased(registry: ErasureRegistry, subjects: Iterable[SubjectColumn], text: str) -> bool:
@@ -150,8 +205,8 @@ def _exclude_rows(comparison: Comparison, now: datetime) -> None:
     """Give up the rows that must not return: those of erased people, and those that are past a retention."""
     registry = read_registry(comparison.stores)
     # A table without a subject, such as that of the users, has the type of the subjects that refer to it.
-    own_datasets = [dataset for dataset in comparison.datasets if dataset.subject]
-    subjects = survey_subjects(comparison.stores, own_datasets or None).subjects if registry.requests else {}
+    datasets = comparison.personal_datasets or None
+    subjects = survey_subjects(comparison.stores, datasets).subjects if registry.requests else {}
     comparison.exclude(partial(_is_erased, registry, subjects.values()))
     if any(erasure.opened_at >= comparison.restored_at for erasure in registry.requests):
         comparison.warnings.append(
@@ -175,6 +230,12 @@ def _resolve_request(stores: Stores, request: RepairRequest) -> RepairRequest:
         raise errors.BadArgument("repair", "rows", "no table is named", "Name a dataset, a table or a collection.")
     if request.into and request.replaces:
         raise errors.BadArgument("repair", request.name, "a copy replaces no rows", "Choose `into` or `replace`.")
+    if names := set(request.fire).intersection(request.suppress):
+        cause = f"{min(names)} is to fire and to be suppressed"
+        raise errors.BadArgument("repair", request.name, cause, "Choose one of the two.")
+    if not 0 <= (request.keep_hours or 0) <= KEEP_HOURS_MAX:
+        cause = f"a side copy cannot be kept for {request.keep_hours} hours"
+        raise errors.BadArgument("repair", request.name, cause, f"Choose between 0 and {KEEP_HOURS_MAX}.")
     request = replace(request, to=request.to.astimezone(UTC))
     dataset = stores.policies.dataset(request.name)
     if dataset is None or request.is_collection:

@@ -27,6 +27,8 @@ class Comparison(ABC):
     Attributes:
         stores: production.
         side: the restored servers, with production's lake.
+        obstacles: why nothing, or nothing more, may be written.
+        require_locks: called before each write; raises if the repair has lost a lock.
     """
 
     stores: Stores
@@ -36,11 +38,18 @@ class Comparison(ABC):
     restored_at: datetime
     now: datetime
     warnings: list[str] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)
+    require_locks: Callable[[], None] = field(default=lambda: None)
 
     @property
     @abstractmethod
     def datasets(self) -> list[Dataset]:
         """The datasets among the compared tables."""
+
+    @property
+    def personal_datasets(self) -> list[Dataset]:
+        """The datasets whose `subject` decides which of the rows are erased."""
+        return [dataset for dataset in self.datasets if dataset.subject]
 
     @abstractmethod
     def compare(self) -> None:
@@ -57,6 +66,18 @@ class Comparison(ABC):
     @abstractmethod
     def exclude_due_tenants(self, dataset: Dataset, column: str, is_due: Callable[[str, datetime], bool]) -> None:
         """Give up a dataset's missing rows that are past the retention of the tenant in a column."""
+
+    @abstractmethod
+    def inspect(self) -> None:
+        """Settle which rows are pending after the exclusions, and find the `obstacles` to writing them."""
+
+    @abstractmethod
+    def verify(self) -> None:
+        """Compare the written rows with the side copy again, in all tiers, and flag those that differ."""
+
+    @abstractmethod
+    def read_flagged_keys(self) -> dict[str, list[str]]:
+        """Return, by table, the keys of the first rows that differ after their repair, or seem to be used again."""
 
     @abstractmethod
     def summarize(self) -> list[TableDifference]:

@@ -20,7 +20,15 @@ from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.plan import subject_path
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.model.backup import StoreName
-from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, ExampleRow, RepairRequest, RowState, TableDifference
+from tiering.model.repair import (
+    DIFFERING,
+    EXAMPLE_ROWS,
+    NAMED_ROWS_MAX,
+    ExampleRow,
+    RepairRequest,
+    RowState,
+    TableDifference,
+)
 from tiering.model.subjects import IdType
 from tiering.model.text import TimeStyle, format_time
 from tiering.policy.spans import merge_ranges
@@ -80,6 +88,9 @@ class DocumentComparison(Comparison):
     """The selected documents of a collection. Those that are equal in the hot collection are only counted."""
 
     _equal_count: int = 0
+    _replaced_count: int = 0
+    _differing_count: int = 0
+    _differing_keys: list[str] = field(default_factory=list)
     _options: Mapping[str, Any] = field(default_factory=dict)
     _indexes: Sequence[dict[str, Any]] = ()
     _known_units: Sequence[UnitRecord] = ()
@@ -102,6 +113,7 @@ class DocumentComparison(Comparison):
     def compare(self) -> None:
         name = self.request.name
         dataset = self._tiered_dataset
+        self._selection.reset()
         self._read_definition()
         if dataset and StoreName.POSTGRESQL in self.restored_stores:
             mongo.allow_any_document(self.side.hot_documents, name)
@@ -130,7 +142,7 @@ class DocumentComparison(Comparison):
             cause = "it is a view, a time series or capped"
             raise errors.Unsupported("repair", name, cause, "Make a side copy with `tiering restore`.")
         self._options = options
-        self._indexes = self.side.hot_documents.indexes(name)
+        self._indexes = mongo.read_earlier_indexes(self.side.hot_documents, name)
         if any(index["name"] == MARKER_INDEX["name"] for index in self._indexes) and not self.datasets:
             raise errors.BadArgument("repair", name, "it is one of Tiering's own collections", "Name the dataset.")
         lost_names = {index["name"] for index in self._indexes if not is_own(index)}
@@ -240,7 +252,46 @@ class DocumentComparison(Comparison):
         counts[RowState.EQUAL] += self._equal_count
         pending_count = sum(counts[state] for state in self.request.chosen_states)
         fields = selection.count_changed_fields()
-        return [TableDifference(self.request.name, counts, pending_count, fields, selection.count_by("refusal"))]
+        refusals = selection.count_by("refusal")
+        outcome = (counts[RowState.WRITTEN] - self._replaced_count, self._replaced_count, self._differing_count)
+        return [TableDifference(self.request.name, counts, pending_count, fields, refusals, *outcome)]
+
+    @override
+    def inspect(self) -> None:
+        """Find nothing: a collection has no triggers or foreign keys."""
+
+    @override
+    def verify(self) -> None:
+        has_doubts = False
+        for entries in self._selection.read([RowState.WRITTEN]):
+            for batch in self.side.hot_documents.find_batches(self.request.name, list(entries)):
+                earlier = documents_by_key(batch)
+                for key, today in self._read_documents(self.stores.hot_documents, earlier):
+                    self._record_found(entries[key], earlier[key], today, RowState.OVERTAKEN)
+            doubted = [entry for entry in entries.values() if entry.state != RowState.EQUAL]
+            for entry in doubted:
+                has_doubts = True
+                entry.is_doubted = True
+                if entry.state == RowState.WRITTEN:  # a scheduled run may have moved it already
+                    entry.state = RowState.MISSING
+            self._selection.save(doubted)
+        if has_doubts:
+            self.recheck_moved()
+            self._settle_doubts()
+
+    def _settle_doubts(self) -> None:
+        for entries in self._selection.read([RowState.EQUAL, RowState.MISSING, RowState.OVERTAKEN]):
+            doubted = [entry for entry in entries.values() if entry.is_doubted]
+            keys = [format_id(entry.key) for entry in doubted if entry.state != RowState.EQUAL]
+            self._differing_count += len(keys)
+            self._differing_keys = [*self._differing_keys, *keys][:NAMED_ROWS_MAX]
+            for entry in doubted:
+                entry.state = RowState.WRITTEN
+            self._selection.save(doubted)
+
+    @override
+    def read_flagged_keys(self) -> dict[str, list[str]]:
+        return {self.request.name: self._differing_keys} if self._differing_keys else {}
 
     @override
     def read_examples(self) -> list[ExampleRow]:
@@ -259,6 +310,7 @@ class DocumentComparison(Comparison):
         progress = Progress("repair", self.request.name, noun="document")
         for entries in self._selection.read(states):
             for batch in self.side.hot_documents.find_batches(self.request.name, list(entries)):
+                self.require_locks()
                 yield {key: entries[key] for key in document_keys(batch)}, batch
             self._selection.save(entries.values())
             progress.advance(len(entries))
@@ -268,12 +320,15 @@ class DocumentComparison(Comparison):
         """Each write waits for a majority of the replica set, which paces them."""
         name = self.request.name
         hot = self.stores.hot_documents
-        if not hot.exists(name):
+        if self.request.inserts and not hot.exists(name):
             mongo.create_collection(hot, UNFINISHED_PREFIX + name, self._options, self._indexes)
             hot.rename(UNFINISHED_PREFIX + name, name)
         if self.request.replaces:  # first, because a changed document may have a missing one's unique value
             for entries, batch in self._read_pending([RowState.CHANGED]):
                 self._replace_batch(entries, documents_by_key(batch))
+                self._replaced_count += [entry.state for entry in entries.values()].count(RowState.WRITTEN)
+        if not self.request.inserts:
+            return
         for entries, batch in self._read_pending([RowState.MISSING]):
             present_keys = hot.find_keys(name, list(entries))
             refusals = mongo.insert_documents(hot, name, without_ids(batch, present_keys))

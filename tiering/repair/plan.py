@@ -1,13 +1,24 @@
-"""Decide which tables a repair covers, in which order, and which of their columns it can use."""
+"""Decide in which order a repair writes tables, which of their columns it can use, and which triggers fire."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from tiering import errors
+from tiering.model.repair import ALL_TRIGGERS, RepairRequest, RowState
 
 COPY_HINT = "Copy the rows to a new table with `--into`, and put them back with SQL."
+TRIGGER_HINT = (
+    "Choose `--suppress all`, `--fire all`, either with a trigger's name, or `--into`. "
+    "See docs/guides/repair.md#triggers-and-rules."
+)
+_SETS_ONLY_A_TIME = re.compile(
+    r"""\s* begin \s+ new\.(\w+|"\w+") \s* :?= \s* (now\(\)|current_timestamp|clock_timestamp\(\)) \s* ;
+        \s* return \s+ new \s* ; \s* end [\s;]*""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,12 +82,110 @@ def check_columns(table: str, earlier: Sequence[TableColumn], today: Sequence[Ta
     return []
 
 
-def order_parents_first(parents: Mapping[str, Collection[str]]) -> list[str]:
-    """Order tables, each given with those that it refers to. A cycle is broken at the table that is listed first."""
-    remaining = list(parents)
-    ordered = []
-    while remaining:
-        ready = (table for table in remaining if set(parents[table]).intersection(remaining) <= {table})
-        ordered.append(next(ready, remaining[0]))
-        remaining.remove(ordered[-1])
-    return ordered
+def find_reachable(neighbors: Mapping[str, Collection[str]], start: str) -> set[str]:
+    """Return a table with its neighbors, theirs, and so on."""
+    reached = {start}
+    pending = [start]
+    while pending:
+        new_tables = set(neighbors.get(pending.pop(), ())) - reached
+        reached |= new_tables
+        pending += new_tables
+    return reached
+
+
+def order_components(parents: Mapping[str, Collection[str]]) -> list[list[str]]:
+    """Order tables, each given with those that it refers to, parents first. The tables of a cycle are together."""
+    by_ancestors: dict[frozenset[str], list[str]] = {}
+    for table in parents:
+        by_ancestors.setdefault(frozenset(find_reachable(parents, table)), []).append(table)
+    # The tables of a cycle have the same ancestors, and any other child has more than its parent.
+    return [by_ancestors[ancestors] for ancestors in sorted(by_ancestors, key=len)]
+
+
+@dataclass(frozen=True, slots=True)
+class Trigger:
+    """A trigger or a rule, as `kind` says.
+
+    Attributes:
+        relation: the table, or the partition that has it.
+        columns: those of `UPDATE OF`.
+        source: the body of its function, or the rule's definition.
+        skips_moves: it has the `tiering.moving` clause.
+    """
+
+    table: str
+    relation: str
+    kind: str
+    name: str
+    on_insert: bool
+    on_update: bool
+    on_delete: bool
+    columns: Sequence[str]
+    source: str
+    is_always_enabled: bool
+    skips_moves: bool
+    may_disable: bool
+
+    def __str__(self) -> str:
+        text = f"{self.kind} {self.name} on {self.table}"
+        return f"{text} (it sets {self.stamped_column})" if self.stamped_column else text
+
+    @property
+    def stamped_column(self) -> str:
+        """The column that it sets to the current time, if it does nothing else."""
+        match = _SETS_ONLY_A_TIME.fullmatch(self.source)
+        name = match[1] if match else ""
+        return name.strip('"') if name.startswith('"') else name.lower()
+
+    def reacts_to(self, state: RowState, shape: TableShape) -> bool:
+        """Return whether writing a row in this state fires it."""
+        if state is RowState.MISSING:
+            return self.on_insert
+        updated = {*shape.compared, *(column.name for column in shape.columns if column.is_generated)}
+        return self.on_update and not (self.columns and updated.isdisjoint(self.columns))
+
+    def find_assigned_columns(self, shape: TableShape) -> list[str]:
+        """Name the compared columns of a table that it updates, as far as its own source shows."""
+        table = re.escape(shape.name.partition(".")[2])
+        update = rf'\bupdate\s+(?:only\s+)?(?:\S+\.)?"?{table}"?\s[^;]*?\bset\b([^;]*?)(?:\bwhere\b|;)'
+        assignments = ",".join(re.findall(update, self.source, re.IGNORECASE))
+        names = {name.lower() for name in re.findall(r'(?:^|,)\s*"?(\w+)"?\s*=', assignments)}
+        return [name for name in shape.compared if name.lower() in names]
+
+
+@dataclass(frozen=True, slots=True)
+class TriggerChoice:
+    """What happens to the triggers whose effect is not known to be harmless."""
+
+    fired: list[Trigger] = field(default_factory=list)
+    suppressed: list[Trigger] = field(default_factory=list)
+    undecided: list[Trigger] = field(default_factory=list)
+
+    @property
+    def disabled(self) -> list[Trigger]:
+        """The suppressed ones that need a lock. `tiering.moving` stops the others, but is not set if any fires."""
+        return [trigger for trigger in self.suppressed if self.fired or not trigger.skips_moves]
+
+
+def choose_triggers(
+    request: RepairRequest, triggers: Iterable[Trigger], dropped_tables: Collection[str] = ()
+) -> TriggerChoice:
+    """Apply the operator's choice. A DROP has fired no trigger, so by default its repair fires none either."""
+    choice = TriggerChoice()
+    for trigger in triggers:
+        name = trigger.name if trigger.name in (*request.fire, *request.suppress) else ALL_TRIGGERS
+        # Setting `updated_at` is part of an update of other columns.
+        stamps_other_column = request.columns and trigger.stamped_column not in ("", *request.columns)
+        is_harmless = stamps_other_column and not (request.inserts and trigger.on_insert)
+        if name in request.fire:
+            choice.fired.append(trigger)
+        elif name in request.suppress or trigger.table in dropped_tables:
+            choice.suppressed.append(trigger)
+        elif not is_harmless:
+            choice.undecided.append(trigger)
+    return choice
+
+
+def describe_triggers(triggers: Iterable[Trigger]) -> str:
+    """List triggers for a message. Those of a table's partitions appear once."""
+    return ", ".join(dict.fromkeys(map(str, triggers)))

@@ -1,4 +1,4 @@
-"""Restore stores to scratch servers, and open them like production's."""
+"""Open a kept or a new side copy like production's stores."""
 
 from __future__ import annotations
 
@@ -7,31 +7,30 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import datetime
 
-from tiering.backup import sources_of
-from tiering.backup.api import backups_of, open_configured_catalogue
 from tiering.model.backup import StoreName
 from tiering.recovery import open_restored_stores, site_of
-from tiering.settings import read_policies
+from tiering.repair.keeper import borrow_kept_copy
+from tiering.repair.restore import restore_stores
+from tiering.settings import load_settings, read_policies
 from tiering.stores.opening import Stores
 
 
 @contextmanager
-def open_side_copy(stores: Stores, names: Sequence[StoreName], at: datetime) -> Iterator[tuple[Stores, datetime]]:
-    """Yield the restored stores, and the time that the first has reached. They are removed on exit.
+def open_side_copy(
+    stores: Stores, names: Sequence[StoreName], at: datetime, keep_hours: float | None
+) -> Iterator[tuple[Stores, datetime]]:
+    """Yield the restored stores, and the time that the first has reached. Unless kept, they are removed on exit.
 
     The lake is not restored: its objects never change, and the sweep keeps superseded ones for the restore window.
 
     Raises:
         NotFound: no backup reaches that time.
     """
-    settings, catalogue = open_configured_catalogue()
+    settings = load_settings()
     with ExitStack() as cleanup:
-        copies = []
-        for name in names:
-            for source in sources_of(settings, name):
-                backups = backups_of(catalogue, name, source, settings.scratch_dir)
-                copies.append(cleanup.enter_context(backups.restore_to_scratch(at)))
-            at = copies[0].at  # a dump is older than requested, and the ledger has to describe that state
+        copies = cleanup.enter_context(borrow_kept_copy(settings, names, at, keep_hours))
+        copies = copies or cleanup.enter_context(restore_stores(names, at))
+        at = copies[0].at
         site = site_of(settings, read_policies(settings.policies))
         side = cleanup.enter_context(open_restored_stores(site, copies))
         yield replace(side, policies=stores.policies, objects=stores.objects, scratch_dir=stores.scratch_dir), at

@@ -174,9 +174,10 @@ def undo_moves(
     # The trash of a committed move is incomplete until its source has been retired.
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     results = []
-    with block_erasures(stores, dataset):
+    with block_erasures(stores, dataset) as require_lock:
         try:
             for move in moves:
+                require_lock()
                 results.append(move if move.refusal else _undo_move(stores, dataset, move, now, actor, reason))
                 progress(move.unit)
         finally:
@@ -202,18 +203,28 @@ def _undo_move(
 
 
 @contextmanager
-def block_erasures(stores: Stores, dataset: Dataset, operation: str = "undo") -> Iterator[None]:
-    """Block erasures while rows return. An unfinished erasure may have cleared a unit, but not yet its trash."""
+def block_erasures(stores: Stores, dataset: Dataset, operation: str = "undo") -> Iterator[Callable[[], None]]:
+    """Block erasures while rows return. An unfinished erasure may have cleared a unit, but not yet its trash.
+
+    Call the yielded function before each write. It raises StoreUnavailable if the lock was lost, as by a restart.
+    """
     if not dataset.subject:
-        yield
+        yield lambda: None
         return
-    with stores.warm.lock_operation("erase", "a person", f"{operation.capitalize()} when the erasure has finished."):
+
+    def require_lock() -> None:
+        if not is_held():
+            cause = "the lock against erasures was lost with its connection"
+            raise errors.StoreUnavailable(operation, dataset.name, cause, f"Repeat the {operation}.")
+
+    busy_hint = f"{operation.capitalize()} when the erasure has finished."
+    with stores.warm.lock_operation("erase", "a person", busy_hint) as is_held:
         with stores.warm.transaction("list", "erasures", read_only=True) as connection:
             is_unfinished = trash.has_open_erasure(connection)
         if is_unfinished:
             hint = f"Run `tiering erase` for that person again, so that the {operation} cannot bring their rows back."
             raise errors.HeldError(operation, dataset.name, "an erasure is unfinished", hint)
-        yield
+        yield require_lock
 
 
 def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str, reason: str) -> int:

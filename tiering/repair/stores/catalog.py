@@ -10,6 +10,7 @@ from psycopg2 import sql
 from tiering import errors
 from tiering.backup import dump_definitions, find_dump_tools
 from tiering.repair.plan import TableColumn
+from tiering.repair.stores.condition import without_reader_grants
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
@@ -21,7 +22,8 @@ from tiering.stores.postgres.connection import (
     qualified_names,
 )
 from tiering.stores.postgres.partitions import existing_relations, regclass
-from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
+from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE, ForeignKey
+from tiering.stores.postgres.sequences import read_last_values
 
 _CREATE_HINT = "Create what is missing, or the empty table, and repeat the repair."
 _UNVALIDATED = "tiering repair has yet to validate it"
@@ -53,15 +55,53 @@ def read_columns(database: Postgres, table: str) -> list[TableColumn]:
         return [TableColumn(*row) for row in fetch(connection, statement, (regclass(table),))]
 
 
-def read_unique_key(database: Postgres, table: str) -> list[str]:
-    """Return the columns of the primary key, or else of a unique index on NOT NULL columns; none without either."""
+def has_dropped_columns(database: Postgres, table: str) -> bool:
+    """Return whether a table has ever lost a column."""
+    statement = "SELECT FROM pg_attribute WHERE attrelid = to_regclass(%s) AND attisdropped"
+    with database.transaction("describe", table) as connection:
+        return bool(fetch(connection, statement, (regclass(table),)))
+
+
+def is_readable(database: Postgres, table: str) -> bool:
+    """Return whether a table exists, and our role sees all its rows."""
+    statement = """SELECT has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+                          AND NOT row_security_active(c.oid)
+                   FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = %s AND relname = %s"""
+    with database.transaction("describe", table) as connection:
+        return bool(fetch_value(connection, statement, table.split(".", 1)))
+
+
+def read_foreign_keys(database: Postgres) -> list[tuple[str, ForeignKey]]:
+    """List all foreign keys, each after the table that it refers to. A partition's count as its table's."""
+    root = """(SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+               WHERE c.oid = coalesce(pg_partition_root({0}), {0}))"""
+    statement = f"""SELECT DISTINCT ON (1, 2, 3, 4) {root.format("conrelid")}, {root.format("confrelid")},
+                           {COLUMN_NAMES.format("conkey", "conrelid")}, {COLUMN_NAMES.format("confkey", "confrelid")},
+                           conname, confdeltype IN ('n', 'd')
+                    FROM pg_constraint WHERE contype = 'f' AND conparentid = 0
+                     AND connamespace::regnamespace::text !~ '^(_timescaledb|pg_temp)' ORDER BY 1, 2, 3, 4, 5"""
+    with database.transaction("list", "foreign keys") as connection:
+        return [
+            (parent, ForeignKey(name, child, tuple(columns), tuple(referenced), outlives=outlives))
+            for child, parent, columns, referenced, name, outlives in fetch(connection, statement)
+        ]
+
+
+def read_sequence_positions(database: Postgres, table: str) -> dict[str, int]:
+    """Return, by column, the last value that its sequence has issued."""
+    with database.transaction("describe", table) as connection:
+        return read_last_values(connection, table)
+
+
+def read_unique_keys(database: Postgres, table: str) -> list[list[str]]:
+    """Return the columns of each unique index on NOT NULL columns, the primary key first."""
     statement = f"""SELECT {COLUMN_NAMES.format("indkey[0:indnkeyatts - 1]", "indrelid")} FROM pg_index
                     WHERE indrelid = to_regclass(%s) AND indisunique AND indisvalid AND indpred IS NULL
                       AND indkey[0:indnkeyatts - 1] <@ ARRAY(SELECT attnum FROM pg_attribute
                                                              WHERE attrelid = indrelid AND attnotnull)
                     ORDER BY NOT indisprimary, indexrelid"""
     with database.transaction("describe", table) as connection:
-        return list(fetch_value(connection, statement, (regclass(table),)) or ())
+        return [columns for (columns,) in fetch(connection, statement, (regclass(table),))]
 
 
 def script_dropped_tables(side: Postgres, hot: Postgres, tables: Sequence[str]) -> str:
@@ -93,7 +133,7 @@ def script_dropped_tables(side: Postgres, hot: Postgres, tables: Sequence[str]) 
     with hot.transaction("describe", tables[0]) as connection:
         existing = existing_relations(connection, [*members, *dict(keys)])
     dropped = [regclass(member) for member in members if member not in existing]
-    script = dump_definitions(tools, side.url, dropped, has_owners=has_owners)
+    script = without_reader_grants(dump_definitions(tools, side.url, dropped, has_owners=has_owners))
     return script + "\n".join(statement for table, statement in keys if table in existing)
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, owner_settings
+
+CONDITION_HINT = "Write the condition as after WHERE in SQL. It can only read tables."
 
 # A condition could undo SET ROLE with set_config(), but cannot leave the role of a SECURITY DEFINER function.
 _CREATE_READER = """
@@ -24,9 +28,37 @@ _CREATE_READER = """
 _READER_ROLE = "pg_database_owner"
 """It is predefined, so no role is left on a shared scratch server. Unlike pg_read_all_data, it reads no passwords."""
 
+# The server analyzes all statements of a cursor before it refuses to have two. So nothing is planned or executed.
+_PARSE = """
+    DO $$ DECLARE
+        selected refcursor;
+    BEGIN
+        OPEN selected FOR EXECUTE 'SELECT; ' || current_setting('tiering.statement');
+    EXCEPTION WHEN invalid_cursor_definition THEN
+        PERFORM set_config('tiering.statement', '', true);
+    WHEN OTHERS THEN  -- caught, to keep the condition out of the server's log
+        PERFORM set_config('tiering.statement', SQLSTATE || ' ' || SQLERRM, true);
+    END $$;
+    SELECT current_setting('tiering.statement')"""
+
+
+def parse_condition(connection: Connection, relation: sql.Composable, alias: str, condition: str) -> tuple[str, str]:
+    """Return the SQLSTATE and the message of a condition's error, or two empty texts. It is safe in production."""
+    select = sql.SQL("SELECT FROM (SELECT * FROM {}) {} WHERE ").format(relation, sql.Identifier(alias))
+    statement = f"{select.as_string(connection)}(\n{condition}\n)"
+    with owner_settings(connection):
+        execute(connection, "SELECT set_config('tiering.statement', %s, true)", (statement,))
+        code, _, message = fetch_value(connection, _PARSE).partition(" ")
+    return code, message
+
+
+def without_reader_grants(script: str) -> str:
+    """Return the side copy's definitions without the rights that `filter_relation` has granted."""
+    return re.sub(rf'^GRANT SELECT ON TABLE .* TO "?{_READER_ROLE}"?;$', "", script, flags=re.MULTILINE)
+
 
 def filter_relation(connection: Connection, relation: str, alias: str, condition: str) -> sql.Composed:
-    """Return a FROM item with the rows of a relation that satisfy a condition. Call it once per side copy."""
+    """Return a FROM item with the rows of a relation that satisfy a condition. Call it once per comparison."""
     execute_format(connection, _CREATE_READER, relation)
     if fetch_value(connection, "SELECT current_setting('is_superuser')::boolean"):
         _assign_reader_role(connection)

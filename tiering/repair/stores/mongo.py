@@ -23,6 +23,7 @@ from tiering.stores.mongo.remove import Replacement, binary_collation, same_docu
 BATCH_DOCUMENTS = 1000
 BATCH_BYTES = 4 << 20
 _ENTRIES = "tiering_repair"
+_INDEXES = "tiering_repair_indexes"
 
 
 @dataclass(slots=True)
@@ -34,6 +35,7 @@ class DocumentEntry:
         at: its time; the start of its unit, if it was found in one.
         today_digest: the hash of the compared fields of today's version.
         today: the beginning of today's text of the first fields that differ.
+        is_doubted: it was written, but the hot collection did not have it so afterwards.
     """
 
     key: bytes
@@ -42,6 +44,7 @@ class DocumentEntry:
     today_digest: bytes = b""
     today: Sequence[tuple[str, str | None]] = ()
     refusal: str = ""
+    is_doubted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,11 @@ class DocumentSelection:
     """The entries of the documents that a repair covers."""
 
     side: MongoDatabase
+
+    def reset(self) -> None:
+        """Forget the comparison of an earlier try."""
+        with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
+            collection.drop()
 
     def save(self, entries: Collection[DocumentEntry]) -> None:
         """Add or update entries."""
@@ -106,6 +114,15 @@ def parse_filter(text: str) -> dict[str, Any]:
     if not isinstance(query, dict):
         raise errors.BadArgument("read", "the condition", "it is not a document", hint)
     return query
+
+
+def read_earlier_indexes(side: MongoDatabase, collection: str) -> list[dict[str, Any]]:
+    """Return a collection's indexes as they were restored, also after `allow_any_document` in an earlier try."""
+    first_seen = {"$setOnInsert": {"indexes": bson.encode({"list": side.indexes(collection)})}}
+    with side.open_collection(_INDEXES, "compare in", None) as saved:
+        record = saved.find_one_and_update({"_id": collection}, first_seen, upsert=True, return_document=True)
+    assert record is not None
+    return list(bson.decode(record["indexes"])["list"])
 
 
 def allow_any_document(side: MongoDatabase, collection: str) -> None:

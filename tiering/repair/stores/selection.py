@@ -14,10 +14,10 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset, Unit
-from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, ExampleRow, RowState, TableDifference
+from tiering.model.repair import DIFFERING, EXAMPLE_ROWS, NAMED_ROWS_MAX, ExampleRow, RowState, TableDifference
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.repair.plan import TableShape
-from tiering.repair.stores.condition import filter_relation
+from tiering.repair.stores.condition import CONDITION_HINT, filter_relation
 from tiering.repair.stores.rows import NO_TIME, FoundRow, SelectedRow, digest_array, json_literal
 from tiering.stores.postgres.connection import Postgres, column_list, execute, fetch, identifier, owner_settings
 from tiering.stores.postgres.rows.catalog import ForeignKey
@@ -27,6 +27,12 @@ from tiering.stores.postgres.times import as_timestamptz
 BATCH_ROWS = 1000
 BATCH_BYTES = 4 << 20
 
+PRESENT = "present"
+"""A row that is selected only because another refers to it may be `present` or `unneeded`. Neither is reported."""
+REUSED = "reused"
+DIFFERS = "differs"
+"""The findings for which rows are named."""
+
 _CREATE = """
     CREATE SCHEMA IF NOT EXISTS tiering_repair;
     CREATE UNLOGGED TABLE {moved} AS SELECT * FROM {hot} WITH NO DATA;
@@ -34,15 +40,26 @@ _CREATE = """
     CREATE UNLOGGED TABLE {selected} (
         LIKE {moved},
         tiering_bytes integer,
+        tiering_is_referenced boolean DEFAULT false,  -- selected only because another row refers to it
         tiering_number bigint GENERATED ALWAYS AS IDENTITY UNIQUE,
         tiering_state text DEFAULT 'missing',
         tiering_today text[],          -- the digests of a changed row
         tiering_today_at timestamptz,  -- its time, if it has moved
+        tiering_written_from text,     -- its state before it was written
+        tiering_finding text,
         tiering_refusal text)"""
+_HAS_OTHER_VERSION = "tiering_state IN ('changed', 'overtaken', 'present') AND tiering_today <> {digests}"
 _RECORD_FOUND = """
-    UPDATE {selected} s SET tiering_today = f.digests, tiering_today_at = f.at,
-           tiering_state = CASE WHEN f.digests = {digests} THEN 'equal' ELSE {state} END
+    UPDATE {selected} s SET tiering_today = f.digests, tiering_today_at = f.at, tiering_refusal = NULL,
+           tiering_state = CASE WHEN tiering_is_referenced THEN 'present'
+                                WHEN f.digests = {digests} THEN 'equal' ELSE {state} END
     FROM ({found}) f (number, digests, at) WHERE s.tiering_number = f.number AND tiering_state = 'missing'"""
+
+
+def reset_selections(side: Postgres) -> None:
+    """Forget the comparison of an earlier try."""
+    with side.transaction("prepare", "the side copy") as connection:
+        execute(connection, "DROP SCHEMA IF EXISTS tiering_repair CASCADE")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,42 +91,44 @@ class RowSelection:
         dataset = self.tiered_dataset
         return as_timestamptz(dataset, sql.Identifier(alias, dataset.time_column)) if dataset else NO_TIME
 
-    def _compose(self, template: str, **parts: object) -> sql.Composed:
+    def compose(self, template: str, **parts: object) -> sql.Composed:
         """Fill a template, which calls a selected row `s`. Parts that are not SQL become literals."""
         parts |= {role: identifier(self.work_table(role)) for role in ("selected", "earlier", "moved", "loaded")}
         parts |= {"digests": digest_array(self.shape, "s"), "time": self.time_of("s")}
         quoted = {name: part if isinstance(part, sql.Composable) else sql.Literal(part) for name, part in parts.items()}
         return sql.SQL(template).format(**quoted)
 
-    def _execute(self, template: str, **parts: object) -> int:
+    def execute(self, template: str, **parts: object) -> int:
+        """Run a template, and count its rows."""
         with self.side.transaction("compare", self.shape.name) as connection:
-            return execute(connection, self._compose(template, **parts))
+            return execute(connection, self.compose(template, **parts))
 
-    def _fetch(self, template: str, **parts: object) -> list[tuple[Any, ...]]:
+    def fetch(self, template: str, **parts: object) -> list[tuple[Any, ...]]:
+        """Return the rows of a template."""
         with self.side.transaction("compare", self.shape.name) as connection:
-            return fetch(connection, self._compose(template, **parts))
+            return fetch(connection, self.compose(template, **parts))
 
     def create(self) -> None:
         """Create the work tables."""
         with self.side.transaction("compare", self.shape.name) as connection:
             hot = hot_relation(connection, self.dataset) if self.dataset else identifier(self.shape.name)
-        self._execute(_CREATE, hot=hot)
+        self.execute(_CREATE, hot=hot)
         if self.shape.key:
             indexes = "ALTER TABLE {selected} ADD PRIMARY KEY ({key}); CREATE INDEX ON {moved} ({key})"
-            self._execute(indexes, key=column_list(self.shape.key))
+            self.execute(indexes, key=column_list(self.shape.key))
 
     @contextmanager
     def load_unit(self, names: Sequence[str]) -> Iterator[Connection]:
         """Yield a transaction in which the table `loaded` is empty, and has these columns."""
         create = "DROP TABLE IF EXISTS {loaded}; CREATE UNLOGGED TABLE {loaded} AS SELECT {names} FROM {moved} LIMIT 0"
-        self._execute(create, names=column_list(names))
+        self.execute(create, names=column_list(names))
         with self.side.transaction("compare", self.shape.name) as connection:
             yield connection
-        self._execute("ANALYZE {loaded}")
+        self.execute("ANALYZE {loaded}")
 
     def add_moved_rows(self, relation: sql.Composable, names: Sequence[str]) -> None:
         """Add rows that had left the table to the earlier ones, unless those have a newer version."""
-        self._execute(
+        self.execute(
             """INSERT INTO {moved} ({names}) SELECT {names} FROM (SELECT * FROM {relation}) m
                WHERE NOT EXISTS (SELECT FROM {earlier} e WHERE {same})""",
             names=column_list(names),
@@ -126,43 +145,55 @@ class RowSelection:
                 rows: sql.Composable = identifier(earlier)
                 if condition:
                     rows = filter_relation(connection, earlier, self.shape.name.partition(".")[2], condition)
-                execute(connection, self._compose(insert, rows=rows))
+                execute(connection, self.compose(insert, rows=rows))
         except errors.TieringError as exc:
             # Elsewhere, a refused write means a failover, and is transient.
             is_write = isinstance(exc.__cause__, psycopg2.errors.ReadOnlySqlTransaction)
             if isinstance(exc, errors.StoreFull) or not (is_write or isinstance(exc, errors.PermanentError)):
                 raise
             cause = exc.__cause__.diag.message_primary if isinstance(exc.__cause__, psycopg2.Error) else exc.cause
-            hint = "Write the condition as after WHERE in SQL. It can only read tables."
+            hint = CONDITION_HINT
             if isinstance(exc.__cause__, psycopg2.IntegrityError):
                 hint = "Select only rows that have distinct keys without NULL."
             raise errors.BadArgument("select from", self.shape.name, str(cause), hint) from None
 
-    def select_children(self, parent: RowSelection, key: ForeignKey) -> int:
-        """Select the earlier rows that refer to a selected row, and count the new ones."""
-        count = self._execute(
-            """INSERT INTO {selected} SELECT *, octet_length(ROW(e.*)::text) FROM {earlier} e
-               WHERE EXISTS (SELECT FROM {parent} p WHERE {refers}) ON CONFLICT DO NOTHING""",
-            parent=identifier(parent.work_table("selected")),
-            refers=columns_equal("e", key.columns, "p", key.referenced),
-        )
-        self._execute("ANALYZE {selected}")
-        return count
+    def writes_condition(self, names: Sequence[str]) -> sql.Composed:
+        """Return the condition that `s` is pending, and that these columns are among what it writes."""
+        is_compared = not set(names).isdisjoint(self.shape.compared)
+        states = [state for state in self.chosen_states if state is RowState.MISSING or is_compared]
+        return sql.SQL("s.tiering_state = ANY({})").format(sql.Literal(states))
 
-    def read_batches(self, states: Collection[RowState], names: Sequence[str] = ()) -> Iterator[list[SelectedRow]]:
-        """Yield the rows in some states, with the values of the shape's columns or of the named ones."""
+    def writes_reference(self, key: ForeignKey) -> bool:
+        """Return whether a pending row refers to another by a foreign key."""
+        template = "SELECT FROM {selected} s WHERE {is_pending} AND num_nulls({columns}) = 0 LIMIT 1"
+        parts = {"is_pending": self.writes_condition(key.columns), "columns": column_list(key.columns)}
+        return bool(self.fetch(template, **parts))
+
+    def _list_texts(self, names: Sequence[str] = ()) -> sql.Composed:
         names = names or [column.name for column in self.shape.columns]
-        texts = sql.SQL(", ").join(sql.SQL('{}::text COLLATE "C"').format(sql.Identifier(name)) for name in names)
+        return sql.SQL(", ").join(sql.SQL('{}::text COLLATE "C"').format(sql.Identifier(name)) for name in names)
+
+    def read_rows(self, numbers: Sequence[int]) -> list[SelectedRow]:
+        """Return the rows with these numbers."""
+        template = """SELECT tiering_number, ARRAY[{texts}], {digests}, tiering_today FROM {selected} s
+                      WHERE tiering_number = ANY({numbers}) ORDER BY 1"""
+        return [SelectedRow(*row) for row in self.fetch(template, texts=self._list_texts(), numbers=list(numbers))]
+
+    def read_batches(
+        self, states: Collection[str], names: Sequence[str] = (), *, after: int = 0, rows_max: int = BATCH_ROWS
+    ) -> Iterator[list[SelectedRow]]:
+        """Yield the rows in some states and after a number, with the values of the shape's or the named columns."""
+        texts = self._list_texts(names)
         template = """SELECT tiering_number, ARRAY[{texts}], {digests}, tiering_today FROM (
                           SELECT *, sum(tiering_bytes) OVER (ORDER BY tiering_number) - tiering_bytes AS tiering_before
                           FROM (SELECT * FROM {selected} WHERE tiering_number > {last} AND tiering_state IN {states}
                                 ORDER BY tiering_number LIMIT {rows}) page) s
                       WHERE tiering_before < {size} ORDER BY 1"""
         # With outdated statistics of the states, each batch would scan the whole table.
-        self._execute("ANALYZE {selected} (tiering_state)")
-        last = 0
-        while rows := self._fetch(
-            template, texts=texts, last=last, states=tuple(states), rows=BATCH_ROWS, size=BATCH_BYTES
+        self.execute("ANALYZE {selected} (tiering_state)")
+        last = after
+        while rows := self.fetch(
+            template, texts=texts, last=last, states=tuple(states), rows=rows_max, size=BATCH_BYTES
         ):
             yield [SelectedRow(*row) for row in rows]
             last = rows[-1][0]
@@ -171,24 +202,74 @@ class RowSelection:
         """Record today's versions of missing rows. Those that differ get `state`."""
         select = """SELECT (r ->> 0)::bigint, ARRAY(SELECT jsonb_array_elements_text(r -> 1)), (r ->> 2)::timestamptz
                     FROM jsonb_array_elements({}) r"""
-        self._execute(_RECORD_FOUND, found=sql.SQL(select).format(json_literal(rows)), state=state)
+        self.execute(_RECORD_FOUND, found=sql.SQL(select).format(json_literal(rows)), state=state)
 
     def record_loaded(self, state: RowState) -> None:
         """Like `record_found`, for the rows in the table `loaded`."""
         select = "SELECT e.tiering_number, {digests}, {time} FROM {loaded} s JOIN {selected} e ON {same}"
-        found = self._compose(select, same=columns_equal("s", self.shape.key, "e"))
-        self._execute(_RECORD_FOUND, found=found, state=state)
+        found = self.compose(select, same=columns_equal("s", self.shape.key, "e"))
+        self.execute(_RECORD_FOUND, found=found, state=state)
 
     def set_states(self, states: Mapping[int, RowState]) -> None:
         """Change the states of rows, given by their numbers."""
-        template = """UPDATE {selected} SET tiering_state = j.r ->> 1, tiering_refusal = NULL
+        template = """UPDATE {selected} SET tiering_state = j.r ->> 1, tiering_refusal = NULL,
+                             tiering_written_from = CASE WHEN j.r ->> 1 = 'written' THEN tiering_state END
                       FROM jsonb_array_elements({states}) j (r) WHERE tiering_number = (j.r ->> 0)::bigint"""
-        self._execute(template, states=json_literal(states.items()))
+        self.execute(template, states=json_literal(states.items()))
 
     def record_refusal(self, numbers: Sequence[int], cause: str) -> None:
         """Record why rows were not written. They stay pending."""
         template = "UPDATE {selected} SET tiering_refusal = {cause} WHERE tiering_number = ANY({numbers})"
-        self._execute(template, cause=cause, numbers=list(numbers))
+        self.execute(template, cause=cause, numbers=list(numbers))
+
+    def clear_refusals(self, state: RowState) -> None:
+        """Forget why the rows in a state were refused, before they are tried again."""
+        template = "UPDATE {selected} SET tiering_refusal = NULL WHERE tiering_state = {state} AND tiering_refusal > ''"
+        self.execute(template, state=state)
+
+    def refuse_remaining(self, state: RowState, cause: str) -> None:
+        """Record a refusal for the rows in a state that have none."""
+        template = """UPDATE {selected} SET tiering_refusal = {cause}
+                      WHERE tiering_state = {state} AND tiering_refusal IS NULL"""
+        self.execute(template, state=state, cause=cause)
+
+    def doubt_written(self, numbers: Sequence[int]) -> None:
+        """Let written rows count as missing until `settle_written`, so that all tiers are searched for them."""
+        template = """UPDATE {selected} SET tiering_state = 'missing', tiering_today = NULL
+                      WHERE tiering_number = ANY({numbers})"""
+        self.execute(template, numbers=list(numbers))
+
+    def settle_written(self) -> None:
+        """Flag the doubted rows that were not found with their earlier values."""
+        self.execute(
+            """UPDATE {selected} s SET tiering_state = 'written',
+                      tiering_finding = CASE WHEN tiering_today IS DISTINCT FROM {digests} THEN 'differs' END
+               WHERE tiering_written_from IS NOT NULL AND tiering_state <> 'written'"""
+        )
+
+    def has_other_versions(self) -> bool:
+        """Return whether production has a selected key with other values."""
+        return bool(self.fetch(f"SELECT FROM {{selected}} s WHERE {_HAS_OTHER_VERSION} LIMIT 1"))
+
+    def flag_reissued(self, column: str, position: int, earlier_position: int | None) -> int:
+        """If a column's sequence has gone back, flag and count the changed rows whose value it has issued again.
+
+        A recovered sequence is ahead of its true position, so only a value that a row had shows that.
+        """
+        template = f"""UPDATE {{selected}} s SET tiering_finding = 'reused'
+                       WHERE {_HAS_OTHER_VERSION} AND {{column}} <= {{low}}
+                         AND EXISTS (SELECT FROM {{earlier}} WHERE {{column}} > {{low}} AND {{column}} <= {{high}})"""
+        return self.execute(template, column=sql.Identifier(column), low=position, high=earlier_position)
+
+    def count_flagged(self, finding: str) -> int:
+        """Count the rows with a finding."""
+        return int(self.fetch("SELECT count(*) FROM {selected} WHERE tiering_finding = {name}", name=finding)[0][0])
+
+    def read_flagged_keys(self) -> list[str]:
+        """Return the keys of the first rows with a finding."""
+        template = """SELECT concat_ws(', ', {texts}) FROM {selected} WHERE tiering_finding IS NOT NULL
+                      ORDER BY tiering_number LIMIT {count}"""
+        return [key for (key,) in self.fetch(template, texts=self._list_texts(self.shape.key), count=NAMED_ROWS_MAX)]
 
     def exclude_erased(self, subject: str, is_erased: Callable[[str], object]) -> None:
         """Give up the differing rows whose subject column names an erased person."""
@@ -197,7 +278,7 @@ class RowSelection:
 
     def exclude_expired(self, units: Sequence[Unit]) -> None:
         """Give up the missing rows of expired units."""
-        self._execute(
+        self.execute(
             """UPDATE {selected} s SET tiering_state = 'expired' WHERE tiering_state = 'missing' AND {time} <@ (
                    SELECT range_agg(tstzrange(b, e))
                    FROM unnest({begins}::timestamptz[], {ends}::timestamptz[]) u (b, e))""",
@@ -212,28 +293,36 @@ class RowSelection:
                         AND {time} BETWEEN {earliest} AND {latest}"""
         for rows in self.read_batches([RowState.MISSING], [column]):
             numbers = [row.number for row in rows]
-            dated = self._fetch(
+            dated = self.fetch(
                 template, tenant=sql.Identifier(column), numbers=numbers, earliest=EARLIEST, latest=LATEST
             )
             self.set_states({number: RowState.EXPIRED for number, tenant, at in dated if is_due(tenant, at)})
 
-    def exclude_children(self, parent: RowSelection, key: ForeignKey) -> int:
-        """Give up the missing rows that refer to an erased or expired row, and count them."""
-        return self._execute(
-            """UPDATE {selected} s SET tiering_state = p.tiering_state FROM {parent} p
-               WHERE {refers} AND s.tiering_state = 'missing' AND p.tiering_state IN ('erased', 'expired')""",
-            parent=identifier(parent.work_table("selected")),
-            refers=columns_equal("s", key.columns, "p", key.referenced),
+    def release_referenced(self) -> int:
+        """Give up the missing rows that are selected only because others refer to them, and count them."""
+        return self.execute(
+            "UPDATE {selected} SET tiering_state = 'unneeded' WHERE tiering_is_referenced AND tiering_state = 'missing'"
         )
+
+    def has_missing_referenced(self) -> bool:
+        """Return whether a row returns only because another refers to it."""
+        template = "SELECT FROM {selected} WHERE tiering_is_referenced AND tiering_state = 'missing' LIMIT 1"
+        return bool(self.fetch(template))
+
+    def measure_pending(self) -> tuple[int, int]:
+        """Return the number of the pending rows, and their bytes."""
+        template = "SELECT count(*), sum(tiering_bytes) FROM {selected} WHERE tiering_state = ANY({states})"
+        [(count, size_bytes)] = self.fetch(template, states=list(self.chosen_states))
+        return count, size_bytes or 0
 
     def has_rows(self, state: RowState) -> bool:
         """Return whether a row is in a state."""
-        return bool(self._fetch("SELECT FROM {selected} WHERE tiering_state = {state} LIMIT 1", state=state))
+        return bool(self.fetch("SELECT FROM {selected} WHERE tiering_state = {state} LIMIT 1", state=state))
 
     def find_units(self, units: Sequence[Unit], state: RowState, refusal: str = "") -> list[Unit]:
         """Return the units in whose range a row with this state lies, and with this text in its refusal."""
         edges = sorted({unit.begin for unit in units} | {unit.end for unit in units})
-        places = self._fetch(
+        places = self.fetch(
             """SELECT DISTINCT width_bucket(coalesce(tiering_today_at, {time}), {edges}::timestamptz[])
                FROM {selected} s
                WHERE tiering_state = {state} AND strpos(coalesce(tiering_refusal, ''), {refusal}) > 0""",
@@ -246,17 +335,19 @@ class RowSelection:
 
     def summarize(self) -> TableDifference:
         """Count the rows by state, by changed column and by refusal."""
-        by_state: dict[str, int] = dict(self._fetch("SELECT tiering_state, count(*) FROM {selected} GROUP BY 1"))
+        by_state: dict[str, int] = dict(self.fetch("SELECT tiering_state, count(*) FROM {selected} GROUP BY 1"))
         counts = {state: by_state.get(state, 0) for state in RowState}
-        columns = self._fetch(
+        columns = self.fetch(
             """SELECT c.name, count(*)
                FROM {selected} s, unnest({names}::text[], {digests}, tiering_today) c (name, a, b)
                WHERE tiering_state = 'changed' AND c.a IS DISTINCT FROM c.b GROUP BY 1 ORDER BY 1""",
             names=list(self.shape.compared),
         )
-        refusals = self._fetch("SELECT tiering_refusal, count(*) FROM {selected} WHERE tiering_refusal > '' GROUP BY 1")
+        refusals = self.fetch("SELECT tiering_refusal, count(*) FROM {selected} WHERE tiering_refusal > '' GROUP BY 1")
         pending_count = sum(counts[state] for state in self.chosen_states)
-        return TableDifference(self.shape.name, counts, pending_count, dict(columns), dict(refusals))
+        [(replaced,)] = self.fetch("SELECT count(*) FROM {selected} WHERE tiering_written_from = 'changed'")
+        outcome = (counts[RowState.WRITTEN] - replaced, replaced, self.count_flagged(DIFFERS))
+        return TableDifference(self.shape.name, counts, pending_count, dict(columns), dict(refusals), *outcome)
 
     def read_examples(self) -> Iterator[ExampleRow]:
         """Yield the first missing and the first changed rows."""

@@ -28,6 +28,18 @@ _SEQUENCES = """
 _WHOLE = sql.SQL("true")
 
 
+def read_last_values(connection: Connection, table: str) -> dict[str, int]:
+    """Return, by column, the last value of each ascending sequence that has issued one, and that we may read."""
+    statement = """SELECT CASE WHEN has_sequence_privilege(%(name)s, 'SELECT, USAGE')
+                               THEN pg_sequence_last_value(%(name)s) END"""
+    values = {}
+    for column, sequence, is_ascending, *_ in fetch(connection, _SEQUENCES, (regclass(table),)):
+        value = fetch_value(connection, statement, {"name": regclass(sequence)})
+        if is_ascending and value is not None:
+            values[column] = value
+    return values
+
+
 def advance_sequences(connection: Connection, table: str, rows: str, piece: sql.Composable = _WHOLE) -> None:
     """Make a table's sequences continue after the values in the table `rows`. A sequence that is ahead is not set."""
     column_names = {name for _, name, _, _ in numbered_columns(connection, rows)}

@@ -1,0 +1,255 @@
+"""Repairs of schemas with triggers, cycles and reused keys. tests/twin/test_repair_schemas.py draws such schemas."""
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+
+from tests.support.setups.installation import NOW
+from tests.support.setups.plain_schemas import open_applications, trigger
+from tests.support.wait import wait_until
+from tiering.policy.inventory import SKIP_TRIGGER
+
+pytestmark = pytest.mark.slow
+
+ACCOUNTS = """
+    CREATE TABLE accounts (id serial PRIMARY KEY, name text, balance int DEFAULT 0);
+    CREATE TABLE entries (id serial PRIMARY KEY, account_id int REFERENCES accounts ON DELETE CASCADE, amount int);
+    CREATE TABLE settings (account_id int PRIMARY KEY REFERENCES accounts ON DELETE CASCADE, is_on bool);"""
+ROWS = """INSERT INTO accounts (name) VALUES ('ann'), ('bob'); UPDATE settings SET is_on = true;
+          INSERT INTO entries (account_id, amount) VALUES (1, 60), (1, 40), (2, 5);"""
+SUM = """UPDATE accounts SET balance = balance + coalesce(new.amount, -old.amount)
+         WHERE id IN (new.account_id, old.account_id)"""
+COUNTER = ("counter", "AFTER INSERT OR DELETE", "entries", SUM)
+DEFAULTS = trigger("defaults", "AFTER INSERT", "accounts", "INSERT INTO settings VALUES (new.id, false)")
+PLAIN = ACCOUNTS + ROWS
+CUSTOMERS = """CREATE TABLE customers (id int PRIMARY KEY, email text, updated_at timestamptz);
+               INSERT INTO customers SELECT n, n FROM generate_series(1, 1500) n;"""
+CYCLE = """
+    CREATE TABLE orgs (id int PRIMARY KEY, owner_id int NOT NULL);
+    CREATE TABLE users (id int PRIMARY KEY, org_id int NOT NULL REFERENCES orgs {0});
+    INSERT INTO orgs SELECT n, n FROM generate_series(0, {1} - 1) n;
+    INSERT INTO users SELECT n, n % {1} FROM generate_series(0, 2 * {1}) n;
+    SET CONSTRAINTS ALL IMMEDIATE; ALTER TABLE orgs ADD FOREIGN KEY (owner_id) REFERENCES users {0}"""
+SCRIPTS = {
+    **dict.fromkeys(("updated", "restarted", "overrun", "taken", "parents", "intact", "differs"), PLAIN),
+    **dict.fromkeys(("balance", "dropped"), ACCOUNTS + trigger(*COUNTER) + DEFAULTS + ROWS),
+    "large": ACCOUNTS + DEFAULTS + "INSERT INTO accounts (name) SELECT generate_series(1, 1500)",
+    "clause": ACCOUNTS + trigger(*COUNTER, SKIP_TRIGGER) + ROWS,
+    "ruled": PLAIN
+    + "CREATE TABLE mails (id int UNIQUE); CREATE RULE greet AS ON INSERT TO accounts DO INSERT INTO mails SELECT 1",
+    "stamped": CUSTOMERS + trigger("stamp", "BEFORE UPDATE", "customers", "new.updated_at = now()"),
+    "failing": CUSTOMERS,
+    "django": CYCLE.format("DEFERRABLE INITIALLY DEFERRED", 3),
+    "rigid": CYCLE.format("", 1200),
+    "coded": """CREATE TABLE shops (id int PRIMARY KEY, code text UNIQUE); INSERT INTO shops VALUES (1, 'a');
+                CREATE TABLE sales (id int PRIMARY KEY, code text REFERENCES shops (code));
+                INSERT INTO sales VALUES (1, 'a')""",
+    "personal": """CREATE TABLE homes (id int PRIMARY KEY); INSERT INTO homes VALUES (1), (2);
+                   CREATE TABLE people (id text PRIMARY KEY, home_id int REFERENCES homes);
+                   INSERT INTO people VALUES ('person-one', 1), ('person-two', 2);
+                   ALTER TABLE public.visits ADD FOREIGN KEY (person) REFERENCES people""",
+}
+
+
+@pytest.fixture(scope="module")
+def apps(module_settings, tmp_path_factory):
+    with open_applications(module_settings, tmp_path_factory.mktemp("site"), SCRIPTS) as applications:
+        yield applications
+
+
+def repair_overtaken(app, table, paused_table, statement):
+    """Run a repair, and a statement when the repair is about to write to a table."""
+
+    def overtake(blocker):
+        waiting = f"SELECT 1 FROM pg_locks WHERE relation = '{paused_table}'::regclass AND NOT granted"
+        wait_until(lambda: app.own(waiting))
+        app.own(statement)
+        blocker.commit()
+
+    with ThreadPoolExecutor(1) as pool, app.site.uncommitted(f"LOCK {app.schema}.{paused_table} IN SHARE MODE") as lock:
+        overtaking = pool.submit(overtake, lock)
+        ran = app.repair(table)
+        overtaking.result()
+    return ran
+
+
+def test_a_balance_is_not_doubled_and_a_setting_not_reset(apps):
+    app = apps["balance"]
+    app.own("DELETE FROM accounts")
+    assert "trigger defaults on balance.accounts, trigger counter" in app.refuse("accounts").err
+    assert "counter" in app.repair("accounts", "--dry-run").json["obstacles"][0]
+    assert "count the rows twice" in app.refuse("accounts", "--fire", "all").err
+    assert "changes balance" in app.refuse("accounts", "--fire", "counter", "--suppress", "all").err
+    assert "adds rows to balance.settings" in app.refuse("accounts", "--fire", "all", "--suppress", "counter").err
+    assert app.repair("accounts", "--suppress", "all").code == 0
+    app.both(ROWS)  # the triggers work again
+    app.assert_equals_twin()
+
+
+def test_a_large_repair_stops_before_it_commits_a_default_row(apps):
+    apps["large"].own("DELETE FROM accounts")
+    assert "adds rows to large.settings" in apps["large"].refuse("accounts", "--fire", "all").err
+
+
+def test_a_trigger_that_skips_moves_raises_the_balance_again(apps):
+    app = apps["clause"]
+    app.own("DELETE FROM entries WHERE account_id = 1")
+    app.refuse("entries")
+    assert "`--fire counter`" in app.refuse("entries", "--suppress", "all").err
+    assert app.repair("entries", "--fire", "all").code == 0
+    app.assert_equals_twin()
+
+
+def test_a_rule_is_named_and_foreign_keys_hold_while_it_is_suppressed(apps):
+    app = apps["ruled"]
+    app.own("DELETE FROM accounts")
+    assert "rule greet" in app.refuse("accounts").err
+    app.own("ALTER TABLE accounts ADD CONSTRAINT k FOREIGN KEY (id) REFERENCES mails (id)")
+    assert 'constraint "k"' in app.refuse("accounts", "--suppress", "greet").err
+    app.own("ALTER TABLE accounts DROP CONSTRAINT k")
+    assert app.repair("accounts", "--suppress", "greet").code == 0
+    app.assert_equals_twin()
+
+
+def test_dropped_tables_return_without_firing_triggers_or_gaining_rights(apps):
+    app = apps["dropped"]
+    app.own("DROP TABLE accounts, entries, settings")
+    assert app.repair("accounts", "--where", "id > 0").code == 0
+    app.assert_equals_twin()
+    assert app.own("SELECT has_table_privilege('pg_database_owner', 'accounts', 'SELECT')") == [(False,)]
+
+
+def test_the_repair_of_a_column_inserts_only_on_request(apps):
+    app = apps["updated"]
+    app.own("UPDATE accounts SET name = ''")
+    app.both("DELETE FROM entries WHERE id = 1; DELETE FROM accounts WHERE id = 2")
+    ran = app.repair("accounts", "--replace", "--column", "name")
+    app.assert_equals_twin()
+    assert [(table["inserted"], table["replaced"]) for table in ran.json["tables"]] == [(0, 1)]
+    ran = app.repair("accounts", "--replace", "--column", "name", "--insert-missing")
+    assert [table["inserted"] for table in ran.json["tables"]] == [1, 2, 0]
+
+
+@pytest.mark.parametrize("name", ["django", "rigid"])
+def test_a_cycle_returns_together_in_bounded_transactions(apps, name):
+    app = apps[name]
+    app.own("WITH gone AS (DELETE FROM users WHERE org_id > 0) DELETE FROM orgs WHERE id > 0")
+    planned = app.repair("orgs", "--where", "id > 0", "--dry-run")
+    app.repair("orgs", "--where", "id > 0")
+    app.assert_equals_twin()
+    assert "cycle" in planned.err
+    assert max(app.own("SELECT count(*) FROM users WHERE org_id > 0 GROUP BY xmin::text")) <= (1000,)
+
+
+def test_a_missing_parent_is_shown_and_returns_with_the_selected_rows(apps):
+    app = apps["parents"]
+    app.own("DELETE FROM accounts")
+    app.twin("DELETE FROM accounts WHERE id = 2")
+    planned = app.repair("entries", "--where", "account_id = 1", "--dry-run")
+    app.repair("entries", "--where", "account_id = 1")
+    app.assert_equals_twin()
+    assert [table["counts"]["missing"] for table in planned.json["tables"]] == [1, 2]
+
+
+@pytest.mark.parametrize(("name", "count", "evidence"), [("restarted", 1, "was restarted"), ("overrun", 3, "none of")])
+def test_children_do_not_go_to_another_row_with_their_parents_key(apps, name, count, evidence):
+    app = apps[name]
+    app.own(
+        f"TRUNCATE accounts RESTART IDENTITY CASCADE; INSERT INTO accounts (name) SELECT generate_series(1, {count})"
+    )
+    assert app.refuse("accounts").json["flagged_keys"][f"{name}.accounts"][0] == "1"
+    assert evidence in app.refuse("entries").err
+    assert evidence in app.repair("accounts", "--dry-run").err
+    assert app.repair("accounts", "--same-rows").code == 0
+
+
+def test_children_do_not_go_to_another_row_with_their_parents_unique_value(apps):
+    apps["coded"].own("TRUNCATE shops CASCADE; INSERT INTO shops VALUES (2, 'a')")
+    assert "another row has the value" in apps["coded"].refuse("shops").err
+
+
+def test_a_key_that_is_used_again_during_the_approval_gets_no_children(apps):
+    app = apps["taken"]
+    app.own("DELETE FROM accounts")
+    with app.site.compare("taken.accounts", app.backed_up_at) as repair:
+        app.own("INSERT INTO accounts VALUES (1, 'somebody else')")
+        report = repair.apply(NOW, "test")
+    assert not app.own("TABLE entries")
+    assert "used again" in report.problems["nothing was written"]
+
+
+def test_the_column_of_an_updated_at_trigger_is_named_before_any_write(apps):
+    app = apps["stamped"]
+    app.own("UPDATE customers SET email = '' WHERE id < 20")
+    assert "it sets updated_at" in app.refuse("customers", "--replace").err
+    assert app.repair("customers", "--replace", "--column", "email").code == 0
+    app.assert_equals_twin("updated_at")
+    assert app.repair("customers", "--replace", "--suppress", "stamp").code == 0
+    app.assert_equals_twin()
+
+
+@pytest.mark.parametrize("row_count", [150, 1500])
+def test_rows_that_all_fail_for_one_cause_take_few_transactions(apps, row_count):
+    app = apps["failing"]
+    app.own(  # a sequence also counts the statements that are rolled back
+        """DROP SEQUENCE IF EXISTS tries CASCADE; CREATE SEQUENCE tries; DELETE FROM customers;
+           ALTER TABLE customers ADD CONSTRAINT never CHECK (nextval('tries') < 0)"""
+    )
+    assert "never" in app.refuse("customers", "--where", f"id <= {row_count}").err
+    assert app.own("SELECT last_value FROM tries")[0][0] < 70
+
+
+def test_a_row_that_differs_after_the_last_write_is_named(apps):
+    app = apps["differs"]
+    app.own("DELETE FROM accounts")
+    ran = repair_overtaken(app, "accounts", "entries", "UPDATE accounts SET balance = 1 WHERE id = 2")
+    assert ran.code == 1
+    assert ran.json["flagged_keys"] == {"differs.accounts": ["2"]}
+
+
+def test_a_time_after_the_mistake_is_not_called_repaired(apps):
+    app = apps["intact"]
+    ran = app.site.ok("repair", "intact.accounts", "--to", app.backed_up_at, "--where", "id = 9", "--yes")
+    assert "repaired" not in ran.out
+    assert "earlier time" in ran.err
+
+
+def test_a_condition_is_checked_before_a_backup_is_needed_and_not_run(apps):
+    app = apps["intact"]
+
+    def repair(condition, *options):
+        too_early = app.backed_up_at - timedelta(days=1)
+        return app.site.tiering(
+            "repair", "intact.entries", "--to", too_early, "--where", condition, "--yes", *options
+        ).err
+
+    assert '"acount_id" does not exist' in repair("acount_id = 7")
+    assert "syntax error" in repair("id = = 7")
+    assert "no logical backup" in repair("true); COMMIT; DELETE FROM intact.entries WHERE (true")
+    assert "no logical backup" in repair("1 / 0 = 1", "--keep-hours", 1)
+    app.assert_equals_twin()
+
+
+def test_a_lost_lock_against_erasures_stops_the_writes(apps):
+    app = apps["personal"]
+    app.own("DELETE FROM people")
+    terminate = """SELECT pg_terminate_backend(pid, 60000) FROM pg_locks JOIN pg_stat_activity USING (pid)
+                   WHERE datname = current_database() AND locktype = 'advisory'
+                     AND objid::bigint = hashtextextended('tiering.erase', 0) & 4294967295"""
+    ran = repair_overtaken(app, "people", "people", terminate)
+    assert not app.own("TABLE people")
+    assert "lock against erasures was lost" in ran.err
+
+
+def test_a_kept_copy_is_used_again_until_an_erasure_whose_rows_need_no_parents(apps):
+    app = apps["personal"]
+    app.own("DELETE FROM people; DELETE FROM homes")
+    kept = app.site.list_scratch()
+    with app.site.compare("personal.people", app.backed_up_at):
+        assert app.site.list_scratch() == kept
+    app.site.ok("erase", "--user", "person-one", "--reason", "a request")
+    assert not app.site.list_scratch()
+    app.twin("DELETE FROM people WHERE home_id = 1; DELETE FROM homes WHERE id = 1")
+    assert app.repair("people").code == 0
+    app.assert_equals_twin()

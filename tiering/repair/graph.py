@@ -1,0 +1,77 @@
+"""The tables of a repair, and the foreign keys among them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from tiering.model import Dataset, Form
+from tiering.repair import plan
+from tiering.repair.stores import catalog
+from tiering.repair.stores.references import Reference
+from tiering.repair.stores.selection import RowSelection
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.rows.catalog import ForeignKey
+
+OWN_SCHEMAS = ("warm", "tiering", "tiering_stage", "tier_trash")
+
+
+@dataclass
+class TableGraph:
+    """The selections, which grow along the foreign keys.
+
+    Attributes:
+        keys: all foreign keys of the side copy, each after the table that it refers to.
+        selections: by table, beginning with the named one.
+    """
+
+    keys: Sequence[tuple[str, ForeignKey]] = ()
+    selections: dict[str, RowSelection] = field(default_factory=dict)
+
+    @property
+    def references(self) -> list[Reference]:
+        """The foreign keys among the selections."""
+        return [
+            Reference(self.selections[key.table], self.selections[parent], key)
+            for parent, key in self.keys
+            if parent in self.selections and key.table in self.selections
+        ]
+
+    def list_components(self) -> list[list[RowSelection]]:
+        """List the selections, parents first. Those of a cycle are together."""
+        parents: dict[str, list[str]] = {table: [] for table in self.selections}
+        for reference in self.references:
+            parents[reference.key.table].append(reference.parent.shape.name)
+        return [list(map(self.selections.__getitem__, tables)) for tables in plan.order_components(parents)]
+
+    def spread(self, step: Callable[[Reference], int], *, is_upward: bool = False) -> None:
+        """Call `step` with each reference, and again whenever a step has changed the table that it starts from."""
+        references = self.references
+        tables = list(self.selections)
+        while tables:
+            table = tables.pop(0)
+            for reference in references:
+                ends = [reference.parent.shape.name, reference.child.shape.name]
+                source, target = reversed(ends) if is_upward else ends
+                if source == table and step(reference) and target not in tables:
+                    tables.append(target)
+
+
+def find_dataset(stores: Stores, table: str) -> Dataset | None:
+    """Return the dataset whose hot table this is."""
+    datasets = (dataset for dataset in stores.policies.datasets if dataset.form is Form.TABLE)
+    return next((dataset for dataset in datasets if dataset.hot_table == table), None)
+
+
+def is_own_table(stores: Stores, table: str) -> bool:
+    """Return whether Tiering keeps this table for itself."""
+    schema = table.partition(".")[0]
+    is_companion = schema == "hot" and table.endswith(("_late", "_sealed")) and not find_dataset(stores, table)
+    return is_companion or schema in OWN_SCHEMAS
+
+
+def read_owner_keys(stores: Stores) -> list[tuple[str, ForeignKey]]:
+    """List the owner's foreign keys. A partition that has left keeps its own, but its rows belong to its dataset."""
+    return [
+        (parent, key) for parent, key in catalog.read_foreign_keys(stores.hot) if not is_own_table(stores, key.table)
+    ]

@@ -1,0 +1,140 @@
+"""Find out, before the first write, what would make the repair of some tables wrong. Production is only read."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from tiering.model.repair import DIFFERING, RowState
+from tiering.model.text import plural
+from tiering.repair import plan
+from tiering.repair.comparison import Comparison
+from tiering.repair.graph import TableGraph
+from tiering.repair.stores import catalog
+from tiering.repair.stores.references import Reference
+from tiering.repair.stores.rows import find_rows
+from tiering.repair.stores.selection import PRESENT, REUSED, RowSelection
+from tiering.repair.stores.triggers import read_triggers
+from tiering.stores.postgres.connection import identifier
+
+_REUSED_HINT = (
+    "Leave those keys out with `--where`, and copy their rows with `--into`. "
+    "If today's rows are the earlier ones after an update, add `--same-rows`."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class TableInspection:
+    """The tables of a finished comparison, as production has them now. Each obstacle is a text with its remedy."""
+
+    comparison: Comparison
+    graph: TableGraph
+    dropped_tables: Collection[str]
+
+    def _read_triggers(self, selection: RowSelection) -> list[plan.Trigger]:
+        with self.comparison.stores.hot.transaction("describe", selection.shape.name, read_only=True) as connection:
+            return read_triggers(connection, selection.shape.name)
+
+    def choose_triggers(self) -> plan.TriggerChoice:
+        """Sort the triggers that the pending rows would fire."""
+        triggers = []
+        for selection in self.graph.selections.values():
+            if states := list(filter(selection.has_rows, selection.chosen_states)):
+                for trigger in self._read_triggers(selection):
+                    if any(trigger.reacts_to(state, selection.shape) for state in states):
+                        triggers.append(trigger)
+        return plan.choose_triggers(self.comparison.request, triggers, self.dropped_tables)
+
+    def list_delete_triggers(self) -> list[plan.Trigger]:
+        """List the triggers that a delete of the missing rows has fired, and their return does not."""
+        triggers = []
+        for selection in self.graph.selections.values():
+            if RowState.MISSING in selection.chosen_states and selection.has_rows(RowState.MISSING):
+                triggers += self._read_triggers(selection)
+        return [trigger for trigger in triggers if trigger.on_delete and not trigger.on_insert]
+
+    def find_obstacles(self, choice: plan.TriggerChoice) -> Iterator[str]:
+        """Yield every reason to write nothing."""
+        if choice.undecided:
+            yield f"The rows would fire {plan.describe_triggers(choice.undecided)}. {plan.TRIGGER_HINT}"
+        if forbidden := [trigger for trigger in choice.disabled if not trigger.may_disable]:
+            yield (
+                f"Tiering's role cannot disable {plan.describe_triggers(forbidden)}. Only an owner can, and not on a "
+                "hypertable. Add the `tiering.moving` clause to it, or use `--into`."
+            )
+        for reference in self.graph.references:
+            yield from self._find_wrong_totals(reference, choice)
+            if not self.comparison.request.inserts and reference.has_missing_parent():
+                yield (
+                    f"Earlier values refer to rows that are missing from {reference.parent.shape.name}. "
+                    "Repair that table first, leave them out with `--where`, or add `--insert-missing`."
+                )
+        yield from self.find_reused_keys()
+
+    def _find_wrong_totals(self, reference: Reference, choice: plan.TriggerChoice) -> Iterator[str]:
+        """Check that `all` suits the triggers that keep a column of a parent. A choice by name is not questioned."""
+        request = self.comparison.request
+        parent = reference.parent.shape
+        for trigger in (*choice.fired, *choice.suppressed):
+            if trigger.table != reference.key.table or trigger.name in (*request.fire, *request.suppress):
+                continue
+            fires = trigger in choice.fired
+            names = trigger.find_assigned_columns(parent)
+            if names and reference.has_parent_with_values(names, are_earlier=fires):
+                effect = "would count the rows twice" if fires else "has changed since, and would not count the rows"
+                remedy, override = ("--suppress", "--fire") if fires else ("--fire", "--suppress")
+                yield (
+                    f"The {trigger} sets {', '.join(names)} of {parent.name}, which {effect}. "
+                    f"Add `{remedy} {trigger.name}`, or insist with `{override} {trigger.name}`."
+                )
+
+    def find_reused_keys(self) -> Iterator[str]:
+        """Flag the rows whose key seems to belong to another row today, and yield an obstacle for each table."""
+        if self.comparison.request.trusts_keys:
+            return
+        references = self.graph.references
+        for table, selection in self.graph.selections.items():
+            if table in self.dropped_tables and not selection.has_rows(RowState.OVERTAKEN):
+                continue
+            incoming = [reference for reference in references if reference.parent is selection]
+            if evidence := self._flag_reused_keys(selection, incoming):
+                keys = plural(selection.count_flagged(REUSED), "key")
+                yield f"{keys} of {table} may have been used again: {evidence}. {_REUSED_HINT}"
+
+    def _flag_reused_keys(self, selection: RowSelection, references: Sequence[Reference]) -> str:
+        """Return the evidence, or "" if no row was flagged."""
+        shape = selection.shape
+        side = self.comparison.side.hot
+        for reference in references:
+            if set(reference.key.referenced) != set(shape.key) and self._flag_taken_values(reference):
+                return f"another row has the value that {reference.key.table} refers to"
+        if not selection.has_other_versions():
+            return ""
+        earlier_positions = catalog.read_sequence_positions(side, shape.name)
+        for column, position in catalog.read_sequence_positions(self.comparison.stores.hot, shape.name).items():
+            if column in shape.key and selection.flag_reissued(column, position, earlier_positions.get(column)):
+                return f"the sequence of {column} was restarted"
+        if all(column.pg_type == "uuid" for column in shape.columns if column.name in shape.key):
+            return ""
+        derived = {trigger.stamped_column for trigger in self._read_triggers(selection)}
+        for reference in references:
+            for trigger in self._read_triggers(reference.child):
+                derived.update(trigger.find_assigned_columns(shape))
+        unique_keys = catalog.read_unique_keys(side, shape.name)
+        children = [link.key.table for link in references if link.flag_doubtful_parents(unique_keys, derived)]
+        return f"today's row has other values, and none of its selected rows in {children[0]}" if children else ""
+
+    def _flag_taken_values(self, reference: Reference) -> int:
+        """Look up parents by the unique columns that their children refer to, and flag those with another key."""
+        parent = reference.parent
+        shape = replace(parent.shape, key=reference.key.referenced, compared=parent.shape.key)
+        if not {column.name for column in shape.columns}.issuperset(shape.key):
+            return 0
+        count = 0
+        for rows in replace(parent, shape=shape).read_batches([*DIFFERING, PRESENT]):
+            with self.comparison.stores.hot.transaction("compare", shape.name, read_only=True) as connection:
+                found_rows = find_rows(connection, shape, identifier(shape.name), rows)
+            keys = {row.number: row.digests for row in rows}
+            if numbers := [number for number, key, _ in found_rows if key != keys[number]]:
+                count += reference.flag_parents(numbers)
+        return count

@@ -1,0 +1,81 @@
+"""Check the request for a table on today's database, because the restore can take hours."""
+
+from __future__ import annotations
+
+import logging
+
+from tiering import errors
+from tiering.model.repair import ALL_TRIGGERS, RepairRequest, RowState
+from tiering.repair import plan
+from tiering.repair.comparison import UNKNOWN_NAME
+from tiering.repair.graph import find_dataset, read_owner_keys
+from tiering.repair.stores import catalog
+from tiering.repair.stores.condition import CONDITION_HINT, parse_condition
+from tiering.repair.stores.triggers import read_triggers, trigger_exists
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import identifier
+from tiering.stores.postgres.rows.children import has_ancestors, hot_relation
+
+log = logging.getLogger(__name__)
+
+_SYNTAX_ERROR = "42601"
+_WRONG_COLUMN_OR_TYPE = ("42703", "42804", "42883", "22")
+
+
+def check_table_request(stores: Stores, request: RepairRequest) -> None:
+    """Raise BadArgument or RowsRefused for what is known to be wrong, and warn of what probably is."""
+    if request.into and catalog.find_table(stores.hot, request.into):
+        raise errors.BadArgument("repair into", request.into, "that table exists", "Name a new one.")
+    schema, dot, _ = request.into.partition(".")
+    if dot and not catalog.has_schema(stores.hot, schema):
+        raise errors.BadArgument("repair into", request.into, "that schema does not exist", "Name an existing one.")
+    table = catalog.find_table(stores.hot, request.name)
+    if table is None:
+        log.warning(UNKNOWN_NAME, "table", request.name)
+        return
+    # A column that cannot be compared with itself cannot be with its earlier version either.
+    columns = catalog.read_columns(stores.hot, table)
+    key = next(iter(catalog.read_unique_keys(stores.hot, table)), [])
+    shape = plan.plan_shape(table, columns, columns, key, request.columns)
+    if request.where:
+        _check_condition(stores, request, table)
+    if not request.into:
+        _check_triggers(stores, request, shape)
+
+
+def _check_condition(stores: Stores, request: RepairRequest, table: str) -> None:
+    dataset = find_dataset(stores, table)
+    with stores.hot.transaction("select from", table, read_only=True) as connection:
+        if dataset and not has_ancestors(connection, dataset):
+            return
+        relation = hot_relation(connection, dataset) if dataset else identifier(table)
+        code, cause = parse_condition(connection, relation, table.partition(".")[2], request.where)
+    # The condition is about the earlier table, which may have had other columns.
+    has_same_columns = not (request.into or catalog.has_dropped_columns(stores.hot, table))
+    if code == _SYNTAX_ERROR or (has_same_columns and code.startswith(_WRONG_COLUMN_OR_TYPE)):
+        raise errors.BadArgument("select from", table, cause, CONDITION_HINT)
+    if code:
+        log.warning("The condition is not valid today: %s. Unless it was at that time, stop this repair.", cause)
+
+
+def _check_triggers(stores: Stores, request: RepairRequest, shape: plan.TableShape) -> None:
+    """Ask about the named table's triggers. Only the comparison shows whether other tables get rows."""
+    children: dict[str, list[str]] = {}
+    for parent, key in read_owner_keys(stores):
+        if not key.outlives:
+            children.setdefault(parent, []).append(key.table)
+    tables = plan.find_reachable(children, shape.name) if request.inserts else {shape.name}
+    with stores.hot.transaction("describe", shape.name, read_only=True) as connection:
+        for name in (*request.fire, *request.suppress):
+            if name != ALL_TRIGGERS and not trigger_exists(connection, name):
+                cause = f"there is no trigger or rule {name}"
+                raise errors.BadArgument("repair", shape.name, cause, f"Write its name alone, or `{ALL_TRIGGERS}`.")
+        triggers = [trigger for table in sorted(tables) for trigger in read_triggers(connection, table)]
+    state = RowState.CHANGED if request.replaces else RowState.MISSING
+    certain = [trigger for trigger in triggers if trigger.table == shape.name and trigger.reacts_to(state, shape)]
+    possible = [trigger for trigger in triggers if trigger in certain or (request.inserts and trigger.on_insert)]
+    names = plan.describe_triggers(plan.choose_triggers(request, possible).undecided)
+    if plan.choose_triggers(request, certain).undecided and not request.is_dry_run:
+        raise errors.RowsRefused("repair", shape.name, f"it would fire {names}", plan.TRIGGER_HINT)
+    if names:
+        log.warning("Rows that return may fire %s. %s", names, plan.TRIGGER_HINT)

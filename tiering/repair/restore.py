@@ -1,0 +1,42 @@
+"""Restore the stores of a side copy to scratch servers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+
+from tiering import errors
+from tiering.backup import RestoredStore, StoreBackups, consistent_at, sources_of
+from tiering.backup.api import backups_of, open_configured_catalogue, read_strategy
+from tiering.model.backup import StoreName
+from tiering.model.text import format_time
+
+
+@contextmanager
+def restore_stores(names: Sequence[StoreName], at: datetime) -> Iterator[list[RestoredStore]]:
+    """Yield the running copies, which are removed on exit. Raises NotFound if no backup reaches that time."""
+    settings, catalogue = open_configured_catalogue()
+    with ExitStack() as cleanup:
+        copies = []
+        for name in names:
+            for source in sources_of(settings, name):
+                backups = backups_of(catalogue, name, source, settings.scratch_dir)
+                try:
+                    copy = cleanup.enter_context(backups.restore_to_scratch(at))
+                except errors.NotFound:
+                    if name is not StoreName.MONGODB or name in read_strategy(settings).archived:
+                        raise
+                    copy = cleanup.enter_context(backups.restore_to_scratch(_find_last_dump(backups, at)))
+                copies.append(copy)
+            at = copies[0].at  # a dump is older than requested, and the ledger has to describe that state
+        yield copies
+
+
+def _find_last_dump(backups: StoreBackups, at: datetime) -> datetime:
+    """Return the last time up to `at` that a replica set's backups reach without an archive of the oplog."""
+    times = [consistent_at(entry.backup) for entry in backups.snapshots()]
+    if min(times) > at:
+        cause = f"the oldest backup is of {format_time(min(times))}"
+        raise errors.NotFound("repair from", backups.subject, cause, "Choose a later time, if the mistake was later.")
+    return max(time for time in times if time <= at)

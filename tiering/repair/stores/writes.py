@@ -1,0 +1,205 @@
+"""One transaction of a repair in production: check the rows, write them, and read them back."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model.repair import RowState
+from tiering.repair.plan import TableShape, TriggerChoice, describe_triggers
+from tiering.repair.stores.rows import SelectedRow, batch_relation, find_rows
+from tiering.repair.stores.triggers import count_writes, suppress_triggers
+from tiering.stores.postgres.connection import column_list, execute, execute_format, identifier
+from tiering.stores.postgres.late_guard import bypass_guard
+from tiering.stores.postgres.rows.children import columns_equal
+from tiering.stores.postgres.sequences import advance_sequences
+
+_REFUSALS = (
+    psycopg2.IntegrityError,
+    psycopg2.errors.RaiseException,
+    psycopg2.errors.ObjectNotInPrerequisiteState,
+)
+
+
+class KeysTaken(errors.AlreadyExists):
+    """Somebody has inserted the key of a missing row since the comparison."""
+
+
+class WrongOutcome(errors.VerificationError):
+    """Further writes would make the repair wrong. The cause consists of whole sentences, with the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowBatch:
+    """Rows of one table, which are all missing or all changed."""
+
+    shape: TableShape
+    rows: Sequence[SelectedRow]
+
+    @property
+    def is_update(self) -> bool:
+        """Whether the rows are changed ones."""
+        return self.rows[0].today is not None
+
+
+@dataclass(frozen=True, slots=True)
+class WritePlan:
+    """The writes of one transaction.
+
+    Attributes:
+        steps: in order. The missing rows of one step may refer to each other.
+        watched_tables: those to which no trigger may write.
+        is_whole: these are all rows of the repair. Triggers may then update a watched table, since all is read back.
+    """
+
+    steps: Sequence[Sequence[RowBatch]]
+    triggers: TriggerChoice = field(default_factory=TriggerChoice)
+    watched_tables: Sequence[str] = ()
+    is_whole: bool = False
+
+    @property
+    def batches(self) -> list[RowBatch]:
+        """Those of all steps."""
+        return [batch for step in self.steps for batch in step]
+
+    @property
+    def subject(self) -> str:
+        """The first table, for errors."""
+        return self.batches[0].shape.name
+
+    def side_effect_error(self, effect: str) -> WrongOutcome:
+        """Blame the triggers that have fired."""
+        names = describe_triggers(self.triggers.fired) or "a trigger"
+        cause = f"Firing {names} {effect}, so that transaction was rolled back. Use `--suppress`, or `--into`."
+        return WrongOutcome("repair", self.subject, cause)
+
+
+def write_rows_back(connection: Connection, plan: WritePlan) -> list[dict[int, RowState]]:
+    """Write the rows that are as the comparison found them. Return the new states for each batch.
+
+    A changed row that is not in the table is left out of the result. After an error, roll back.
+
+    Raises:
+        RowsRefused: a row violates a constraint, or a trigger rejects it.
+        KeysTaken: a missing row is there.
+        WrongOutcome: a trigger has changed a written row, or has written to a watched table.
+    """
+    tables = {batch.shape.name for batch in plan.batches}
+    disabled = [trigger for trigger in plan.triggers.disabled if trigger.table in tables]
+    execute(connection, "SET CONSTRAINTS ALL DEFERRED")
+    if not plan.triggers.fired:
+        execute(connection, "SET LOCAL tiering.moving = 'on'")
+    try:
+        with suppress_triggers(connection, disabled):
+            # All rows are checked before any is written, or the work of our triggers would pass for somebody else's.
+            results, due_steps = _claim_rows(connection, plan)
+            counts = {table: count_writes(connection, table) for table in plan.watched_tables}
+            written: list[RowBatch] = []
+            for step in due_steps:
+                _write_step(connection, step)
+                written += step
+                _require_only_own_writes(connection, plan, counts, written)  # before a default row causes a conflict
+    except _REFUSALS as exc:
+        # The detail quotes values, and a trigger's message may. They would reach logs that no erasure follows.
+        is_trigger = isinstance(exc, psycopg2.errors.RaiseException)
+        cause = "a trigger raises an error, see the server's log" if is_trigger else str(exc.diag.message_primary)
+        raise errors.RowsRefused("repair", plan.subject, cause) from None
+    _require_only_own_writes(connection, plan, counts, written)  # the deferred triggers have run by now
+    for batch in written:
+        _require_stored(connection, plan, batch)
+    for batch in written:  # last, because a rollback does not undo it
+        if not batch.is_update:
+            keys = batch_relation(batch.shape.columns, batch.rows, batch.shape.key)
+            is_inserted = sql.SQL("({0}) IN (SELECT {0} FROM {1})").format(column_list(batch.shape.key), keys)
+            advance_sequences(connection, batch.shape.name, batch.shape.name, is_inserted)
+    return results
+
+
+def _claim_rows(connection: Connection, plan: WritePlan) -> tuple[list[dict[int, RowState]], list[list[RowBatch]]]:
+    """Lock the changed rows. Return the states after the write, and the steps without the rows that stay."""
+    results = []
+    due_steps = []
+    for step in plan.steps:
+        due_batches = []
+        for batch in step:
+            shape = batch.shape
+            found_rows = find_rows(connection, shape, identifier(shape.name), batch.rows, locks=batch.is_update)
+            if found_rows and not batch.is_update:
+                raise KeysTaken("repair", shape.name, "a missing row was inserted meanwhile")
+            present = {number: digests for number, digests, _ in found_rows}
+            due_rows = [row for row in batch.rows if present.get(row.number) == row.today]
+            states = dict.fromkeys(present, RowState.OVERTAKEN)
+            results.append(states | {row.number: RowState.WRITTEN for row in due_rows})
+            if due_rows:
+                due_batches.append(RowBatch(shape, due_rows))
+        due_steps.append(due_batches)
+    return results, due_steps
+
+
+def _write_step(connection: Connection, batches: Sequence[RowBatch]) -> None:
+    inserts = []
+    for batch in batches:
+        if batch.is_update:
+            _update_rows(connection, batch.shape, batch.rows)
+        else:
+            inserts.append(_insert_statement(batch.shape, batch.rows))
+    if not inserts:
+        return
+    # Foreign keys are checked at the end of a statement, so a cycle passes even if they are not deferrable.
+    statement = inserts.pop()
+    if parts := [sql.SQL(f"part_{number} AS ({{}})").format(insert) for number, insert in enumerate(inserts)]:
+        statement = sql.SQL("WITH {} {}").format(sql.SQL(", ").join(parts), statement)
+    bypass_guard(connection)  # it cannot search the lake, where the comparison has found no row with these keys
+    execute(connection, statement)
+
+
+def _insert_statement(shape: TableShape, rows: Sequence[SelectedRow]) -> sql.Composed:
+    names = [column.name for column in shape.columns if not column.is_generated]
+    insert = sql.SQL("INSERT INTO {0} ({1}) OVERRIDING SYSTEM VALUE SELECT {1} FROM {2}")
+    return insert.format(identifier(shape.name), column_list(names), batch_relation(shape.columns, rows, names))
+
+
+def _update_rows(connection: Connection, shape: TableShape, rows: Sequence[SelectedRow]) -> None:
+    execute_format(
+        connection,
+        "UPDATE {} t SET ({}) = ROW({}) FROM {} WHERE {}",
+        shape.name,
+        column_list(shape.compared),
+        column_list(shape.compared, "b"),
+        batch_relation(shape.columns, rows, [*shape.key, *shape.compared]),
+        columns_equal("t", shape.key, "b"),
+    )
+
+
+def _require_only_own_writes(
+    connection: Connection, plan: WritePlan, before: Mapping[str, tuple[int, int]], written: Sequence[RowBatch]
+) -> None:
+    inserted = Counter[str]()
+    replaced = Counter[str]()
+    for batch in written:
+        own_counts = replaced if batch.is_update else inserted
+        own_counts[batch.shape.name] += len(batch.rows)
+    for table, (added_before, changed_before) in before.items():
+        added, changed = count_writes(connection, table)
+        if added - added_before > inserted[table]:
+            raise plan.side_effect_error(f"adds rows to {table}, beside those that return")
+        if changed - changed_before > replaced[table] and not plan.is_whole:
+            raise plan.side_effect_error(f"changes rows of {table}, which is being repaired")
+
+
+def _require_stored(connection: Connection, plan: WritePlan, batch: RowBatch) -> None:
+    shape = batch.shape
+    found_rows = find_rows(connection, shape, identifier(shape.name), batch.rows)
+    stored = {number: digests for number, digests, _ in found_rows}
+    for row in batch.rows:
+        if row.number not in stored:
+            raise plan.side_effect_error(f"skips rows of {shape.name}")
+        values = zip(shape.compared, row.digests, stored[row.number], strict=True)
+        if names := [name for name, earlier, today in values if earlier != today]:
+            raise plan.side_effect_error(f"changes {', '.join(names)} of {shape.name}")

@@ -1,0 +1,197 @@
+"""Write the pending rows of some tables in short transactions: parents first, and the rows of a cycle together.
+
+The side copy is never read during a transaction, which holds locks on the owner's rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from tiering import errors
+from tiering.lifecycle import WritePacer, pacer_of, retry_while_moving
+from tiering.model.repair import RowState
+from tiering.repair.comparison import NOT_HOT
+from tiering.repair.graph import TableGraph
+from tiering.repair.plan import TriggerChoice
+from tiering.repair.stores.references import Reference, find_group
+from tiering.repair.stores.rows import SelectedRow, find_orphans, find_rows
+from tiering.repair.stores.selection import BATCH_BYTES, BATCH_ROWS, RowSelection
+from tiering.repair.stores.writes import KeysTaken, RowBatch, WritePlan, write_rows_back
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
+from tiering.stores.progress import Progress
+
+REPLICA_LAG_SECONDS = 10.0
+"""For a table that is not a dataset."""
+GROUP_ROWS_MAX = 50_000
+GROUP_BYTES_MAX = 64 << 20
+"""The rows of a cycle that need each other exceed a batch, up to this size."""
+REFUSALS_MAX = 25
+"""A table is given up after so many rows in a row have failed for one cause."""
+
+
+def create_pacer(stores: Stores, selection: RowSelection) -> WritePacer:
+    """Return what makes the writes to a table wait for replicas."""
+    if selection.dataset:
+        return pacer_of(stores, stores.hot, selection.dataset)
+    return WritePacer(stores.hot, selection.shape.name, REPLICA_LAG_SECONDS, stores.policies.budget.wal_bytes)
+
+
+@dataclass
+class TableWriter:
+    """Writes what the hot tier accepts. Methods that write count the rows that are no longer pending.
+
+    Attributes:
+        require_locks: called before each commit.
+        require_own_keys: called when somebody has inserted a missing row's key, before its children are written.
+    """
+
+    stores: Stores
+    graph: TableGraph
+    triggers: TriggerChoice
+    require_locks: Callable[[], None]
+    require_own_keys: Callable[[], None]
+    _recent_causes: list[str] = field(default_factory=list)
+    """Of the rows that were refused since the last write."""
+
+    def write(self) -> None:
+        """Write all that can be written. Raises WrongOutcome."""
+        components = self.graph.list_components()
+        has_begun = any(selection.has_rows(RowState.WRITTEN) for selection in self.graph.selections.values())
+        if self.triggers.fired and not has_begun:
+            self._write_at_once(components)
+        # A refused row may wait for a later one, which gives up a unique value.
+        while sum(map(self._write_component, components)):
+            pass
+
+    @cached_property
+    def _watched_tables(self) -> list[str]:
+        """The tables that the repair writes, if a trigger could write them too."""
+        if not self.triggers.fired:
+            return []
+        summaries = [selection.summarize() for selection in self.graph.selections.values()]
+        return [summary.table for summary in summaries if summary.pending_count or summary.counts[RowState.WRITTEN]]
+
+    def _write_at_once(self, components: Sequence[Sequence[RowSelection]]) -> None:
+        """Write a small repair in one transaction, so that nothing is written if its triggers make it wrong."""
+        sizes = [selection.measure_pending() for selection in self.graph.selections.values()]
+        if sum(count for count, _ in sizes) > BATCH_ROWS or sum(size for _, size in sizes) > BATCH_BYTES:
+            return
+        steps = []
+        for component in components:
+            for state in (RowState.MISSING, RowState.CHANGED):
+                batches = []
+                for selection in component:
+                    if state in selection.chosen_states:
+                        batches += [RowBatch(selection.shape, rows) for rows in selection.read_batches([state])]
+                if batches:
+                    steps.append(batches)
+        try:
+            self._commit(steps, is_whole=True)
+        except errors.RowsRefused:
+            return  # the batches find out which
+
+    def _write_component(self, component: Sequence[RowSelection]) -> int:
+        tables = {selection.shape.name for selection in component if selection.has_rows(RowState.MISSING)}
+        cycle = [link for link in self.graph.references if {link.key.table, link.parent.shape.name} <= tables]
+        count = 0
+        for state, references in ((RowState.MISSING, cycle), (RowState.CHANGED, [])):
+            for selection in component:
+                if state in selection.chosen_states and selection.has_rows(state):
+                    count += self._write_table(selection, state, references)
+        return count
+
+    def _write_table(self, selection: RowSelection, state: RowState, cycle: Sequence[Reference]) -> int:
+        """Try each row in a state once."""
+        pacer = create_pacer(self.stores, selection)
+        progress = Progress("repair", selection.shape.name)
+        selection.clear_refusals(state)
+        self._recent_causes.clear()
+        count = 0
+        rows_max = BATCH_ROWS // 2 if cycle else BATCH_ROWS  # the other half is for the rows that they need
+        for rows in selection.read_batches([state], rows_max=rows_max):
+            pacer.wait()
+            count += self._write_batch(selection, rows, cycle)
+            progress.advance(len(rows))
+            if cause := self._find_lasting_cause():
+                selection.refuse_remaining(state, f"not tried, after {REFUSALS_MAX} in a row had failed ({cause})")
+                break
+        return count
+
+    def _find_lasting_cause(self) -> str:
+        causes = self._recent_causes
+        return causes[-1] if causes and causes.count(causes[-1]) >= REFUSALS_MAX else ""
+
+    def _write_batch(self, selection: RowSelection, rows: Sequence[SelectedRow], cycle: Sequence[Reference]) -> int:
+        if self._find_lasting_cause():
+            return 0
+        try:
+            batches = self._read_group(selection, rows, cycle) if cycle else [RowBatch(selection.shape, rows)]
+            return self._commit([batches])
+        except errors.RowsRefused as exc:
+            cause = exc.cause
+        if len(rows) == 1:
+            selection.record_refusal([rows[0].number], cause)
+            self._recent_causes.append(cause)
+            return 0
+        # All children of a moved unit are refused, and halving would take two transactions for each.
+        with self.stores.hot.transaction("repair", selection.shape.name, read_only=True) as connection:
+            orphan_numbers = find_orphans(connection, selection.shape, rows, cause)
+        if orphan_numbers:
+            selection.record_refusal(list(orphan_numbers), cause)
+        others = [row for row in rows if row.number not in orphan_numbers]
+        half = len(others) // 2
+        return sum(self._write_batch(selection, part, cycle) for part in (others[:half], others[half:]) if part)
+
+    def _read_group(
+        self, selection: RowSelection, rows: Sequence[SelectedRow], cycle: Sequence[Reference]
+    ) -> list[RowBatch]:
+        group = find_group(selection, [row.number for row in rows], cycle, GROUP_ROWS_MAX, GROUP_BYTES_MAX)
+        if group is None:
+            cause = "a cycle of foreign keys ties too many rows together for one transaction, so use `--into`"
+            raise errors.RowsRefused("repair", selection.shape.name, cause)
+        members = [self.graph.selections[table] for table in group]
+        return [RowBatch(member.shape, member.read_rows(group[member.shape.name])) for member in members]
+
+    def _commit(self, steps: Sequence[Sequence[RowBatch]], *, is_whole: bool = False) -> int:
+        """Write rows in one transaction, and record their new states. Raises RowsRefused."""
+        write_plan = WritePlan(steps, self.triggers, self._watched_tables, is_whole)
+        if not write_plan.batches:
+            return 0
+
+        def write() -> list[dict[int, RowState]]:
+            with self.stores.hot.transaction("repair", write_plan.subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
+                states = write_rows_back(hot, write_plan)
+                self.require_locks()
+                return states
+
+        try:
+            results = retry_while_moving(write)
+        except KeysTaken:
+            remaining_steps = [self._leave_out_taken_keys(step) for step in steps]
+            self.require_own_keys()
+            return self._commit(remaining_steps, is_whole=is_whole)
+        for batch, states in zip(write_plan.batches, results, strict=True):
+            selection = self.graph.selections[batch.shape.name]
+            selection.set_states(states)
+            if absent_numbers := [row.number for row in batch.rows if row.number not in states]:
+                selection.record_refusal(absent_numbers, NOT_HOT)
+        self._recent_causes.clear()
+        return sum(map(len, results))
+
+    def _leave_out_taken_keys(self, batches: Sequence[RowBatch]) -> list[RowBatch]:
+        """Record the missing rows that somebody has inserted, and return the batches without them."""
+        remaining_batches = []
+        for batch in batches:
+            shape = batch.shape
+            found_rows = []
+            if not batch.is_update:
+                with self.stores.hot.transaction("compare", shape.name, read_only=True) as connection:
+                    found_rows = find_rows(connection, shape, identifier(shape.name), batch.rows)
+                self.graph.selections[shape.name].record_found(found_rows, RowState.OVERTAKEN)
+            taken_numbers = {number for number, _, _ in found_rows}
+            if rows := [row for row in batch.rows if row.number not in taken_numbers]:
+                remaining_batches.append(RowBatch(shape, rows))
+        return remaining_batches
