@@ -21,10 +21,7 @@ from tests.support.setups.mongo_replica_set import MongoReplicaSet, mongo_replic
 from tests.support.setups.orders import ORDER_BYTES, POLICY, make_order, oplog_bytes_since, oplog_position
 from tiering.launch import command_of
 
-SCHEDULES = """\
-schedules: {hot-to-warm/shop: off, warm-to-cold/shop: off, expire/shop: off, sweep/all: off, compact/all: off,
-  scrub/all: off}
-"""
+SCHEDULES = "schedules: {warm-to-cold/shop: off, expire/shop: off, sweep/all: off, compact/all: off, scrub/all: off}"
 DOCUMENTS_MAX = 8_000_000
 """So many orders fit into a day."""
 STAYING_COUNT = 20_000
