@@ -14,7 +14,9 @@ import time
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
+
+from pymongo.database import Database
 
 from tiering import errors
 from tiering.model import REPLICA_LAG_SECONDS, Policies
@@ -24,14 +26,29 @@ from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.oplog_readers import OplogReader, OplogWindow
 from tiering.stores.pacing import POLL_SECONDS, STALLED_SECONDS, Lag, wait_for_lag
 
-if TYPE_CHECKING:
-    from tiering.stores.mongo.documents import MongoDatabase
-
 log = logging.getLogger(__name__)
 
 BULK_BYTES = 256 << 10
 """An operation that writes less oplog than this never waits."""
 _BURST_BYTES = 4 << 20
+
+
+class PacedDatabase(Protocol):
+    """What the pacer needs of the `MongoDatabase` that calls it."""
+
+    name: str
+
+    @property
+    def database(self) -> Database[dict[str, Any]]:
+        """The driver's database."""
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether the server is a replica set or a sharded cluster."""
+
+    @property
+    def is_router(self) -> bool:
+        """Whether the server is a `mongos`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +63,7 @@ class OplogBacklog:
 class OplogPacer:
     """Paces the writes to one database. Thread-safe: while one thread waits, all do."""
 
-    def __init__(self, server: MongoDatabase, policies: Policies, stalled_seconds: float = STALLED_SECONDS) -> None:
+    def __init__(self, server: PacedDatabase, policies: Policies, stalled_seconds: float = STALLED_SECONDS) -> None:
         self._server = server
         self._policies = policies
         self._stalled_seconds = stalled_seconds
@@ -56,7 +73,7 @@ class OplogPacer:
         self._unpolled_bytes = 0
         self._burst_bytes = 0
         self._polled_at = float("-inf")
-        self._has_failed = False
+        self._waiting_since: float | None = None
         self._warnings: set[str] = set()
 
     def wait(self, collection: str, oplog_bytes: int) -> None:
@@ -70,12 +87,12 @@ class OplogPacer:
             is_recent = time.monotonic() < self._polled_at + POLL_SECONDS
             if self._unpolled_bytes < BULK_BYTES or (is_recent and self._unpolled_bytes < self._burst_bytes):
                 return
-            # After one wait has failed, the other threads and units fail at once instead of one after the other.
-            seconds = 0.0 if self._has_failed else self._stalled_seconds
-            self._has_failed = True
+            # Once a wait has timed out, the other threads and units fail at once instead of one after the other.
+            self._waiting_since = self._waiting_since or time.monotonic()
+            seconds = self._stalled_seconds - (time.monotonic() - self._waiting_since)
             for name, find_lag in (("replicas", self._find_member_lag), ("the oplog", self._find_oplog_lag)):
                 self._context.run(wait_for_lag, name, collection, partial(find_lag, collection), seconds)
-            self._has_failed = False
+            self._waiting_since = None
             self._unpolled_bytes = 0
             self._polled_at = time.monotonic()
 
