@@ -136,8 +136,8 @@ def test_a_bulk_write_waits_for_the_slowest_member_and_names_it(members, site, c
 def test_a_lag_in_seconds_stops_only_bulk_writes(members, site, set_settings):
     site.set_policy(("unit: 1d", "unit: 1d, replica_lag_seconds: 1"))
     with paused_member(members) as name:
-        error = wait_until(lambda: members.client.other.ticks.insert_one({}) and find_wait(site, set_settings), "a lag")
-        assert f"the member {name} is" in error
+        ticks = members.client.other.ticks
+        wait_until(lambda: ticks.insert_one({}) and f"the member {name} is" in find_wait(site, set_settings), "its lag")
         assert find_wait(site, set_settings, oplog_bytes=5000) == ""
         site.set_policy(("unit: 1d", "unit: 1d, replica_lag_seconds: 0"))
         assert find_wait(site, set_settings) == ""
@@ -155,7 +155,7 @@ def test_a_user_who_cannot_measure_the_oplog_waits_for_every_member(members, sit
     with stopped_member(members) as name:
         site.add_orders(OLD_DAY, 1)
         assert f"the member {name} is behind" in find_wait(site, writer)
-        assert find_wait(site, monitor) == ""
+        wait_until(lambda: not find_wait(site, monitor), "a write without that member")
 
 
 def test_writes_wait_for_a_stopped_archiver_until_it_has_caught_up(members, site, set_settings):
@@ -174,7 +174,7 @@ def test_writes_wait_for_a_stopped_archiver_until_it_has_caught_up(members, site
     archive_until(members.client.tiering_recovery.archiver.find_one)
     site.add_orders(OLD_DAY, 1000)
     members.await_replication()
-    assert "the oplog archiver is" in find_wait(site, set_settings)
+    wait_until(lambda: "the oplog archiver is" in find_wait(site, set_settings), "the archiver's lag")
     archive_until(lambda: not find_wait(site, set_settings))
     members.client.tiering_recovery.archiver.drop()
 
