@@ -1,5 +1,6 @@
 """The server releases the locks of a worker that has gone silent, and leaves slow work alone."""
 
+import io
 import multiprocessing
 import os
 import signal
@@ -11,12 +12,14 @@ from contextvars import Context
 import psycopg2
 import pyarrow as pa
 import pytest
+from psycopg2 import sql
 
 from tests.support.setups.installation import Installation
 from tests.support.setups.shop import EVENTS, FAMILY
 from tests.support.wait import wait_until
+from tiering.errors import PermanentError
 from tiering.model import Column, Kind
-from tiering.stores.postgres.connection import Postgres, execute, fetch_value
+from tiering.stores.postgres.connection import Postgres, execute, fetch_value, map_errors
 from tiering.stores.postgres.copy import read_batches, write_rows
 
 pytestmark = pytest.mark.slow
@@ -131,6 +134,16 @@ def copy_out(database, pause):
         assert first_count + sum(batch.num_rows for batch in batches) == ROW_COUNT
 
 
+def copy_out_buffered(database, pause):
+    """The server has sent every row, and is idle."""
+    with database.transaction("read", "numbers", lock_timeout_ms=2000) as connection:
+        batches = read_batches(connection, sql.SQL("generate_series(1, 100::int8) n"), NUMBER, rows_per_batch=10)
+        next(batches)
+        pause()
+        assert sum(batch.num_rows for batch in batches) == 90
+        assert fetch_value(connection, "SHOW tcp_user_timeout") == "12000"
+
+
 def copy_in(database, pause):
     def batches():
         yield pa.record_batch({"n": [1]})
@@ -147,6 +160,13 @@ def copy_file(database, pause):
             pause()
             return b""
 
+    # The watchdog of a failed COPY, with its shorter limit, must not outlive it.
+    with (
+        pytest.raises(PermanentError),
+        database.transaction("write", "numbers", lock_timeout_ms=2000) as connection,
+        map_errors("write", "numbers"),
+    ):
+        connection.cursor().copy_expert("COPY numbers FROM STDIN", io.StringIO("no number"))
     with database.transaction("write", "numbers") as connection:
         connection.cursor().copy_expert("COPY numbers FROM STDIN", SlowFile())
 
@@ -164,7 +184,7 @@ def run_program(database, pause):
             assert fetch_value(program, "SELECT true")
 
 
-WORK = (hold_table, hold_snapshot, hold_operation, copy_out, copy_in, copy_file, run_program)
+WORK = (hold_table, hold_snapshot, hold_operation, copy_out, copy_out_buffered, copy_in, copy_file, run_program)
 
 
 def test_frozen_sessions_lose_their_locks_and_slow_ones_keep_them(fresh_two_database_settings, tmp_path):

@@ -7,6 +7,7 @@ client, so each COPY has a `ServerWatchdog`. docs/reference/footprint.md lists t
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
@@ -16,12 +17,14 @@ from typing import Any
 from weakref import WeakSet
 
 import psycopg2
-from psycopg2.extensions import TRANSACTION_STATUS_ACTIVE, TRANSACTION_STATUS_IDLE
+from psycopg2.extensions import TRANSACTION_STATUS_ACTIVE, TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INTRANS
 from psycopg2.extensions import connection as Connection
 from psycopg2.extensions import cursor as Cursor
 from typing_extensions import override
 
 from tiering.stores.postgres.server_watchdog import ServerWatchdog
+
+log = logging.getLogger(__name__)
 
 SILENCE_SECONDS = 75
 BLOCKING_SILENCE_SECONDS = 12
@@ -39,6 +42,7 @@ SILENCE_SETTINGS = {
 PING = "-- tiering is alive"
 """An empty statement takes no snapshot, and is accepted in a failed transaction."""
 
+_TIMEOUTS = ("idle_in_transaction_session_timeout", "tcp_user_timeout")
 _PINGS_PER_LIMIT = 6
 _TICK_SECONDS = 0.5
 
@@ -119,13 +123,16 @@ class PingedConnection(Connection):
         if not self._ping_lock.acquire(blocking=False):
             return
         try:
-            # psycopg2 raises for an empty statement. A broken connection is left for its user to find.
-            with suppress(psycopg2.Error):
-                if self._is_in_use() and self._watchdog:
-                    self._watchdog.renew()
-                is_busy = self._is_copying or self.get_transaction_status() == TRANSACTION_STATUS_ACTIVE
-                if self._is_in_use() and not is_busy:
-                    Cursor(self).execute(PING)
+            if self._is_in_use() and self._watchdog:
+                self._watchdog.renew()
+            is_busy = self._is_copying or self.get_transaction_status() == TRANSACTION_STATUS_ACTIVE
+            if self._is_in_use() and not is_busy:
+                Cursor(self).execute(PING)
+        except psycopg2.InterfaceError:
+            pass  # its user has just closed it
+        except psycopg2.Error as exc:  # also raised for an empty statement
+            if self.closed:  # its user will not get the server's reason
+                log.warning("a waiting session has ended: %s", " ".join(str(exc).split()))
         finally:
             self._ping_lock.release()
 
@@ -135,14 +142,31 @@ class PingedConnection(Connection):
             is_nested = watchdog.is_armed
             if not is_nested:
                 watchdog.arm(self.get_backend_pid(), self._limit_seconds, program)
-            self._is_copying = not program
+        try:
+            with nullcontext() if program else self._copying():
+                yield
+        finally:
+            with self._ping_lock:
+                if not is_nested:
+                    watchdog.disarm()
+
+    @contextmanager
+    def _copying(self) -> Iterator[None]:
+        """Leave the limit to the watchdog. A slow reader cannot be pinged, even when the server has sent every row."""
+        with self._ping_lock:
+            Cursor(self).execute(_select_limit(0))
+            self._is_copying = True
         try:
             yield
         finally:
-            with self._ping_lock:
-                self._is_copying = False
-                if not is_nested:
-                    watchdog.disarm(self)
+            self._is_copying = False
+            # An error has reverted the settings.
+            if not self.closed and self.get_transaction_status() == TRANSACTION_STATUS_INTRANS:
+                Cursor(self).execute(_select_limit(self._limit_seconds))
+
+
+def _select_limit(seconds: int) -> str:
+    return "SELECT " + ", ".join(f"set_config('{name}', '{seconds}s', true)" for name in _TIMEOUTS)
 
 
 def limit_blocking(connection: Connection, *, lock_timeout_ms: int | None = None, may_wait: bool = True) -> None:
@@ -153,7 +177,7 @@ def limit_blocking(connection: Connection, *, lock_timeout_ms: int | None = None
         lock_timeout_ms: also limit its waits for locks, in the same round trip.
         may_wait: if false, it is not pinged either, so that not even a hung store makes a live client hold its locks.
     """
-    statement = f"SELECT set_config('idle_in_transaction_session_timeout', '{BLOCKING_SILENCE_SECONDS}s', true)"
+    statement = _select_limit(BLOCKING_SILENCE_SECONDS)
     if lock_timeout_ms is not None:
         statement += f", set_config('lock_timeout', '{lock_timeout_ms:d}ms', true)"
     if isinstance(connection, PingedConnection):

@@ -7,14 +7,15 @@ pg_repack need their idle timeouts off.
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import select
+import threading
 from collections.abc import Callable
 from functools import lru_cache
 
 import psycopg2
 from psycopg2 import sql
-from psycopg2.extensions import TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INTRANS
 from psycopg2.extensions import connection as Connection
 
 from tiering.stores.postgres import pq
@@ -23,12 +24,10 @@ log = logging.getLogger(__name__)
 
 APPLICATION_NAME = "tiering watchdog"
 SETTINGS = {"statement_timeout": "0", "idle_session_timeout": "75s", "jit": "off"}
-LOGIN_SCRIPT = "SET ROLE NONE; SELECT pg_cancel_backend(pid), pg_terminate_backend(pid) FROM pg_stat_get_activity(0)"
-"""Signals nobody, but fails if the owner has revoked these functions."""
+LOGIN_SCRIPT = "SET ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity(0)"
+"""Signals nobody, but fails if the owner has revoked this function."""
 
 _ANSWER_MS = 5000
-_CANCEL = """SELECT pg_stat_clear_snapshot(); SELECT pg_cancel_backend(pid) FROM pg_stat_get_activity(%s)
-             WHERE application_name = %s AND pg_has_role(usesysid, 'USAGE')"""
 _WATCH = sql.SQL(
     """DO $$ DECLARE backend record; last_progress text; progressed_at timestamptz;
     BEGIN
@@ -41,8 +40,7 @@ _WATCH = sql.SQL(
             EXIT WHEN NOT FOUND;
             IF backend.state = 'idle' AND {program} = '' THEN
                 RETURN;
-            ELSIF (backend.state, backend.wait_event_type, backend.progress)
-                  IS DISTINCT FROM ('active', 'Client', last_progress) THEN
+            ELSIF (backend.wait_event_type, backend.progress) IS DISTINCT FROM ('Client', last_progress) THEN
                 last_progress := backend.progress;
                 progressed_at := clock_timestamp();
             ELSIF clock_timestamp() > progressed_at + make_interval(secs => {seconds}) THEN
@@ -72,27 +70,22 @@ class ServerWatchdog:
         return self._statement is not None
 
     def arm(self, pid: int, limit_seconds: int, program: str) -> None:
-        """End a backend that waits this long for us in mid-statement, and a program's sessions once it has ended."""
+        """End a backend that waits this long for us, and a program's sessions once it has ended."""
         self._statement = _WATCH.format(
             pid=sql.Literal(pid), seconds=sql.Literal(limit_seconds), program=sql.Literal(program)
         )
-        self._connection = self._connection or self._open()
-        self._send()
+        self._start()
 
     def renew(self) -> None:
-        """Restart the limit, if it is armed. Both connections are busy, so a successor cancels the statement."""
-        if self.is_armed and (successor := self._open()):
-            self._cancel(successor)
-            self.close()
-            self._connection = successor
-            self._send()
+        """Restart the limit, if it is armed."""
+        if self.is_armed:
+            self._cancel()
+            self._start()
 
-    def disarm(self, session: Connection) -> None:
+    def disarm(self) -> None:
         """Stop the statement now, or its snapshot would keep the caller's next VACUUM from removing rows."""
         self._statement = None
-        usable_states = (TRANSACTION_STATUS_IDLE, TRANSACTION_STATUS_INTRANS)
-        if session.closed or session.get_transaction_status() not in usable_states or not self._cancel(session):
-            self.close()
+        self._cancel()
 
     def close(self) -> None:
         """Disconnect. A running statement goes on until the session or its transaction has ended."""
@@ -109,29 +102,37 @@ class ServerWatchdog:
         connection.autocommit = True
         return connection
 
-    def _send(self) -> None:
+    def _start(self) -> None:
+        self._connection = self._connection or self._open()
         if self._connection and self._statement:
             statement = self._statement.as_string(self._connection).encode()
             if not pq.send_query(self._connection.pgconn_ptr, statement):
                 self.close()
 
-    def _cancel(self, through: Connection) -> bool:
-        """Cancel the statement, and return whether its connection can be used again."""
+    def _cancel(self) -> None:
+        """Cancel the statement, and disconnect unless the server confirms that."""
         if not self._connection:
-            return False
+            return
         address = self._connection.pgconn_ptr
         poller = select.poll()
         poller.register(self._connection, select.POLLIN)
-        poller.poll(_ANSWER_MS)  # for "armed": an earlier cancellation would be lost
-        with through.cursor() as cursor:
-            cursor.execute(_CANCEL, (self._connection.get_backend_pid(), APPLICATION_NAME))
-            is_cancelled = cursor.fetchall() == [(True,)]
-        while is_cancelled and poller.poll(_ANSWER_MS) and pq.consume_input(address):
-            while not pq.is_busy(address):
-                if not (result := pq.get_result(address)):
-                    return True
-                pq.clear_result(result)
-        return False
+        if poller.poll(_ANSWER_MS):  # for "armed": an earlier cancellation would be lost
+            request = threading.Thread(target=_request_cancel, args=(pq.get_cancel(address),), daemon=True)
+            request.start()
+            request.join(_ANSWER_MS / 1000)  # a request that is still under way could hit the next statement
+            while not request.is_alive() and poller.poll(_ANSWER_MS) and pq.consume_input(address):
+                while not pq.is_busy(address):
+                    if not (result := pq.get_result(address)):
+                        return
+                    pq.clear_result(result)
+        self.close()
+
+
+def _request_cancel(request: int) -> None:
+    """Send a cancel request, which needs no free connection. It has no timeout, and psycopg2's would hold the GIL."""
+    message = ctypes.create_string_buffer(256)
+    pq.cancel(request, message, len(message))
+    pq.free_cancel(request)
 
 
 @lru_cache

@@ -32,7 +32,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.sql import LEDGER_VERSION, read
 from tiering.stores.ledger.version import read_version, require_known_version
 from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors
-from tiering.stores.postgres.liveness import limit_blocking
+from tiering.stores.postgres.liveness import SILENCE_SECONDS, limit_blocking
 
 LOCK_TIMEOUT = "10s"
 """How long a migration may wait for a table. While it waits, it blocks that table's readers."""
@@ -63,6 +63,8 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
         CommitConflict: a long transaction holds a lock on a ledger table.
     """
     with _alembic_lock, map_errors("migrate", "the ledger"), closing(database.connect("migrate")) as connection:
+        with connection:
+            execute(connection, "SET idle_session_timeout = %s", (f"{SILENCE_SECONDS}s",))
         # A session lock, since `read_version` may roll back. It ends with the connection.
         execute(connection, "SELECT pg_advisory_lock(hashtextextended('tiering.install', 0))")
         version = read_version(connection)

@@ -172,7 +172,5 @@ def prepare_session(connection: Connection) -> None:
     """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server."""
     settings = {name: SESSION_SETTINGS[name] for name in _TEXT_SETTINGS} | {"lc_monetary": "C"}
     calls = [sql.SQL("set_config({}, {}, false)").format(sql.Literal(k), sql.Literal(v)) for k, v in settings.items()]
-    # A reader may pause for as long as its consumer needs, which the kernel would take for a lost client.
-    calls.append(sql.SQL("set_config('tcp_user_timeout', {}, true)").format(sql.Literal("0")))
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT {}").format(sql.SQL(", ").join(calls)))
