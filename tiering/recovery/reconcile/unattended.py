@@ -12,6 +12,7 @@ from tiering.model.reconcile import Reconciled
 from tiering.recovery.reconcile.api import EraseAgain, run_reconciliation
 from tiering.recovery.reconcile.missing import WOULD_RETURN
 from tiering.stores.ledger.marks import read_newest_mark_time
+from tiering.stores.ledger.reconciliation import lake_buckets
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.standby import read_promotion_time
 
@@ -30,6 +31,11 @@ def reconcile_after_failover(stores: Stores, now: datetime, actor: str, erase_ag
         return None
     if not divergences:  # another run was first
         return Reconciled((), (), ())
+
+    # A dry run examines no unit while the ledger names another region's bucket.
+    with stores.warm.transaction("read", "the lake's buckets", read_only=True) as connection:
+        if lake_buckets(connection) - {stores.lake_bucket}:
+            return None
 
     erasures: list[str] = []
 
