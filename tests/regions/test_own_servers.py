@@ -23,6 +23,8 @@ POLICY = """
 shop: {hot_to_warm: 3mo, warm_to_cold: 6mo, retention: 10y}
 datasets:
   events: {class: shop, table: public.events, time_column: at, key: [id], unit: 1mo}
+backup_strategy:
+  postgresql: {full: daily 02:00 UTC, log: continuous, retention: 7d}
 regions: {primary: east, backups: [west], witness: north, lag: 4min}
 """
 BUCKETS = ("lake_bucket", "files_bucket", "backup_bucket")
@@ -58,10 +60,8 @@ def add_settings(file, values):
 
 
 def create_buckets(site):
-    s3 = site.s3()
-    # This store creates a bucket on the first write, such as a probe of `doctor`.
-    for bucket in set(site.buckets.values()) - {entry["Name"] for entry in s3.list_buckets()["Buckets"]}:
-        s3.create_bucket(Bucket=bucket)
+    for bucket in site.buckets.values():
+        site.s3().create_bucket(Bucket=bucket)
 
 
 @contextmanager
@@ -96,12 +96,13 @@ def test_a_guard_without_the_grants_is_reported(east, cluster):
 def test_doctor_names_each_missing_step(east, cluster):
     faults = find_faults(east)
     assert "Create it" in faults["mirror"]
+    assert "TIERING_WITNESS_BUCKET" in faults["witness"]
     assert "TIERING_BACKUP_KEY" in faults["key"]
 
     create_buckets(east)
     add_settings(east.directory / ".env.west", {"backup_key": east.setting("backup_key")})
     faults = find_faults(east)
-    assert faults.keys() == {"replicas", "switchover", "guard"}
+    assert faults.keys() == {"replicas", "switchover", "guard", "archiver"}
     assert "pg_promote" in faults["replicas"]
     assert "tiering heartbeat" in faults["replicas"]
     assert "pg_signal_backend" in faults["switchover"]
@@ -113,4 +114,4 @@ def test_doctor_names_each_missing_step(east, cluster):
             services.enter_context(service(east, name))
         wait_until(lambda: east.tiering("regions").code == 0, "the replicas have a heartbeat")
         wait_until(lambda: "guard" not in find_faults(east), "the guard has the lease")
-        assert find_faults(east) == {}
+        assert find_faults(east).keys() == {"archiver"}

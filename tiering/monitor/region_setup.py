@@ -5,9 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
+from tiering.backup import SLOT, WalServer, sources_of
+from tiering.backup.api import read_strategy
 from tiering.errors import TieringError
+from tiering.model.backup import StoreName
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
-from tiering.regions import TTL, RegionConfiguration, RegionLease, collect_status, find_obstacles, read_regions
+from tiering.regions import (
+    TTL,
+    RegionConfiguration,
+    RegionLease,
+    collect_status,
+    find_obstacles,
+    find_pairs,
+    read_regions,
+)
 from tiering.settings import Settings, read_region_backup_key
 
 _GUIDE = "See docs/guides/regions.md#set-up-your-own-servers."
@@ -31,11 +42,25 @@ def check_region_setup(settings: Settings) -> Iterator[DoctorRemark]:
         text = f"without the witness, no failover is possible: create .env.{regions.policy.witness}"
         yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.PROBLEM, text, _GUIDE)
     elif status.primary:
-        for name in (regions.own, *others):
-            if name != status.primary:
-                yield from _check_grants(regions, lease, status.primary, name)
-        with suppress(TieringError):  # replication.py reports a witness that cannot be read
+        with suppress(TieringError):  # replication.py reports missing buckets, which the probes here would write to
+            regions.require_witness()
+            for name in (regions.own, *others):
+                if name != status.primary and not find_pairs(regions, status.primary, name).problems:
+                    yield from _check_grants(regions, lease, status.primary, name)
             yield _check_guard(lease, status.primary)
+    if status.primary == regions.own:
+        yield from _check_archivers(settings, regions.own)
+
+
+def _check_archivers(settings: Settings, region: str) -> Iterator[DoctorRemark]:
+    if StoreName.POSTGRESQL not in read_strategy(settings).streamed:
+        return
+    for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
+        slot = WalServer(url).slot(SLOT)
+        if not (slot and slot.is_active):
+            text = f"no archiver is streaming the WAL of postgresql/{source}"
+            remedy = "Run `tiering up` or `tiering stream postgresql` here."
+            yield DoctorRemark(region, "archiver", DoctorVerdict.LIMIT, text, remedy)
 
 
 def _check_key(settings: Settings, region: str) -> Iterator[DoctorRemark]:

@@ -28,6 +28,7 @@ def check_replication(settings: Settings) -> Iterator[DoctorRemark]:
         return
     if lease := regions.lease():
         try:
+            regions.require_witness()
             lease.require_exclusive()
             yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.OK, "it enforces conditional writes")
             if obstacle := lease.read_fencing_obstacle():

@@ -42,6 +42,11 @@ class RegionConfiguration:
         """Open the lease with a short timeout; None if the witness is not configured."""
         return open_lease(self.policy, self.places, TTL, SERVICE_TIMEOUT_SECONDS)
 
+    def require_witness(self) -> None:
+        """Raise NotFound if the witness has no bucket. Some stores would create it on the first write."""
+        witness = self.places[self.policy.witness]
+        open_region_bucket(witness, witness.witness_bucket).require_bucket()
+
 
 def read_regions(settings: Settings) -> RegionConfiguration | None:
     """Read the configuration of all regions; None if the policy has no `regions:`.
