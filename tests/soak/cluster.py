@@ -54,10 +54,12 @@ class ClusterInstallation(SupervisedInstallation):
         self._killed_member = 0
         self._members_lock = threading.Lock()
         self.postgres.set_everywhere("synchronous_standby_names", "*")
-        with (directory / ".env").open("a") as settings:
-            for tier in ("HOT", "WARM"):
-                settings.write(f"TIERING_{tier}_PG_URL={self.postgres.url}\n")
-                settings.write(f"TIERING_{tier}_MONGO_URL={self.members.url().get_secret_value()}\n")
+        for tier in ("HOT", "WARM"):  # in `.env`, the embedded servers would replace them
+            self.environment[f"TIERING_{tier}_PG_URL"] = self.postgres.url
+            self.environment[f"TIERING_{tier}_MONGO_URL"] = self.members.url().get_secret_value()
+
+    def setting(self, name: str) -> str:
+        return self.environment.get(f"TIERING_{name.upper()}") or super().setting(name)
 
     def disturb_mongo(self, stopping: threading.Event) -> None:
         """Replace a collection and hold elections, which are routine: they excuse no failure."""
