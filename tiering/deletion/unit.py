@@ -165,7 +165,7 @@ def _delete_hot_rows(context: MoveContext, target: DeleteSelection) -> int | Non
             open_move = _lock_unit(stores, connection, target)
             if not is_same_copy(read_unit(connection, target.unit), target.home):
                 return None
-            if open_move and open_move.transition is not Transition.HOT_TO_WARM:
+            if open_move and open_move.final_transition is not Transition.HOT_TO_WARM:
                 cancel_move(context.with_record(open_move), connection, "a delete")
             elif open_move and (open_move.details.is_checked or open_move.state in (State.COPIED, State.VERIFIED)):
                 takeover.reset_move(connection, open_move.move_id)

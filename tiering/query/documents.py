@@ -81,6 +81,7 @@ def fetch(engine: duck.Connection, stores: Stores, scan: DatasetScan, progress: 
     if moved_records and not scan.is_piecewise:
         if sources.lacks_versions:
             sources.load_other_versions(moved_records, progress)
+            _fill_superseded(engine, stores, scan, cold)  # a move may have retired a version before its lookup
             _require_unmoved(stores, scan, records, position)  # a merge may have taken a version before its lookup
         hidden_by_number = hide_other_spellings(engine, scan, files)
         define_view(engine, scan, files)

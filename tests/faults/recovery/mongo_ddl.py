@@ -26,7 +26,7 @@ def read_server(client):
             indexes = {}
             documents = []
             collection = client[database].get_collection(name, codec_options=DEFAULT_RAW_BSON_OPTIONS)
-            if (name.startswith("system.") and name != "system.js") or name == "incarnation":
+            if (name.startswith("system.") and name != "system.js") or name in ("incarnation", "archiver"):
                 continue
             if listed["type"] != "view":
                 indexes = client[database][name].index_information()

@@ -7,6 +7,7 @@ import sys
 import tracemalloc
 from datetime import timedelta
 
+import bson
 import pytest
 
 from tests.support.setups.document_dataset import open_news, raw
@@ -16,12 +17,14 @@ from tests.support.setups.table_dataset import NOW, days_ago
 from tests.support.wait import run_program
 from tests.upgrade.releases import check_out
 from tiering import errors
+from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents.retire import retire_source
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import State, Tier, Transition
+from tiering.stores.bson.batches import RawBatch
 from tiering.stores.ledger.move_details import MoveDetails
 
 pytestmark = pytest.mark.slow
@@ -103,6 +106,27 @@ def test_late_documents_do_not_hide_an_incomplete_trash_from_an_undo(world):
     world.hot.database[trash].delete_one({})
     with pytest.raises(errors.CorruptCopy, match="lacks 1 document"):
         return_unit(world.stores, world.dataset, DAY, NOW, "test", "a mistake")
+
+
+def test_a_repeated_removal_does_not_replace_a_trashed_document_by_a_fragment(world):
+    documents = world.news(DAY, 2)
+    world.insert(documents)
+    world.hot.database.kept.insert_one(documents[0])
+    world.hot.replace_one({"_id": documents[0]["_id"]}, {"publish_time": DAY})
+    batch = RawBatch.from_documents([bson.encode(document) for document in documents])
+    world.stores.hot_documents.copy_documents(world.hot.name, "kept", batch, {})
+    assert raw(world.hot.database.kept.find()) == raw(documents)
+
+
+def test_a_reconciliation_does_not_adopt_the_export_of_deleted_documents(site):
+    site.add_orders(OLD_DAY, 3)
+    with site.entered(), open_current_stores() as stores:
+        plan = lifecycle.plan_dataset(stores, stores.policies.dataset("orders"), SITE_NOW, [Transition.HOT_TO_WARM])
+        lifecycle.run_moves(stores, lifecycle.begin_moves(stores, plan), SITE_NOW, "test", tuple(MoveStep)[:-1])
+    assert site.lake_keys()
+    site.ok("delete", "orders", "--where", "_id <> 'newest'", "--yes")
+    site.ok("reconcile")
+    assert site.count("orders", "_id <> 'newest'") == 0
 
 
 def test_an_older_warm_version_does_not_hide_the_exported_one(world):

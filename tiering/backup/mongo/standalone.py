@@ -122,6 +122,10 @@ def _dump_collections(
         # The documents of one of ours may have returned to a collection that was dumped before.
         if any(_dump_order(shape) != _APPLICATION_ORDER for shape in changed):
             break
+        # A hot collection is dumped before those that its documents move to, also when it is dumped again.
+        tiered_databases = {shape.database for shape in shapes if shape.name == MARKS_COLLECTION}
+        if any(shape.database in tiered_databases for shape in changed):
+            dumps = {key: dump for key, dump in dumps.items() if _dump_order(collections[key]) <= _APPLICATION_ORDER}
         inventory = final_inventory
     names = abbreviate([shape.namespace for shape in changed])
     raise unpublished_error(server.name, f"{names} was dropped or renamed during the backup, or its cursor was lost")

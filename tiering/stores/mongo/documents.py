@@ -424,21 +424,30 @@ class MongoDatabase:
     def copy_documents(self, collection: str, into: str, batch: RawBatch, condition: Filter) -> None:
         """Copy the present versions of a batch's documents inside the server, if they match `condition`.
 
-        Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist.
+        Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist. Only the
+        documents that still equal the batch's are copied then.
         """
         from tiering.stores.bson.batches import document_ids
         from tiering.stores.mongo.remove import id_groups, ids_filter
 
         source = self.writable_collection(collection)
+
+        def merge(ids: Sequence[bytes], when_matched: str) -> None:
+            match = {"$match": {"$and": [ids_filter(ids), condition]}}
+            source.aggregate([match, {"$merge": {"into": into, "whenMatched": when_matched}}], hint=_ID_INDEX)
+
         with map_errors("copy", collection):
             self._insert_target(into)
             for group in id_groups(document_ids(batch)):
                 self.pace(collection, len(group), batch.size_bytes * len(group) // len(batch))
-                match = {"$match": {"$and": [ids_filter(group), condition]}}
                 try:
-                    source.aggregate([match, {"$merge": {"into": into, "whenMatched": "fail"}}], hint=_ID_INDEX)
+                    merge(group, "fail")
                 except DuplicateKeyError:
-                    source.aggregate([match, {"$merge": {"into": into, "whenMatched": "replace"}}], hint=_ID_INDEX)
+                    # An earlier try may have moved a document, of which an upsert has since made a mere fragment.
+                    expected = set(batch.documents())
+                    for present in self.find_batches(collection, group):
+                        documents = zip(document_ids(present), present.documents(), strict=True)
+                        merge([key for key, document in documents if document in expected], "replace")
 
     def remove_unchanged(
         self,
