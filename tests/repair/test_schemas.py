@@ -250,6 +250,7 @@ def test_a_kept_copy_is_used_again_until_an_erasure_whose_rows_need_no_parents(a
         assert app.site.list_scratch() == kept
     app.site.ok("erase", "--user", "person-one", "--reason", "a request")
     assert not app.site.list_scratch()
+    assert "was erased after" in app.repair("people", "--keep-hours", 1).out
     app.twin("DELETE FROM people WHERE home_id = 1; DELETE FROM homes WHERE id = 1")
     assert app.repair("people").code == 0
     app.assert_equals_twin()

@@ -33,6 +33,8 @@ from tiering.embedded import remove_abandoned, scratch_directory
 from tiering.model.backup import StoreName
 from tiering.repair.restore import restore_stores
 from tiering.settings import Settings, load_settings
+from tiering.stores.ledger.erasures import has_erasure_since
+from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.side_copies import register_side_copy
 
 POLL_SECONDS = 1.0
@@ -146,8 +148,11 @@ def _start_keeper(names: Sequence[StoreName], at: datetime) -> None:
 def _keep(names: Sequence[StoreName], at: datetime) -> None:
     settings = load_settings()
     # The registration ends last, because an erasure takes that for the removal.
-    with open_current_stores() as stores, ExitStack() as registration, restore_stores(names, at) as copies:
+    with open_current_stores() as stores, ExitStack() as registration, ExitStack() as servers:
+        _refuse_erased_people(stores.warm, at)
+        copies = servers.enter_context(restore_stores(names, at))
         is_erasure_waiting = registration.enter_context(register_side_copy(stores.warm))
+        _refuse_erased_people(stores.warm, min(copy.at for copy in copies))  # one may have run during the restore
         with (
             scratch_directory(settings.scratch_dir, PREFIX) as directory,
             (directory / _name_manifest(settings, names, at)).open("xb", buffering=0) as manifest,
@@ -159,6 +164,12 @@ def _keep(names: Sequence[StoreName], at: datetime) -> None:
                 if os.fstat(manifest.fileno()).st_mtime <= time.time() and _try_lock(manifest):
                     break
                 time.sleep(POLL_SECONDS)
+
+
+def _refuse_erased_people(ledger: Postgres, at: datetime) -> None:
+    if has_erasure_since(ledger, at):
+        cause = "it would have the rows of a person who was erased after its time"
+        raise errors.PermanentError("keep", "the side copy", cause, "Repeat the repair without `--keep-hours`.")
 
 
 def _answer(error: Sequence[str]) -> None:

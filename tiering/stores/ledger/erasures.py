@@ -94,6 +94,12 @@ def list_unfinished_certificates(database: Postgres) -> list[dict[str, Any]]:
     return [certificate for (certificate,) in rows]
 
 
+def has_erasure_since(database: Postgres, at: datetime) -> bool:
+    """Return whether an erasure is open, or has ended after a time."""
+    with database.transaction("list", "erasures", read_only=True) as connection:
+        return bool(fetch(connection, "SELECT FROM tiering.erasure WHERE closed_at IS NULL OR closed_at > %s", (at,)))
+
+
 def checked_keys(database: Postgres, digest: str) -> set[str]:
     """List the lake objects that are known to be free of the erasures with this digest."""
     with database.transaction("list", "checked objects", read_only=True) as connection:
