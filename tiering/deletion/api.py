@@ -245,7 +245,7 @@ def _snapshot_targets(
     for position, target in enumerate(targets):
         if not is_first or not is_same_copy(target.home, selection.homes.get(target.unit.begin)):
             changed_units.add(target.unit)
-        elif target.versions and selection.recheck:
+        elif target.versions and selection.recheck and target.home is None:  # a late row may hide a stored one
             targets[position] = replace(target, keys=selection.recheck(target.unit, target.keys))
         elif target.versions:
             changed_units.add(target.unit)
