@@ -241,7 +241,7 @@ deployments:
     description: Reconciles the ledger, the databases and the lake. Run it when every store is restored or has failed over.
     tags: [tiering, recovery, reconcile]
     entrypoint: flows.reconcile.reconcile
-    parameters: {at: null, dry_run: false, accept_loss: false}
+    parameters: {at: null, dry_run: false, accept_loss: false, unattended: false}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules: []
@@ -408,7 +408,7 @@ deployments:
     description: Gets rows back after a mistaken DELETE, UPDATE or DROP; waits for approval in the UI before it writes.
     tags: [tiering, recovery]
     entrypoint: flows.repair.repair
-    parameters: {table: '', to: null, where: '', replace: false, columns: null, into: '', collection: false, reason: ''}
+    parameters: {table: '', to: null, where: '', replace: false, columns: null, into: '', collection: false, reason: '', insert_missing: false, fire: null, suppress: null, same_rows: false, keep_hours: null}
     work_pool: *work_pool
     concurrency_limit: null
     schedules: []
@@ -646,7 +646,7 @@ generated:
   flows.lifecycle.archive/all: d60020 df672d 40bf61 dda446 809c68 60150a
   flows.restores.rehydrate_objects/all: 657f93 b7069b efa899 dda446 809c68 be47f8
   flows.sweep.sweep/all: 07750f b0c6cb 054430 dda446 809c68 44f361
-  flows.reconcile.reconcile/all: a0bd45 ca09ee 42d5e0 dda446 809c68 4f53cd
+  flows.reconcile.reconcile/all: a0bd45 ca09ee f43ab7 dda446 809c68 4f53cd
   flows.placement.placement/all: ca6576 10f39c 40bf61 dda446 809c68 2d9874
   flows.compact.compact/all: 00183b 23c46e 40bf61 dda446 809c68 19261f
   flows.scrub.scrub/all: b206cb dca058 72a0dc dda446 809c68 c95768
@@ -663,7 +663,7 @@ generated:
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
   flows.drill.recover/on-demand: ab6304 886549 8aa589 dda446 74234e 4f53cd
-  flows.repair.repair/on-demand: 3ea7d0 886549 82910c dda446 74234e 4f53cd
+  flows.repair.repair/on-demand: 3ea7d0 886549 d75da4 dda446 74234e 4f53cd
   flows.drill.dr_drill/tier-1: 522aae 344dd5 8e3e35 dda446 809c68 ca9715
   flows.drill.dr_drill/tier-2: c7e665 344dd5 225a2a dda446 809c68 12b844
   flows.drill.dr_drill/tier-3: 772308 344dd5 85dcc0 dda446 809c68 1f841c

@@ -282,7 +282,13 @@ def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str
     times = _cron_schedule("30 21 * * *", "sweep-all-daily")
     yield Deployment("sweep.sweep", "all", text, ("lifecycle", "sweep"), values, times)
     text = "Reconciles the ledger, the databases and the lake. Run it when every store is restored or has failed over."
-    yield Deployment("reconcile.reconcile", "all", text, ("recovery", "reconcile"), values | {"accept_loss": False})
+    yield Deployment(
+        "reconcile.reconcile",
+        "all",
+        text,
+        ("recovery", "reconcile"),
+        values | {"accept_loss": False, "unattended": False},
+    )
     if datasets and REDIS in stores:  # reads are counted in Redis
         text = "Delays the moves of frequently read data and advances those of rarely read data, within bounds."
         times = _cron_schedule("15 * * * *", "placement-all-hourly")
@@ -368,6 +374,7 @@ def _backup_maintenance_deployments() -> Iterator[Deployment]:
     text = "Gets rows back after a mistaken DELETE, UPDATE or DROP; waits for approval in the UI before it writes."
     rows: dict[str, object] = {"table": "", "to": None, "where": "", "replace": False, "columns": None}
     rows |= {"into": "", "collection": False, "reason": ""}
+    rows |= {"insert_missing": False, "fire": None, "suppress": None, "same_rows": False, "keep_hours": None}
     yield Deployment("repair.repair", "on-demand", text, ("recovery",), rows, (), needs, pauses=True)
 
 
