@@ -191,7 +191,7 @@ def test_great_expectations_is_not_imported_for_the_monitor_or_its_pages():
 import pathlib, sys, tiering.monitor.api
 from tiering.monitor.docs import DataDocs
 assert DataDocs(None, None).get("static/logo.png")[1].startswith(b"\\x89PNG")
-assert b"never be null" in DataDocs(None, pathlib.Path("deployments/policies.yaml")).get("expectations/market_bars")[1]
+assert b"values must" in DataDocs(None, pathlib.Path("deployments/policies.yaml")).get("expectations/market_bars")[1]
 assert "great_expectations" not in sys.modules"""
     done = run_program([sys.executable, "-c", code], POLICIES.parents[1], None)
     assert done.returncode == 0, done.stderr
