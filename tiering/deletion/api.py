@@ -51,7 +51,9 @@ class SelectedRows:
         known: the units that existed then, in order.
         homes: the ledger's units from before the query, by their start.
         span: a time range that has them all.
-        recheck: returns those of a unit's keys whose hot rows still satisfy the condition, more cheaply than `find`.
+        recheck: whether each of a unit's keys has a row that can change, and it still satisfies the condition. If so,
+            `find` is not repeated.
+        had_late_rows: a selected row may have hidden a stored one, which shows again if it is deleted meanwhile.
     """
 
     dataset: Dataset
@@ -60,7 +62,8 @@ class SelectedRows:
     known: Sequence[Unit]
     homes: Mapping[datetime, UnitRecord]
     span: plan.Span
-    recheck: Callable[[Unit, Set[bytes]], Set[bytes]] | None = None
+    recheck: Callable[[Unit, Set[bytes]], bool] | None = None
+    had_late_rows: bool = False
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
         """Summarise the selected rows, or these counts of deleted ones."""
@@ -242,12 +245,9 @@ def _snapshot_targets(
         for unit, keys in sorted(pending_keys.items(), reverse=True)
     ]
     changed_units = set()
-    for position, target in enumerate(targets):
-        if not is_first or not is_same_copy(target.home, selection.homes.get(target.unit.begin)):
-            changed_units.add(target.unit)
-        elif target.versions and selection.recheck and target.home is None:  # a late row may hide a stored one
-            targets[position] = replace(target, keys=selection.recheck(target.unit, target.keys))
-        elif target.versions:
+    for target in targets:
+        has_same_home = is_first and is_same_copy(target.home, selection.homes.get(target.unit.begin))
+        if not (has_same_home and _is_still_selected(selection, target)):
             changed_units.add(target.unit)
     if changed_units:
         matching_keys = plan.group_by_unit(dataset, selection.known, selection.find(plan.span_of(changed_units)))
@@ -255,3 +255,10 @@ def _snapshot_targets(
             if target.unit in changed_units:
                 targets[position] = replace(target, keys=target.keys & matching_keys.get(target.unit, set()))
     return [target for target in targets if target.keys]
+
+
+def _is_still_selected(selection: SelectedRows, target: DeleteSelection) -> bool:
+    """Return whether the rows of a unit that has not moved are known to satisfy the condition, without a query."""
+    if not (target.versions or selection.had_late_rows):
+        return True
+    return selection.recheck is not None and selection.recheck(target.unit, target.keys)

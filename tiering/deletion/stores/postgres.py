@@ -151,13 +151,13 @@ class UnitRows:
                        ON {matches}"""
         return fetch(self.connection, self._format(template, table=table, expression=sql.SQL(expression)))
 
-    def find_keys_outside(self, lines: Sequence[bytes], expression: str, values: Set[str]) -> set[bytes]:
-        """Return those keys whose newest hot, late or sealed row has none of these values of an expression."""
+    def have_values(self, lines: Sequence[bytes], expression: str, values: Set[str]) -> bool:
+        """Return whether each key has a hot, late or sealed row, and an expression of the newest is among `values`."""
         self._load_numbered_keys(lines)
         newest_values: dict[int, str] = {}
         for table in (self.hot_table, partitions.sealed_parent(self.dataset.name)):  # the order in which rows move
             newest_values = dict(self._evaluate_by_key(table, expression)) | newest_values
-        return {lines[number] for number, value in newest_values.items() if value not in values}
+        return all(newest_values.get(number) in values for number in range(len(lines)))
 
     def find_needed_keys(self, lines: Sequence[bytes]) -> dict[bytes, str]:
         """Return those keys whose hot row other rows refer to, each with the name of the foreign key."""

@@ -2,7 +2,7 @@
 
 All units are searched before any is changed, because the total decides how long the trash is kept. A unit enters the
 index only when nothing is due in it, or all that was has been deleted, so no crash, race or undo makes a later run skip
-due rows. A table's due unit is searched twice: for the counts of its tenants, and for the keys.
+due rows. A due unit is searched twice: for the counts of its tenants, and for the keys.
 """
 
 from __future__ import annotations
@@ -103,6 +103,9 @@ class _ExpiryRun:
     due_tenants: set[str] = field(default_factory=set)
     needed_counts: Counter[str] = field(default_factory=Counter)
     """By unit, the due rows that stay because other rows refer to them."""
+    postponed: list[tuple[plan.DueUnit, Span, deletion.KeysByUnit]] = field(default_factory=list)
+    """The referenced rows that get a second try, because the rows that refer to them may be due as well."""
+    postponed_count: int = 0
 
     def run(self, residences: list[Residence]) -> None:
         search.require_searchable(self.stores, self.dataset)
@@ -196,7 +199,9 @@ class _ExpiryRun:
                     self.due_tenants.update(tenants)
                     due_count = sum(counts[tenant] for tenant in tenants)
                     sudden_count = sum(counts[tenant] for tenant in last_cutoffs.select_due(tenants, unit.end))
-                    due_units.append(plan.DueUnit(unit, counts.total(), due_count, sudden_count))
+                    due_units.append(
+                        plan.DueUnit(unit, counts.total(), due_count, sudden_count, residence.late_count > 0)
+                    )
                 else:  # the version is from before the search, so a write meanwhile is not missed
                     self.index.versions[unit.begin] = versions[unit.begin]
                 plan.index_tenants(self.index, unit, counts.keys() - set(tenants))
@@ -226,7 +231,10 @@ class _ExpiryRun:
                 continue
             with _report_errors(self.result, due.unit.name):
                 for span in due.split():
-                    self._delete_range(due.unit, span, details)
+                    self._delete_range(due, span, details)
+        for due, span, keys in reversed(self.postponed):  # a chain of replies goes from its newest end
+            with _report_errors(self.result, due.unit.name):
+                self._delete_range(due, span, details, keys)
         if unusual_reason and self.result.rows:
             self.result.warnings.append(
                 f"The expiry of {name} is unusual: {unusual_reason}. Its trash is kept until "
@@ -245,7 +253,10 @@ class _ExpiryRun:
             size_bytes += deletion_effects_of(member).measure_trash(self.stores, member, items)
         return size_bytes >= budget_bytes
 
-    def _delete_range(self, unit: Unit, span: Span, details: MoveDetails) -> None:
+    def _delete_range(
+        self, due: plan.DueUnit, span: Span, details: MoveDetails, postponed_keys: deletion.KeysByUnit | None = None
+    ) -> None:
+        unit = due.unit
         stores = self.stores
         pacer_of(stores, stores.hot, self.dataset).wait()
         # A backlog takes hours, during which a tenant may change to a longer plan.
@@ -255,21 +266,34 @@ class _ExpiryRun:
         def find_keys(_: Span | None) -> SelectedKeys:
             return search.find_tenant_keys(stores, self.dataset, self.rule.column, tenants, span, self.moved_at)
 
-        selection = deletion.select_rows(stores, self.dataset, find_keys, span)
+        if postponed_keys:
+            selection = deletion.select_rows(stores, self.dataset, lambda _: iter(()), span)
+            # They were hot rows, but may have changed and moved since their search.
+            selection = replace(selection, find=find_keys, keys=postponed_keys, had_late_rows=True)
+        else:
+            selection = deletion.select_rows(stores, self.dataset, find_keys, span)
+            selection = replace(selection, had_late_rows=due.has_late_rows)
+        keys = selection.keys
         if self.dataset.form is Form.TABLE:
-            recheck = partial(search.recheck_tenant_keys, stores, self.dataset, self.rule.column, set(tenants))
-            selection = replace(selection, keys=self._leave_out_needed_rows(selection.keys), recheck=recheck)
+            keys = self._leave_out_needed_rows(due, span, keys, may_postpone=not postponed_keys)
+        recheck = partial(search.recheck_tenant_keys, stores, self.dataset, self.rule.column, set(tenants))
+        selection = replace(selection, keys=keys, recheck=recheck)
         deleted = deletion.delete(stores, selection, self.moved_at, self.actor, "tenant retention", details=details)
         if deleted.row_count:
             self.result.number = deleted.number
             self.result.rows[unit.name] = self.result.rows.get(unit.name, 0) + deleted.row_count
 
-    def _leave_out_needed_rows(self, keys_by_unit: deletion.KeysByUnit) -> deletion.KeysByUnit:
+    def _leave_out_needed_rows(
+        self, due: plan.DueUnit, span: Span, keys_by_unit: deletion.KeysByUnit, *, may_postpone: bool
+    ) -> deletion.KeysByUnit:
         """Keep the rows that others refer to. An ON DELETE action would change those in a way that no undo reverts."""
         free_keys = {}
         for unit, keys in keys_by_unit.items():
             needed_keys = search.find_needed_keys(self.stores, self.dataset, unit, keys)
-            if needed_keys:
+            if needed_keys and may_postpone and self.postponed_count < plan.PIECE_DUE_ROWS:  # all are in memory
+                self.postponed.append((due, span, {unit: set(needed_keys)}))
+                self.postponed_count += len(needed_keys)
+            elif needed_keys:
                 self.needed_counts[unit.name] += len(needed_keys)
                 rows = plural(len(needed_keys), "due row stays", "due rows stay")
                 names = ", ".join(sorted(set(needed_keys.values())))

@@ -61,6 +61,7 @@ class DueUnit:
     row_count: int
     due_count: int
     sudden_count: int
+    has_late_rows: bool = False
 
     def split(self) -> list[tuple[datetime, datetime]]:
         """Divide the unit into the time ranges of its deletes."""

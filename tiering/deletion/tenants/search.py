@@ -12,11 +12,12 @@ from psycopg2 import sql
 
 from tiering import errors
 from tiering.deletion.condition import build_condition, span_condition
-from tiering.deletion.plan import SelectedKeys, Span
+from tiering.deletion.plan import SelectedKeys, Span, is_within_unit
 from tiering.deletion.stores.mongo import decode_documents
 from tiering.deletion.stores.postgres import UnitRows
 from tiering.deletion.tables import open_unit_rows
-from tiering.deletion.tenants.plan import HASH_LENGTH
+from tiering.deletion.tenants.plan import HASH_LENGTH, hash_tenant
+from tiering.lifecycle.documents import hot_collection, warm_collection
 from tiering.lifecycle.planning import read_estimate
 from tiering.lifecycle.schema import read_layout
 from tiering.model import Dataset, Form, TenantLookup, TenantRetention, Unit
@@ -25,6 +26,8 @@ from tiering.policy.kinds import row_datasets
 from tiering.query import QueryOptions, quote_identifier
 from tiering.query.api import query
 from tiering.query.postgres.api import CHUNK_TABLE, query_by_chunks
+from tiering.stores.bson.batches import document_keys
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch, identifier
 
@@ -133,10 +136,22 @@ def find_tenant_keys(
 
 def recheck_tenant_keys(
     stores: Stores, dataset: Dataset, column: str, tenants: Set[str], unit: Unit, keys: Set[bytes]
-) -> Set[bytes]:
-    """Leave out the keys of a table's hot rows that have gone to another tenant. Only these rows are read."""
-    with _open_rows(stores, dataset, unit) as rows:
-        return keys - rows.find_keys_outside(list(keys), _hash_expression(dataset, column), tenants)
+) -> bool:
+    """Return whether each key has a row that can change, and belongs to these tenants. Only those rows are read."""
+    if dataset.form is Form.TABLE:
+        with _open_rows(stores, dataset, unit) as rows:
+            return rows.have_values(list(keys), _hash_expression(dataset, column), tenants)
+    unseen_keys = set(keys)
+    for place in (hot_collection(stores, dataset), warm_collection(stores, dataset)):  # the newer version first
+        for batch in place.documents.find_batches(place.collection, list(unseen_keys)):
+            fields, _ = to_lake_batch(batch, dataset)
+            for tenant, at in zip(fields[column].to_pylist(), fields[dataset.time_column].to_pylist(), strict=True):
+                # SQL may write a value of another type differently, so the search decides on that.
+                is_due = isinstance(tenant, str | int) and hash_tenant(_field_text(tenant)) in tenants
+                if not (is_due and is_within_unit(unit, at)):
+                    return False
+            unseen_keys.difference_update(document_keys(batch))
+    return not unseen_keys
 
 
 def find_needed_keys(stores: Stores, dataset: Dataset, unit: Unit, keys: Set[bytes]) -> dict[bytes, str]:
