@@ -21,6 +21,7 @@ def test_the_last_dump_serves_several_tries_whose_outcome_is_verified():
         shop.ok("install")
         users = database.users
         users.insert_many({"_id": n, "name": "earlier"} for n in range(3))
+        database.logins.insert_many({"_id": n, "name": "same"} for n in range(1010))
         before = shop.back_up("mongodb") + timedelta(seconds=2)
         users.update_many({}, {"$set": {"name": ""}})
         users.delete_one({"_id": 2})
@@ -29,6 +30,11 @@ def test_the_last_dump_serves_several_tries_whose_outcome_is_verified():
         assert list(users.find()) == [{"_id": n, "name": "earlier"} for n in range(2)]
         assert result["tables"][0]["replaced"] == 2
         assert "no PITR" in result["warnings"][0]
+
+        database.logins.delete_many({})
+        database.logins.create_index("name", unique=True)
+        ran = shop.tiering("repair", "logins", "--collection", "--to", before, "--yes")
+        assert "10 rows refused: not tried" in ran.err
 
         users.delete_many({})
         with shop.compare("users", before, is_collection=True, keep_hours=0) as repair:

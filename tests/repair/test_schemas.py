@@ -1,5 +1,7 @@
 """Repairs of schemas with triggers, cycles and reused keys. tests/twin/test_repair_schemas.py draws such schemas."""
 
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -8,6 +10,7 @@ import pytest
 from tests.support.setups.installation import NOW
 from tests.support.setups.plain_schemas import open_applications, trigger
 from tests.support.wait import wait_until
+from tests.twin.mistakes import SUM
 from tiering.policy.inventory import SKIP_TRIGGER
 
 pytestmark = pytest.mark.slow
@@ -18,9 +21,7 @@ ACCOUNTS = """
     CREATE TABLE settings (account_id int PRIMARY KEY REFERENCES accounts ON DELETE CASCADE, is_on bool);"""
 ROWS = """INSERT INTO accounts (name) VALUES ('ann'), ('bob'); UPDATE settings SET is_on = true;
           INSERT INTO entries (account_id, amount) VALUES (1, 60), (1, 40), (2, 5);"""
-SUM = """UPDATE accounts SET balance = balance + coalesce(new.amount, -old.amount)
-         WHERE id IN (new.account_id, old.account_id)"""
-COUNTER = ("counter", "AFTER INSERT OR DELETE", "entries", SUM)
+COUNTER = ("counter", "AFTER INSERT OR UPDATE OR DELETE", "entries", SUM)
 DEFAULTS = trigger("defaults", "AFTER INSERT", "accounts", "INSERT INTO settings VALUES (new.id, false)")
 PLAIN = ACCOUNTS + ROWS
 CUSTOMERS = """CREATE TABLE customers (id int PRIMARY KEY, email text, updated_at timestamptz);
@@ -35,6 +36,25 @@ SCRIPTS = {
     **dict.fromkeys(("updated", "restarted", "overrun", "taken", "parents", "intact", "differs"), PLAIN),
     **dict.fromkeys(("balance", "dropped"), ACCOUNTS + trigger(*COUNTER) + DEFAULTS + ROWS),
     "large": ACCOUNTS + DEFAULTS + "INSERT INTO accounts (name) SELECT generate_series(1, 1500)",
+    **dict.fromkeys(("resumed", "amounts", "refused", "evened"), ACCOUNTS + trigger(*COUNTER) + ROWS),
+    "many": ACCOUNTS + trigger(*COUNTER) + ROWS + "INSERT INTO accounts (name) SELECT generate_series(1, 1100)",
+    "cleared": PLAIN.replace("CASCADE, amount", "SET NULL, amount"),
+    "keyless": PLAIN + "CREATE TABLE tags (id int REFERENCES accounts ON DELETE CASCADE); INSERT INTO tags VALUES (1)",
+    "retyped": PLAIN,
+    "timed": """CREATE TABLE bills (id int PRIMARY KEY, name text, created_at timestamptz, due_at timestamptz);
+                INSERT INTO bills VALUES (1, 'a', '2020-01-01 0:0:1.5Z', '2020-01-31 23:59:59.999Z'),
+                    (2, 'b', '2020-01-01 0:0:2.5Z', '2020-02-01 0:0:0.5Z'), (3, 'c', '2020-01-01 0:0:3.5Z', NULL),
+                    (4, 'd', NULL, NULL), (5, 'e', '2020-01-01 0:0:5.5Z', '2020-02-01 0:0:0.5Z');
+                CREATE TABLE lines (id int PRIMARY KEY, bill_id int REFERENCES bills, n int);
+                INSERT INTO lines VALUES (1, 1, 1), (2, 2, 1), (3, 3, 1), (4, 3, 0), (5, 5, 1);
+                CREATE TABLE options (bill_id int REFERENCES bills, n int, PRIMARY KEY (bill_id, n));
+                INSERT INTO options VALUES (4, 0), (4, 1)""",
+    "ring": """CREATE TABLE rings (id int PRIMARY KEY); INSERT INTO rings VALUES (1);
+               CREATE TABLE links AS SELECT n AS id, (n + 1) % 50001 AS next, 1 AS ring
+                                     FROM generate_series(0, 50000) n;
+               ALTER TABLE links ADD PRIMARY KEY (id), ADD FOREIGN KEY (next) REFERENCES links,
+                                 ADD FOREIGN KEY (ring) REFERENCES rings;"""
+    + trigger("idle", "AFTER INSERT", "links", "NULL"),
     "clause": ACCOUNTS + trigger(*COUNTER, SKIP_TRIGGER) + ROWS,
     "ruled": PLAIN
     + "CREATE TABLE mails (id int UNIQUE); CREATE RULE greet AS ON INSERT TO accounts DO INSERT INTO mails SELECT 1",
@@ -90,6 +110,77 @@ def test_a_balance_is_not_doubled_and_a_setting_not_reset(apps):
 def test_a_large_repair_stops_before_it_commits_a_default_row(apps):
     apps["large"].own("DELETE FROM accounts")
     assert "adds rows to large.settings" in apps["large"].refuse("accounts", "--fire", "all").err
+
+
+def test_no_batch_of_parents_is_committed_before_a_counter_fires(apps):
+    apps["many"].own("DELETE FROM accounts")
+    assert "changes balance" in apps["many"].refuse("accounts", "--fire", "counter").err
+
+
+@pytest.mark.parametrize("table", ["accounts", "entries"])
+def test_a_balance_that_an_interrupted_repair_has_restored_is_not_doubled(apps, table):
+    app = apps["resumed"]
+    app.own("DELETE FROM accounts; INSERT INTO accounts TABLE resumed_twin.accounts")
+    assert "changes balance" in app.refuse(table, "--fire", "counter").err
+    assert app.repair(table, "--suppress", "counter").code == 0
+    app.assert_equals_twin()
+
+
+def test_a_refused_row_keeps_all_away_if_a_trigger_fires(apps):
+    apps["refused"].own("DELETE FROM accounts; ALTER TABLE entries ADD CONSTRAINT large CHECK (amount > 5)")
+    assert '"large"' in apps["refused"].refuse("accounts", "--fire", "counter").err
+
+
+def test_replaced_amounts_do_not_leave_the_balance_behind(apps):
+    app = apps["amounts"]
+    app.own("UPDATE entries SET amount = 0")
+    assert "`--fire counter`" in app.refuse("entries", "--replace", "--column", "amount", "--suppress", "all").err
+    assert app.repair("entries", "--replace", "--column", "amount", "--fire", "counter").code == 0
+    app.assert_equals_twin()
+
+
+def test_a_balance_that_has_its_earlier_value_by_chance_is_not_trusted(apps):
+    apps["evened"].own("DELETE FROM entries WHERE id = 3; INSERT INTO entries VALUES (4, 2, 5)")
+    assert "trigger counter" in apps["evened"].refuse("entries", "--suppress", "all").err
+
+
+def test_cleared_references_do_not_go_to_another_row_with_their_parents_key(apps):
+    app = apps["cleared"]
+    app.own("DELETE FROM accounts WHERE id = 1; INSERT INTO accounts VALUES (1, 'somebody else')")
+    app.own("UPDATE accounts SET name = 'robert' WHERE id = 2; UPDATE entries SET amount = 0 WHERE account_id = 2")
+    for options in (["--column", "account_id"], []):
+        assert app.refuse("entries", "--replace", *options).json["flagged_keys"] == {"cleared.accounts": ["1"]}
+
+
+def test_neither_a_constant_time_nor_a_default_row_vouches_for_a_key(apps):
+    app = apps["timed"]
+    app.own(
+        """DELETE FROM lines WHERE n = 1; DELETE FROM options WHERE n = 1; UPDATE bills SET name = 'other';
+           UPDATE bills SET created_at = created_at + '1 day' WHERE id < 5"""
+    )
+    assert app.refuse("bills").json["flagged_keys"] == {"timed.bills": ["1", "2", "3", "4"]}
+
+
+def test_the_verdict_names_a_table_that_was_left_out(apps):
+    app = apps["keyless"]
+    app.own("DELETE FROM accounts")
+    ran = app.site.ok("repair", "keyless.accounts", "--to", app.backed_up_at, "--yes")
+    assert "repaired (not checked: keyless.tags)" in ran.out
+
+
+def test_a_parent_that_cannot_be_compared_gets_children_only_on_request(apps):
+    app = apps["retyped"]
+    app.own("DELETE FROM entries; ALTER TABLE accounts ALTER balance TYPE bigint")
+    assert "--same-rows" in app.refuse("entries").err
+    assert app.repair("entries", "--same-rows").json["unchecked"] == ["retyped.accounts"]
+    app.assert_equals_twin()
+
+
+def test_the_dry_run_foresees_what_is_too_large_for_one_transaction(apps):
+    apps["ring"].own("TRUNCATE rings CASCADE")
+    fired, tied = apps["ring"].repair("rings", "--fire", "all", "--dry-run").json["obstacles"]
+    assert "trigger idle" in fired
+    assert "tie together" in tied
 
 
 def test_a_trigger_that_skips_moves_raises_the_balance_again(apps):
@@ -248,6 +339,9 @@ def test_a_kept_copy_is_used_again_until_an_erasure_whose_rows_need_no_parents(a
     kept = app.site.list_scratch()
     with app.site.compare("personal.people", app.backed_up_at):
         assert app.site.list_scratch() == kept
+    killed_keeper = """import os, pathlib, sys, tiering.embedded
+with tiering.embedded.scratch_directory(pathlib.Path(sys.argv[1]), "tiering-scratch-kept-"): os._exit(0)"""
+    subprocess.run([sys.executable, "-c", killed_keeper, app.site.setting("scratch_dir")], check=True)
     app.site.ok("erase", "--user", "person-one", "--reason", "a request")
     assert not app.site.list_scratch()
     assert "was erased after" in app.repair("people", "--keep-hours", 1).out

@@ -82,10 +82,12 @@ def test_refused_rows_follow_in_the_next_repair_which_also_ends_a_killed_ones_un
         CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'no'; END$$;
         CREATE TRIGGER stamp BEFORE INSERT ON items FOR EACH ROW WHEN (new.id = 10) EXECUTE FUNCTION stamp()"""
     )
-    ran = shop.tiering("repair", "orders", "--to", before, "--fire", "stamp", "--yes")
+    ran = shop.tiering("repair", "orders", "--to", before, "--where", "id > 1", "--fire", "stamp", "--yes")
+    assert (ran.code, shop.count("orders WHERE id < 9")) == (1, 0)
+    assert "is refused: a trigger" in ran.err
+    ran = shop.tiering("repair", "orders", "--to", before, "--suppress", "stamp", "--yes")
     assert (ran.code, shop.count("orders WHERE id < 9")) == (1, 7)
     assert "orders_number_key" in ran.err
-    assert "1 row refused: a trigger" in ran.err
     shop.own("DELETE FROM orders WHERE number = 'N1'; DROP TRIGGER stamp ON items")
     with shop.entered(), open_current_stores() as stores:
         untier_dataset(

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from tests.support.setups.plain_schemas import trigger
 from tiering.policy.inventory import SKIP_TRIGGER
 
-KINDS = ("parents", "children", "column", "reused key", "truncate")
+KINDS = ("parents", "children", "column", "reused key", "truncate", "amounts")
 TABLES = """
     CREATE TABLE plans (id int PRIMARY KEY);
     CREATE TABLE accounts (id serial PRIMARY KEY, name text, balance int DEFAULT 0, plan_id int REFERENCES plans,
@@ -22,10 +22,10 @@ ROWS = """
     INSERT INTO accounts (name, plan_id, owner_id, created_at)
     SELECT n, n, n, {created_at} FROM generate_series(1, 6) n;
     INSERT INTO users SELECT n, 1 + (n - 1) % 6, 1 + (n + 5) % 12 FROM generate_series(1, 12) n;
-    INSERT INTO tokens SELECT id, id FROM users;
+    INSERT INTO tokens SELECT n, 1 + n % 12 FROM generate_series(1, {token_count}) n;
     INSERT INTO entries SELECT n, 1 + n % 6, n FROM generate_series(1, 24) n;
     UPDATE settings SET is_on = true;"""
-SUM = """UPDATE accounts SET balance = balance + coalesce(new.amount, -old.amount)
+SUM = """UPDATE accounts SET balance = balance + coalesce(new.amount, 0) - coalesce(old.amount, 0)
          WHERE id IN (new.account_id, old.account_id)"""
 NEWCOMER = (
     "SELECT setseed(0.5); INSERT INTO accounts (id, name, created_at) VALUES ({}, 'new', '2026-02-02 00:00:00.7Z')"
@@ -44,8 +44,9 @@ class Mistake:
 
 def draw_schema(dice):
     audited = dice.choice(["accounts", "entries", "tokens"])
+    token_count = dice.choice([12, 12, 3120])  # two accounts then have more than a batch
     triggers = [
-        trigger("counter", "AFTER INSERT OR DELETE", "entries", SUM, dice.choice(["", SKIP_TRIGGER])),
+        trigger("counter", "AFTER INSERT OR UPDATE OR DELETE", "entries", SUM, dice.choice(["", SKIP_TRIGGER])),
         trigger("log", "AFTER INSERT OR UPDATE OR DELETE", audited, "INSERT INTO audit VALUES (tg_op)"),
         trigger("defaults", "AFTER INSERT", "accounts", "INSERT INTO settings VALUES (new.id, false)"),
         trigger(
@@ -61,7 +62,7 @@ def draw_schema(dice):
         [
             TABLES.format(settings_key=dice.choice(["id", "account_id"])),
             *dice.sample(triggers, dice.randint(0, 4)),
-            ROWS.format(created_at=dice.choice(["NULL", "'2026-01-01 00:00:00.5Z'"])),
+            ROWS.format(created_at=dice.choice(["NULL", "'2026-01-01 00:00:00.5Z'"]), token_count=token_count),
             *dice.sample(cycles, dice.randint(0, 2)),
         ]
     )
@@ -81,6 +82,8 @@ def draw_mistake(dice, kind):
         return Mistake(f"DELETE FROM entries WHERE account_{chosen}", "entries", later, {"where": f"account_{chosen}"})
     if kind == "column":
         return Mistake("UPDATE accounts SET name = ''", "accounts", later, {"replace": True, "columns": ["name"]})
+    if kind == "amounts":
+        return Mistake("UPDATE entries SET amount = 0", "entries", later, {"replace": True, "columns": ["amount"]})
     if kind == "truncate":
         return Mistake(f"TRUNCATE accounts RESTART IDENTITY CASCADE; {dice.choice(['', work[-1]])}", "accounts")
     statement = f"DELETE FROM accounts WHERE {chosen}; DELETE FROM plans WHERE {dice.choice([chosen, 'false'])}"

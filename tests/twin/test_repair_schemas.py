@@ -20,7 +20,8 @@ from tests.twin.mistakes import KINDS, draw_mistake, draw_schema
 
 pytestmark = pytest.mark.slow
 
-SCHEMA_COUNTS = {"command": 20, "flow": 5}
+SCHEMA_COUNTS = {"command": 20, "flow": len(KINDS)}
+CHOICES = [{"fire": ["all"]}, {"suppress": ["all"]}, {"fire": ["counter"], "suppress": ["all"]}]
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +75,7 @@ def test_a_repair_equals_the_twin_or_writes_nothing(apps, dice, route, request):
             app.both(statement)
         before = app.read()
         audit = app.own("TABLE audit")
-        for choice in [{}, *dice.sample([{"fire": ["all"]}, {"suppress": ["all"]}], 2)]:
+        for choice in [{}, *dice.sample(CHOICES, len(CHOICES))]:
             ran = run(app, mistake.table, mistake.request | choice)
             outcomes["wrote nothing" if ran.code else "equal"] += 1
             if not ran.code:

@@ -137,7 +137,7 @@ def _show_report(
         cells = [(row.key, _format_values(row.earlier), _format_values(row.today) or "missing") for row in examples]
         tables.append(output.Table("the first differences", ["key", "then", "today"], cells))
     document = {"dry_run": is_plan, "restored_at": report.restored_at, "tables": report.tables}
-    document |= {"obstacles": report.obstacles, "flagged_keys": keys}
+    document |= {"obstacles": report.obstacles, "unchecked": report.unchecked, "flagged_keys": keys}
     output.emit({**document, "warnings": report.warnings, "examples": examples}, as_json, *tables)
     output.notes(report.warnings)
 

@@ -13,6 +13,7 @@ from datetime import datetime
 from itertools import chain
 from typing import Any
 
+from tiering.embedded import remove_abandoned
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.effects import effects_of
 from tiering.erasure.identities import locate_people as locate_people
@@ -122,6 +123,7 @@ def erase_people(
         # A round of `tiering adopt` that began before the requests were recorded can still copy the people's documents.
         wait_for_adoption(stores, wait_seconds)
         end_kept_side_copies(stores.warm)
+        remove_abandoned(stores.scratch_dir)  # a killed keeper holds no lock, but has left its copy
         certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)
         return [certificates[person] for person in people]
 

@@ -133,6 +133,7 @@ class RepairReport:
         phrase: what an approver has to type; empty unless rows are replaced.
         tables: parents first.
         obstacles: why nothing, or nothing more, is written; each with its remedy.
+        unchecked: what the verdict does not cover. The warnings say why.
     """
 
     restored_at: datetime
@@ -141,6 +142,7 @@ class RepairReport:
     tables: Sequence[TableDifference]
     warnings: Sequence[str]
     obstacles: Sequence[str] = ()
+    unchecked: Sequence[str] = ()
 
     @property
     def pending_count(self) -> int:
@@ -176,7 +178,8 @@ class RepairReport:
         """The result in a few words."""
         if self.problems:
             return "not repaired"
-        return "repaired" if self.written_count else "no row to repair"
+        verdict = "repaired" if self.written_count else "no row to repair"
+        return f"{verdict} (not checked: {'; '.join(self.unchecked)})" if self.unchecked else verdict
 
     @property
     def proposal(self) -> str:

@@ -56,7 +56,9 @@ class Repair:
         tables = comparison.summarize()
         if request.into:
             tables = [replace(table, inserted=table.counts[RowState.WRITTEN], replaced=0) for table in tables]
-        return RepairReport(comparison.restored_at, action, phrase, tables, warnings, tuple(comparison.obstacles))
+        obstacles = tuple(comparison.obstacles)
+        unchecked = tuple(dict.fromkeys(comparison.unchecked))
+        return RepairReport(comparison.restored_at, action, phrase, tables, warnings, obstacles, unchecked)
 
     def read_flagged_keys(self) -> dict[str, list[str]]:
         """Return, by table, the keys of the first rows that a problem is about. They must not be logged."""
@@ -69,8 +71,8 @@ class Repair:
     def apply(self, now: datetime, actor: str) -> RepairReport:
         """Write the pending rows, except those that were written, erased or expired since the comparison.
 
-        With an obstacle, nothing is written. If production refuses a row, the others are. Both are among the result's
-        `problems`, as are the rows that differ from the side copy after the last write.
+        With an obstacle, nothing is written. If production refuses a row, the others are, unless triggers fire.
+        Both are among the result's `problems`, as are the rows that differ from the side copy after the last write.
 
         Raises:
             LeaseHeld, HeldError: another repair or an erasure is running, or an erasure is unfinished.

@@ -15,6 +15,9 @@ from tiering.stores.opening import Stores
 UNFINISHED_PREFIX = "tiering_repair_"
 """A new table or collection has this before its name until it is complete."""
 NOT_HOT = "the row to replace has moved, or was deleted after the comparison"
+REFUSALS_MAX = 25
+"""A table or collection is given up after so many rows in a row have failed for one cause."""
+NOT_TRIED = f"not tried, after {REFUSALS_MAX} in a row had failed"
 UNKNOWN_NAME = (
     "There is no %s %s today. Unless it was dropped, stop this repair, and check its name and `--collection`."
 )
@@ -28,6 +31,7 @@ class Comparison(ABC):
         stores: production.
         side: the restored servers, with production's lake.
         obstacles: why nothing, or nothing more, may be written.
+        unchecked: what the mistake may have reached, and the comparison does not cover.
         require_locks: called before each write; raises if the repair has lost a lock.
     """
 
@@ -39,6 +43,7 @@ class Comparison(ABC):
     now: datetime
     warnings: list[str] = field(default_factory=list)
     obstacles: list[str] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
     require_locks: Callable[[], None] = field(default=lambda: None)
 
     @property

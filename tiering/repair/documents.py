@@ -33,7 +33,7 @@ from tiering.model.subjects import IdType
 from tiering.model.text import TimeStyle, format_time
 from tiering.policy.spans import merge_ranges
 from tiering.query import retry_after_moves
-from tiering.repair.comparison import NOT_HOT, UNFINISHED_PREFIX, UNKNOWN_NAME, Comparison
+from tiering.repair.comparison import NOT_HOT, NOT_TRIED, REFUSALS_MAX, UNFINISHED_PREFIX, UNKNOWN_NAME, Comparison
 from tiering.repair.stores import mongo
 from tiering.repair.stores.mongo import DocumentEntry, DocumentSelection
 from tiering.repair.units import list_changed_units, list_expired_units, list_stored_units, load_earlier_units
@@ -120,6 +120,7 @@ class DocumentComparison(Comparison):
             load_earlier_units(self, dataset, partial(self._load_earlier_unit, dataset))
         elif dataset and list_stored_units(self.stores, dataset):
             self.warnings.append(f"Only the documents that were in {name} itself at that time are compared.")
+            self.unchecked.append("the documents that had moved")
         progress = Progress("compare", name, noun="document")
         for batch in self.side.hot_documents.read_matching(name, mongo.parse_filter(self.request.where)):
             self._select_batch(batch)
@@ -311,9 +312,22 @@ class DocumentComparison(Comparison):
         for entries in self._selection.read(states):
             for batch in self.side.hot_documents.find_batches(self.request.name, list(entries)):
                 self.require_locks()
-                yield {key: entries[key] for key in document_keys(batch)}, batch
-            self._selection.save(entries.values())
+                batch_entries = {key: entries[key] for key in document_keys(batch)}
+                yield batch_entries, batch
+                self._selection.save(batch_entries.values())
             progress.advance(len(entries))
+
+    def _read_until_failure(self, state: RowState) -> Iterator[tuple[dict[bytes, DocumentEntry], RawBatch]]:
+        """Like `_read_pending`, but give up when a batch ends with many refusals for one cause."""
+        self._selection.clear_refusals(state)
+        causes: list[str] = []
+        for entries, batch in self._read_pending([state]):
+            yield entries, batch
+            causes = [*causes, *(entry.refusal for entry in entries.values())][-REFUSALS_MAX:]
+            if causes.count(causes[-1]) == REFUSALS_MAX and causes[-1] not in ("", NOT_HOT):
+                self._selection.save(entries.values())
+                self._selection.refuse_remaining(state, f"{NOT_TRIED} ({causes[-1]})")
+                return
 
     @override
     def write_back(self) -> None:
@@ -324,12 +338,12 @@ class DocumentComparison(Comparison):
             mongo.create_collection(hot, UNFINISHED_PREFIX + name, self._options, self._indexes)
             hot.rename(UNFINISHED_PREFIX + name, name)
         if self.request.replaces:  # first, because a changed document may have a missing one's unique value
-            for entries, batch in self._read_pending([RowState.CHANGED]):
+            for entries, batch in self._read_until_failure(RowState.CHANGED):
                 self._replace_batch(entries, documents_by_key(batch))
                 self._replaced_count += [entry.state for entry in entries.values()].count(RowState.WRITTEN)
         if not self.request.inserts:
             return
-        for entries, batch in self._read_pending([RowState.MISSING]):
+        for entries, batch in self._read_until_failure(RowState.MISSING):
             present_keys = hot.find_keys(name, list(entries))
             refusals = mongo.insert_documents(hot, name, without_ids(batch, present_keys))
             for key, entry in entries.items():

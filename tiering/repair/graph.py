@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from tiering.model import Dataset, Form
+from tiering.model.repair import RowState
 from tiering.repair import plan
 from tiering.repair.stores import catalog
 from tiering.repair.stores.references import Reference
@@ -43,6 +44,11 @@ class TableGraph:
         for reference in self.references:
             parents[reference.key.table].append(reference.parent.shape.name)
         return [list(map(self.selections.__getitem__, tables)) for tables in plan.order_components(parents)]
+
+    def list_cycle(self, component: Sequence[RowSelection]) -> list[Reference]:
+        """List the foreign keys among those tables of a component that have missing rows."""
+        tables = {selection.shape.name for selection in component if selection.has_rows(RowState.MISSING)}
+        return [link for link in self.references if {link.key.table, link.parent.shape.name} <= tables]
 
     def spread(self, step: Callable[[Reference], int], *, is_upward: bool = False) -> None:
         """Call `step` with each reference, and again whenever a step has changed the table that it starts from."""

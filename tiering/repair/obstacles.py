@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tiering.model.repair import DIFFERING, RowState
@@ -11,9 +11,16 @@ from tiering.repair import plan
 from tiering.repair.comparison import Comparison
 from tiering.repair.graph import TableGraph
 from tiering.repair.stores import catalog
-from tiering.repair.stores.references import Reference
+from tiering.repair.stores.references import Reference, can_divide_cycle
 from tiering.repair.stores.rows import find_rows
-from tiering.repair.stores.selection import PRESENT, REUSED, RowSelection
+from tiering.repair.stores.selection import (
+    GROUP_BYTES_MAX,
+    GROUP_ROWS_MAX,
+    PRESENT,
+    REUSED,
+    RowSelection,
+    fits_one_transaction,
+)
 from tiering.repair.stores.triggers import read_triggers
 from tiering.stores.postgres.connection import identifier
 
@@ -30,6 +37,8 @@ class TableInspection:
     comparison: Comparison
     graph: TableGraph
     dropped_tables: Collection[str]
+    unchecked_parents: Mapping[str, str]
+    """The referenced tables that cannot be compared, each with the cause."""
 
     def _read_triggers(self, selection: RowSelection) -> list[plan.Trigger]:
         with self.comparison.stores.hot.transaction("describe", selection.shape.name, read_only=True) as connection:
@@ -63,35 +72,87 @@ class TableInspection:
                 "hypertable. Add the `tiering.moving` clause to it, or use `--into`."
             )
         for reference in self.graph.references:
-            yield from self._find_wrong_totals(reference, choice)
+            yield from self._find_doubled_totals(reference, choice)
             if not self.comparison.request.inserts and reference.has_missing_parent():
                 yield (
                     f"Earlier values refer to rows that are missing from {reference.parent.shape.name}. "
                     "Repair that table first, leave them out with `--where`, or add `--insert-missing`."
                 )
+        yield from self._find_stale_totals(choice)
+        yield from self._find_oversized_transactions(choice)
         yield from self.find_reused_keys()
 
-    def _find_wrong_totals(self, reference: Reference, choice: plan.TriggerChoice) -> Iterator[str]:
-        """Check that `all` suits the triggers that keep a column of a parent. A choice by name is not questioned."""
-        request = self.comparison.request
+    def _find_doubled_totals(self, reference: Reference, choice: plan.TriggerChoice) -> Iterator[str]:
+        """Check that `--fire all` suits the triggers that keep a column of a parent. The write checks any choice."""
         parent = reference.parent.shape
-        for trigger in (*choice.fired, *choice.suppressed):
-            if trigger.table != reference.key.table or trigger.name in (*request.fire, *request.suppress):
+        for trigger in choice.fired:
+            if trigger.table != reference.key.table or trigger.name in self.comparison.request.fire:
                 continue
-            fires = trigger in choice.fired
             names = trigger.find_assigned_columns(parent)
-            if names and reference.has_parent_with_values(names, are_earlier=fires):
-                effect = "would count the rows twice" if fires else "has changed since, and would not count the rows"
-                remedy, override = ("--suppress", "--fire") if fires else ("--fire", "--suppress")
+            if names and reference.has_parent_with_earlier_values(names):
                 yield (
-                    f"The {trigger} sets {', '.join(names)} of {parent.name}, which {effect}. "
-                    f"Add `{remedy} {trigger.name}`, or insist with `{override} {trigger.name}`."
+                    f"The {trigger} sets {', '.join(names)} of {parent.name}, which may count the rows twice. Add "
+                    f"`--suppress {trigger.name}` if that includes them already, or try `--fire {trigger.name}`."
                 )
+
+    def _find_stale_totals(self, choice: plan.TriggerChoice) -> Iterator[str]:
+        """Question `--suppress all` for a trigger that updates rows which stay.
+
+        That a total has its earlier value proves nothing: a count has it after one delete and one insert.
+        """
+        for trigger in choice.suppressed:
+            if trigger.name in self.comparison.request.suppress:
+                continue
+            if tables := sorted(name for name in trigger.updated_tables if not self._restores_totals(trigger, name)):
+                yield (
+                    f"The {trigger} updates rows of {', '.join(tables)} that this repair does not restore. If they "
+                    f"show the mistake, add `--fire {trigger.name}`. If not, as after a TRUNCATE or when an earlier "
+                    f"repair has restored them, add `--suppress {trigger.name}`."
+                )
+
+    def _restores_totals(self, trigger: plan.Trigger, table_name: str) -> bool:
+        """Return whether all rows that would fire a trigger return together with their parents in a table."""
+        child = self.graph.selections[trigger.table]
+        is_replaced = RowState.CHANGED in child.chosen_states and child.has_rows(RowState.CHANGED)
+        if is_replaced and trigger.reacts_to(RowState.CHANGED, child.shape):
+            return False
+        is_parent = False
+        for reference in self.graph.references:
+            parent = reference.parent
+            if reference.child is child and parent.shape.name.partition(".")[2] == table_name:
+                is_parent = True
+                states = parent.chosen_states if trigger.find_assigned_columns(parent.shape) else [RowState.MISSING]
+                if reference.has_parent_outside(states):
+                    return False
+        return is_parent
+
+    def _find_oversized_transactions(self, choice: plan.TriggerChoice) -> Iterator[str]:
+        selections = self.graph.selections.values()
+        if fits_one_transaction(selections):
+            return
+        limit = f"{GROUP_ROWS_MAX:,} rows or {GROUP_BYTES_MAX >> 20} MB"
+        pending = [selection for selection in selections if any(map(selection.has_rows, selection.chosen_states))]
+        if choice.fired and len(pending) > 1:
+            yield (
+                f"To fire {plan.describe_triggers(choice.fired)}, the tables are written in one transaction, of at "
+                f"most {limit}. Repair them in parts, with `--where` and `--keep-hours`, or use `--suppress`."
+            )
+        for component in self.graph.list_components() if self.comparison.request.inserts else ():
+            cycle = self.graph.list_cycle(component)
+            if cycle and not fits_one_transaction(component) and not can_divide_cycle(component, cycle):
+                yield f"Foreign keys tie together over {limit} in {cycle[0].key.table}. {plan.COPY_HINT}"
 
     def find_reused_keys(self) -> Iterator[str]:
         """Flag the rows whose key seems to belong to another row today, and yield an obstacle for each table."""
         if self.comparison.request.trusts_keys:
             return
+        for table, key in self.graph.keys:
+            child = self.graph.selections.get(key.table)
+            if table in self.unchecked_parents and child and child.attaches_rows(key):
+                yield (
+                    f"Rows refer to {table}, whose keys may have been used again: {self.unchecked_parents[table]}, so "
+                    "that cannot be checked. If they were not, add `--same-rows`."
+                )
         references = self.graph.references
         for table, selection in self.graph.selections.items():
             if table in self.dropped_tables and not selection.has_rows(RowState.OVERTAKEN):
@@ -122,7 +183,9 @@ class TableInspection:
                 derived.update(trigger.find_assigned_columns(shape))
         unique_keys = catalog.read_unique_keys(side, shape.name)
         children = [link.key.table for link in references if link.flag_doubtful_parents(unique_keys, derived)]
-        return f"today's row has other values, and none of its selected rows in {children[0]}" if children else ""
+        return (
+            f"today's row has other values, and none of them ties it to the rows of {children[0]}" if children else ""
+        )
 
     def _flag_taken_values(self, reference: Reference) -> int:
         """Look up parents by the unique columns that their children refer to, and flag those with another key."""

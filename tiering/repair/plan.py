@@ -19,6 +19,12 @@ _SETS_ONLY_A_TIME = re.compile(
         \s* return \s+ new \s* ; \s* end [\s;]*""",
     re.IGNORECASE | re.VERBOSE,
 )
+_TABLE_NAME = r'(?:\S+\.)?("[^"]+"|\w+)'
+_UPDATES = re.compile(
+    rf"""\b update \s+ (?:only\s+)? {_TABLE_NAME} \s+ (?:as\s+)? (?:\w+\s+)? set \b
+       | \b (?:insert|merge) \s+ into \s+ {_TABLE_NAME} [^;]* \b update \s+ set \b""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +140,12 @@ class Trigger:
     def stamped_column(self) -> str:
         """The column that it sets to the current time, if it does nothing else."""
         match = _SETS_ONLY_A_TIME.fullmatch(self.source)
-        name = match[1] if match else ""
-        return name.strip('"') if name.startswith('"') else name.lower()
+        return _fold_name(match[1]) if match else ""
+
+    @property
+    def updated_tables(self) -> set[str]:
+        """The tables that it updates, without their schemas, as far as its own source shows."""
+        return {_fold_name(updated or merged) for updated, merged in _UPDATES.findall(self.source)}
 
     def reacts_to(self, state: RowState, shape: TableShape) -> bool:
         """Return whether writing a row in this state fires it."""
@@ -189,3 +199,7 @@ def choose_triggers(
 def describe_triggers(triggers: Iterable[Trigger]) -> str:
     """List triggers for a message. Those of a table's partitions appear once."""
     return ", ".join(dict.fromkeys(map(str, triggers)))
+
+
+def _fold_name(name: str) -> str:
+    return name.strip('"') if name.startswith('"') else name.lower()

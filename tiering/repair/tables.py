@@ -16,7 +16,7 @@ from psycopg2 import sql
 from typing_extensions import override
 
 from tiering import errors
-from tiering.lifecycle import retry_while_moving
+from tiering.lifecycle import list_tiered_units, retry_while_moving
 from tiering.model import Dataset, Unit
 from tiering.model.repair import DIFFERING, ExampleRow, RowState, TableDifference
 from tiering.model.text import TimeStyle, format_time
@@ -53,6 +53,7 @@ class TableComparison(Comparison):
     _graph: TableGraph = field(default_factory=TableGraph)
     _ancestors: set[str] = field(default_factory=set)
     """The tables that were examined only because rows refer to them."""
+    _unchecked_parents: dict[str, str] = field(default_factory=dict)
     _last_compared: dict[str, int] = field(default_factory=dict)
     """By table, the number of the last row that was looked up."""
     _earlier_units: dict[str, list[UnitRecord]] = field(default_factory=dict)
@@ -79,7 +80,7 @@ class TableComparison(Comparison):
 
     @property
     def _inspection(self) -> TableInspection:
-        return TableInspection(self, self._graph, self._dropped_tables)
+        return TableInspection(self, self._graph, self._dropped_tables, self._unchecked_parents)
 
     @property
     def _named(self) -> RowSelection:
@@ -146,6 +147,7 @@ class TableComparison(Comparison):
                     if key.table in self._selections:
                         raise
                     self.warnings.append(f"{key.table} refers to {table}, and is left out: {exc.cause}. {exc.hint}")
+                    self.unchecked.append(key.table)
 
     def _select_parents(self) -> None:
         """Select and look up the rows that pending rows refer to, and so on for those that are missing too."""
@@ -165,16 +167,20 @@ class TableComparison(Comparison):
     def _add_ancestor(self, table: str) -> None:
         """Add a referenced table, if it can be compared. Otherwise only its foreign key protects the children."""
         self._ancestors.add(table)
-        warning = f"Rows refer to {table}, which is not checked for missing rows or reused keys"
         if not (catalog.is_readable(self.stores.hot, table) and catalog.is_readable(self.side.hot, table)):
-            self.warnings.append(f"{warning}: it cannot be read.")
+            self._leave_out_ancestor(table, "it cannot be read")
             return
         try:
             self._add_table(table)
         except errors.SchemaMismatch as exc:
             if table in self._selections:
                 raise
-            self.warnings.append(f"{warning}: {exc.cause}.")
+            self._leave_out_ancestor(table, exc.cause)
+
+    def _leave_out_ancestor(self, table: str, cause: str) -> None:
+        self._unchecked_parents[table] = cause
+        self.unchecked.append(table)
+        self.warnings.append(f"Rows refer to {table}, which is not checked for missing rows or reused keys: {cause}.")
 
     def _plan_shape(self, table: str, dataset: Dataset | None) -> plan.TableShape:
         """Match a table with today's. Raises SchemaMismatch if its rows cannot return to it."""
@@ -270,6 +276,7 @@ class TableComparison(Comparison):
         ):
             if triggers:
                 self.warnings.append(f"{text}: {plan.describe_triggers(triggers)}.")
+                self.unchecked.append("what triggers have done to other rows")
         if self.request.inserts:
             self.warnings += self._describe_relatives()
 
@@ -287,6 +294,7 @@ class TableComparison(Comparison):
             if key.outlives and parent in incomplete_tables:
                 options = " ".join(f"--column {name}" for name in key.columns)
                 remedy = f"To set them again, repair that table afterwards with `--replace {options}`."
+                self.unchecked.append(f"the references in {key.table}")
                 yield f"A delete from {parent} clears the references in {key.table}. {remedy}"
 
     @override
@@ -308,8 +316,11 @@ class TableComparison(Comparison):
             retry_while_moving(catalog.create_tables, self.stores.hot, self._named.shape.name, self._create_script)
             self._create_script = ""
         triggers = self._inspection.choose_triggers()
+        writer = TableWriter(
+            self.stores, self._graph, triggers, self.require_locks, self._require_own_keys, self._needs_untier
+        )
         try:
-            TableWriter(self.stores, self._graph, triggers, self.require_locks, self._require_own_keys).write()
+            writer.write()
         except WrongOutcome as exc:
             self.obstacles.append(exc.cause)
         for table in self._selections:
@@ -342,13 +353,23 @@ class TableComparison(Comparison):
         if selection is None:
             return []
         blocking_units = selection.find_units(units, RowState.CHANGED, NOT_HOT)
+        for key, state in product(self._list_keys_to_moved_rows(dataset), DIFFERING):
+            blocking_units += selection.find_units(units, state, key)
+        return blocking_units
+
+    def _needs_untier(self, cause: str) -> bool:
+        for dataset in self.datasets:
+            if dataset.is_tiered and any(key in cause for key in self._list_keys_to_moved_rows(dataset)):
+                return bool(list_tiered_units(self.stores, dataset.root))
+        return False
+
+    def _list_keys_to_moved_rows(self, dataset: Dataset) -> list[str]:
+        """Name the foreign keys whose parents move. The server names a violated constraint in every language."""
         with self.stores.hot.transaction("describe", dataset.name) as connection:
             keys = [key for key in referencing_keys(connection, dataset.hot_table) if key.table == dataset.hot_table]
             if dataset.parent:
                 keys.append(foreign_key(connection, dataset))
-        for key, state in product(keys, DIFFERING):  # the server names a violated constraint in every language
-            blocking_units += selection.find_units(units, state, key.name)
-        return blocking_units
+        return [key.name for key in keys]
 
     @override
     def write_copy(self) -> None:

@@ -57,6 +57,7 @@ def load_earlier_units(comparison: Comparison, dataset: Dataset, load: Callable[
                 load(record)
         except errors.NotFound as exc:
             comparison.warnings.append(f"The earlier rows of {record.unit.name} are not compared: {exc.cause}.")
+            comparison.unchecked.append(record.unit.name)
 
 
 def _find_touched_begins(comparison: Comparison, dataset: Dataset) -> set[datetime]:

@@ -8,28 +8,24 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain, product
 
 from tiering import errors
 from tiering.lifecycle import WritePacer, pacer_of, retry_while_moving
 from tiering.model.repair import RowState
-from tiering.repair.comparison import NOT_HOT
+from tiering.repair.comparison import NOT_HOT, NOT_TRIED, REFUSALS_MAX
 from tiering.repair.graph import TableGraph
-from tiering.repair.plan import TriggerChoice
-from tiering.repair.stores.references import Reference, find_group
+from tiering.repair.plan import TriggerChoice, describe_triggers
+from tiering.repair.stores.references import CYCLE_BATCH_ROWS, Reference, find_group
 from tiering.repair.stores.rows import SelectedRow, find_orphans, find_rows
-from tiering.repair.stores.selection import BATCH_BYTES, BATCH_ROWS, RowSelection
-from tiering.repair.stores.writes import KeysTaken, RowBatch, WritePlan, write_rows_back
+from tiering.repair.stores.selection import BATCH_ROWS, RowSelection, fits_one_transaction
+from tiering.repair.stores.writes import KeysTaken, RowBatch, WritePlan, WrongOutcome, write_rows_back
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
 from tiering.stores.progress import Progress
 
 REPLICA_LAG_SECONDS = 10.0
 """For a table that is not a dataset."""
-GROUP_ROWS_MAX = 50_000
-GROUP_BYTES_MAX = 64 << 20
-"""The rows of a cycle that need each other exceed a batch, up to this size."""
-REFUSALS_MAX = 25
-"""A table is given up after so many rows in a row have failed for one cause."""
 
 
 def create_pacer(stores: Stores, selection: RowSelection) -> WritePacer:
@@ -46,6 +42,7 @@ class TableWriter:
     Attributes:
         require_locks: called before each commit.
         require_own_keys: called when somebody has inserted a missing row's key, before its children are written.
+        needs_untier: whether the cause of a refusal may be a parent that has moved.
     """
 
     stores: Stores
@@ -53,6 +50,7 @@ class TableWriter:
     triggers: TriggerChoice
     require_locks: Callable[[], None]
     require_own_keys: Callable[[], None]
+    needs_untier: Callable[[str], bool]
     _recent_causes: list[str] = field(default_factory=list)
     """Of the rows that were refused since the last write."""
 
@@ -60,7 +58,7 @@ class TableWriter:
         """Write all that can be written. Raises WrongOutcome."""
         components = self.graph.list_components()
         has_begun = any(selection.has_rows(RowState.WRITTEN) for selection in self.graph.selections.values())
-        if self.triggers.fired and not has_begun:
+        if self.triggers.fired and not has_begun and fits_one_transaction(self.graph.selections.values()):
             self._write_at_once(components)
         # A refused row may wait for a later one, which gives up a unique value.
         while sum(map(self._write_component, components)):
@@ -75,10 +73,8 @@ class TableWriter:
         return [summary.table for summary in summaries if summary.pending_count or summary.counts[RowState.WRITTEN]]
 
     def _write_at_once(self, components: Sequence[Sequence[RowSelection]]) -> None:
-        """Write a small repair in one transaction, so that nothing is written if its triggers make it wrong."""
-        sizes = [selection.measure_pending() for selection in self.graph.selections.values()]
-        if sum(count for count, _ in sizes) > BATCH_ROWS or sum(size for _, size in sizes) > BATCH_BYTES:
-            return
+        """Write all in one transaction, so that nothing is written if the triggers make the repair wrong."""
+        create_pacer(self.stores, next(iter(self.graph.selections.values()))).wait()
         steps = []
         for component in components:
             for state in (RowState.MISSING, RowState.CHANGED):
@@ -90,12 +86,17 @@ class TableWriter:
                     steps.append(batches)
         try:
             self._commit(steps, is_whole=True)
-        except errors.RowsRefused:
-            return  # the batches find out which
+        except errors.RowsRefused as exc:
+            if self.needs_untier(exc.cause):
+                return  # the batches find out for which rows
+            cause = (
+                f"A row is refused: {exc.cause}. To fire {describe_triggers(self.triggers.fired)}, all rows have to "
+                "return together. Remove the cause, or leave that row out with `--where`."
+            )
+            raise WrongOutcome("repair", exc.subject, cause) from None
 
     def _write_component(self, component: Sequence[RowSelection]) -> int:
-        tables = {selection.shape.name for selection in component if selection.has_rows(RowState.MISSING)}
-        cycle = [link for link in self.graph.references if {link.key.table, link.parent.shape.name} <= tables]
+        cycle = self.graph.list_cycle(component)
         count = 0
         for state, references in ((RowState.MISSING, cycle), (RowState.CHANGED, [])):
             for selection in component:
@@ -110,13 +111,13 @@ class TableWriter:
         selection.clear_refusals(state)
         self._recent_causes.clear()
         count = 0
-        rows_max = BATCH_ROWS // 2 if cycle else BATCH_ROWS  # the other half is for the rows that they need
+        rows_max = CYCLE_BATCH_ROWS if cycle else BATCH_ROWS
         for rows in selection.read_batches([state], rows_max=rows_max):
             pacer.wait()
             count += self._write_batch(selection, rows, cycle)
             progress.advance(len(rows))
             if cause := self._find_lasting_cause():
-                selection.refuse_remaining(state, f"not tried, after {REFUSALS_MAX} in a row had failed ({cause})")
+                selection.refuse_remaining(state, f"{NOT_TRIED} ({cause})")
                 break
         return count
 
@@ -148,16 +149,25 @@ class TableWriter:
     def _read_group(
         self, selection: RowSelection, rows: Sequence[SelectedRow], cycle: Sequence[Reference]
     ) -> list[RowBatch]:
-        group = find_group(selection, [row.number for row in rows], cycle, GROUP_ROWS_MAX, GROUP_BYTES_MAX)
+        group = find_group(selection, [row.number for row in rows], cycle)
         if group is None:
             cause = "a cycle of foreign keys ties too many rows together for one transaction, so use `--into`"
             raise errors.RowsRefused("repair", selection.shape.name, cause)
         members = [self.graph.selections[table] for table in group]
         return [RowBatch(member.shape, member.read_rows(group[member.shape.name])) for member in members]
 
+    def _read_parents(self, steps: Sequence[Sequence[RowBatch]]) -> list[RowBatch]:
+        """Read the rows whose totals a trigger could spoil, such as those that an interrupted repair has restored."""
+        tables = {trigger.table for trigger in self.triggers.fired}
+        parents = []
+        for batch, reference in product(chain(*steps), self.graph.references):
+            if batch.shape.name in tables and reference.key.table == batch.shape.name:
+                parents.append(reference.read_parents([row.number for row in batch.rows]))
+        return [batch for batch in parents if batch.rows]
+
     def _commit(self, steps: Sequence[Sequence[RowBatch]], *, is_whole: bool = False) -> int:
         """Write rows in one transaction, and record their new states. Raises RowsRefused."""
-        write_plan = WritePlan(steps, self.triggers, self._watched_tables, is_whole)
+        write_plan = WritePlan(steps, self.triggers, self._watched_tables, is_whole, self._read_parents(steps))
         if not write_plan.batches:
             return 0
 

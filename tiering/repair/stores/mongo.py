@@ -64,6 +64,16 @@ class DocumentSelection:
             with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
                 collection.bulk_write(writes, ordered=False)
 
+    def clear_refusals(self, state: RowState) -> None:
+        """Forget why the documents in a state were refused, before they are tried again."""
+        with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
+            collection.update_many({"state": state, "refusal": {"$ne": ""}}, {"$set": {"refusal": ""}})
+
+    def refuse_remaining(self, state: RowState, cause: str) -> None:
+        """Record a refusal for the documents in a state that have none."""
+        with self.side.open_collection(_ENTRIES, "compare in", None) as collection:
+            collection.update_many({"state": state, "refusal": ""}, {"$set": {"refusal": cause}})
+
     def read(self, states: Collection[RowState], count: int = BATCH_DOCUMENTS) -> Iterator[dict[bytes, DocumentEntry]]:
         """Yield the entries in some states by their keys, `count` at a time."""
         last_key = b""

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from psycopg2 import sql
 
 from tiering.model.repair import RowState
-from tiering.repair.stores.rows import digest_array
-from tiering.repair.stores.selection import RowSelection
+from tiering.repair.stores.selection import BATCH_ROWS, GROUP_BYTES_MAX, GROUP_ROWS_MAX, RowSelection
+from tiering.repair.stores.writes import RowBatch
 from tiering.stores.postgres.connection import identifier
 from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal
+from tiering.stores.progress import Progress
+
+CYCLE_BATCH_ROWS = BATCH_ROWS // 2
+"""The other half is for the rows that they need."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,50 +73,70 @@ class Reference:
         """Return whether a pending row refers to a missing one."""
         return self._has_parent(sql.SQL("p.tiering_state = 'missing'"))
 
-    def has_parent_with_values(self, names: Collection[str], *, are_earlier: bool) -> bool:
-        """Return whether the parent of a pending row will have its earlier values in some columns, or other values."""
-        condition = sql.SQL("(p.tiering_state = ANY({}) OR {}) = {}").format(
-            sql.Literal(list(self.parent.chosen_states)), self._are_unchanged(names), sql.Literal(are_earlier)
-        )
-        return self._has_parent(condition)
+    def has_parent_with_earlier_values(self, names: Collection[str]) -> bool:
+        """Return whether the parent of a pending row will have its earlier values in some columns."""
+        states = sql.Literal(list(self.parent.chosen_states))
+        return self._has_parent(sql.SQL("(p.tiering_state = ANY({}) OR {})").format(states, self._are_unchanged(names)))
+
+    def has_parent_outside(self, states: Sequence[RowState]) -> bool:
+        """Return whether the parent of a pending row is in none of these states."""
+        return self._has_parent(sql.SQL("p.tiering_state <> ALL({})").format(sql.Literal(list(states))))
+
+    def read_parents(self, numbers: Sequence[int]) -> RowBatch:
+        """Return the keys and the digests of the rows that these refer to, unless they are missing."""
+        template = """SELECT DISTINCT p.tiering_number FROM {selected} s JOIN {parent} p ON {refers}
+                      WHERE s.tiering_number = ANY({numbers}) AND p.tiering_state <> 'missing'"""
+        parent_numbers = [number for (number,) in self.child.fetch(template, numbers=list(numbers), **self.parts)]
+        shape = self.parent.shape
+        shape = replace(shape, columns=[column for column in shape.columns if column.name in shape.key])
+        return RowBatch(shape, replace(self.parent, shape=shape).read_rows(parent_numbers))
 
     def _has_parent(self, condition: sql.Composable) -> bool:
         template = "SELECT FROM {selected} s JOIN {parent} p ON {refers} WHERE {is_pending} AND {condition} LIMIT 1"
         return bool(self.child.fetch(template, condition=condition, **self.parts))
 
     def _are_unchanged(self, names: Collection[str]) -> sql.Composed:
-        """Return the condition that `p` was found with its earlier values in some compared columns."""
-        shape = self.parent.shape
-        tests: list[sql.Composable] = [sql.SQL("p.tiering_today IS NOT NULL")]
-        for name in names:
-            place = sql.Literal(shape.compared.index(name) + 1)
-            tests.append(sql.SQL("ARRAY[p.tiering_today[{}]] = {}").format(place, digest_array(shape, "p", [name])))
-        return sql.SQL("({})").format(sql.SQL(" AND ").join(tests))
+        return self.parent.unchanged_condition("p", names)
 
     def flag_doubtful_parents(self, unique_keys: Sequence[Sequence[str]], derived: Collection[str]) -> int:
-        """Flag the parents of missing rows whose key may belong to another row today.
+        """Flag the parents that would get children, although their key may belong to another row today.
 
-        Such a row has other values, apart from those `derived` by triggers, and none of its selected children.
-        It is the same row all the same if it has kept a time with a fraction of a second, such as its creation. Only
-        without such times does another unique value count, which may be made from the key, like an invoice number.
+        Such a row has other values, apart from those `derived` by triggers. It is the same row all the same if it has
+        kept a clock reading that no other row had, such as its creation. Another unique value or a selected child
+        counts only if no reading has changed: a new row can get both, as an invoice number and a default row.
         """
         shape = self.parent.shape
-        same_times: list[sql.Composable] = [sql.NULL]
+        other_times: list[sql.Composable] = [sql.SQL("false")]
+        same_rows = []
         for column in shape.columns:
             if column.pg_type.startswith("timestamp") and column.name in shape.compared:
-                test = sql.SQL("CASE WHEN strpos({}::text, '.') > 0 THEN {} END")
-                same_times.append(test.format(sql.Identifier("p", column.name), self._are_unchanged([column.name])))
+                name = sql.Identifier(column.name)
+                # A fraction of nines is the end of a day or of all time, and comes from no clock.
+                is_reading = sql.SQL("p.{}::text ~ '[.]9*[0-8]'").format(name)
+                parts = {"name": name, "is_reading": is_reading, "is_kept": self._are_unchanged([column.name])}
+                other_times.append(self.parent.compose("({is_reading} AND NOT {is_kept}) IS TRUE", **parts))
+                template = """EXCEPT SELECT tiering_number FROM doubtful p WHERE {is_reading} AND {is_kept}
+                              AND {name} IN (SELECT {name} FROM {earlier} WHERE {name} IN (SELECT {name} FROM doubtful)
+                                             GROUP BY 1 HAVING count(*) = 1)"""
+                same_rows.append(self.parent.compose(template, **parts))
         same_keys: list[sql.Composable] = [sql.SQL("false")]
         same_keys += [self._are_unchanged(key) for key in unique_keys if set(key) <= set(shape.compared)]
         return self.child.execute(
-            """UPDATE {parent} p SET tiering_finding = 'reused'
-               WHERE tiering_state IN ('changed', 'overtaken', 'present') AND NOT {is_equal}
-                 AND NOT coalesce(greatest({same_times})::boolean, {same_keys})
-                 AND EXISTS (SELECT FROM {selected} s WHERE {refers} AND s.tiering_state = 'missing')
-                 AND NOT EXISTS (SELECT FROM {selected} s WHERE {refers} AND s.tiering_state = 'equal')""",
+            """WITH doubtful AS (
+                   SELECT * FROM {parent} p
+                   WHERE tiering_state IN ('changed', 'overtaken', 'present') AND NOT {is_equal}
+                     AND EXISTS (SELECT FROM {selected} s WHERE {refers} AND {attaches})
+                     AND ({other_times} OR NOT ({same_keys}))
+                     AND NOT EXISTS (SELECT FROM {selected} s WHERE {refers} AND s.tiering_state = 'equal'
+                                        AND {has_own_key} AND NOT ({other_times})))
+               UPDATE {parent} SET tiering_finding = 'reused'
+               WHERE tiering_number IN (SELECT tiering_number FROM doubtful {same_rows})""",
             is_equal=self._are_unchanged([name for name in shape.compared if name not in derived]),
-            same_times=sql.SQL(", ").join(same_times),
+            attaches=self.child.attaches_condition(self.key),
+            has_own_key=not set(self.key.columns) <= set(self.child.shape.key),
+            other_times=sql.SQL(" OR ").join(other_times),
             same_keys=sql.SQL(" OR ").join(same_keys),
+            same_rows=sql.SQL(" ").join(same_rows),
             **self.parts,
         )
 
@@ -124,7 +148,7 @@ class Reference:
 
 
 def find_group(
-    selection: RowSelection, numbers: Sequence[int], cycle: Sequence[Reference], rows_max: int, bytes_max: int
+    selection: RowSelection, numbers: Sequence[int], cycle: Sequence[Reference]
 ) -> Mapping[str, Sequence[int]] | None:
     """Add to some missing rows those that they refer to, also indirectly. Return their numbers by table.
 
@@ -147,11 +171,38 @@ def find_group(
         numbers=list(numbers),
         state=RowState.MISSING,
         steps=sql.SQL(" UNION ALL ").join(steps),
-        limit=rows_max + 1,
+        limit=GROUP_ROWS_MAX + 1,
     )
-    if len(rows) > rows_max or (len(rows) > 1 and sum(size for _, _, size in rows) > bytes_max):
+    if len(rows) > GROUP_ROWS_MAX or (len(rows) > 1 and sum(size for _, _, size in rows) > GROUP_BYTES_MAX):
         return None
     group: dict[str, list[int]] = {}
     for table, number, _ in rows:
         group.setdefault(table, []).append(number)
     return group
+
+
+def can_divide_cycle(component: Sequence[RowSelection], cycle: Sequence[Reference]) -> bool:
+    """Return whether each missing row's group fits into a transaction, when they are formed as for the writes."""
+    selections = {selection.shape.name: selection for selection in component}
+
+    def divide(selection: RowSelection, numbers: Sequence[int]) -> bool:
+        group = find_group(selection, numbers, cycle)
+        if group is None:
+            half = len(numbers) // 2
+            return half > 0 and divide(selection, numbers[:half]) and divide(selection, numbers[half:])
+        for table, members in group.items():
+            template = "UPDATE {selected} SET tiering_state = 'grouped' WHERE tiering_number = ANY({numbers})"
+            selections[table].execute(template, numbers=members)
+        return True
+
+    try:
+        for selection in component:
+            progress = Progress("order", selection.shape.name)
+            for rows in selection.read_batches([RowState.MISSING], selection.shape.key, rows_max=CYCLE_BATCH_ROWS):
+                if not divide(selection, [row.number for row in rows]):
+                    return False
+                progress.advance(len(rows))
+        return True
+    finally:
+        for selection in component:
+            selection.execute("UPDATE {selected} SET tiering_state = 'missing' WHERE tiering_state = 'grouped'")

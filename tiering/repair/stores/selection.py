@@ -26,6 +26,9 @@ from tiering.stores.postgres.times import as_timestamptz
 
 BATCH_ROWS = 1000
 BATCH_BYTES = 4 << 20
+GROUP_ROWS_MAX = 50_000
+GROUP_BYTES_MAX = 64 << 20
+"""Rows that have to be in one transaction exceed a batch, up to this size."""
 
 PRESENT = "present"
 """A row that is selected only because another refers to it may be `present` or `unneeded`. Neither is reported."""
@@ -163,11 +166,31 @@ class RowSelection:
         states = [state for state in self.chosen_states if state is RowState.MISSING or is_compared]
         return sql.SQL("s.tiering_state = ANY({})").format(sql.Literal(states))
 
+    def unchanged_condition(self, alias: str, names: Collection[str]) -> sql.Composed:
+        """Return the condition that a row was found with its earlier values in some compared columns."""
+        today = sql.Identifier(alias, "tiering_today")
+        tests = [sql.SQL("{} IS NOT NULL").format(today)]
+        for name in names:
+            place = sql.Literal(self.shape.compared.index(name) + 1)
+            tests.append(sql.SQL("ARRAY[{}[{}]] = {}").format(today, place, digest_array(self.shape, alias, [name])))
+        return sql.SQL("({})").format(sql.SQL(" AND ").join(tests))
+
+    def attaches_condition(self, key: ForeignKey) -> sql.Composed:
+        """Return the condition that `s` is pending, and lacks its earlier reference today."""
+        is_attached = self.unchanged_condition("s", [name for name in key.columns if name in self.shape.compared])
+        return sql.SQL("({} AND NOT {})").format(self.writes_condition(key.columns), is_attached)
+
+    def attaches_rows(self, key: ForeignKey) -> bool:
+        """Return whether a pending row gets a parent that it does not have today."""
+        return self._has_referring_row(key, self.attaches_condition(key))
+
     def writes_reference(self, key: ForeignKey) -> bool:
         """Return whether a pending row refers to another by a foreign key."""
-        template = "SELECT FROM {selected} s WHERE {is_pending} AND num_nulls({columns}) = 0 LIMIT 1"
-        parts = {"is_pending": self.writes_condition(key.columns), "columns": column_list(key.columns)}
-        return bool(self.fetch(template, **parts))
+        return self._has_referring_row(key, self.writes_condition(key.columns))
+
+    def _has_referring_row(self, key: ForeignKey, condition: sql.Composable) -> bool:
+        template = "SELECT FROM {selected} s WHERE {condition} AND num_nulls({columns}) = 0 LIMIT 1"
+        return bool(self.fetch(template, condition=condition, columns=column_list(key.columns)))
 
     def _list_texts(self, names: Sequence[str] = ()) -> sql.Composed:
         names = names or [column.name for column in self.shape.columns]
@@ -356,3 +379,9 @@ class RowSelection:
                 key = ", ".join(map(str, row.values[: len(self.shape.key)]))
                 earlier = dict(zip(self.shape.compared, row.digests, strict=True))
                 yield ExampleRow.of(key, earlier, dict(zip(self.shape.compared, row.today or (), strict=False)))
+
+
+def fits_one_transaction(selections: Collection[RowSelection]) -> bool:
+    """Return whether the pending rows of some tables can be written together."""
+    sizes = [selection.measure_pending() for selection in selections]
+    return sum(count for count, _ in sizes) <= GROUP_ROWS_MAX and sum(size for _, size in sizes) <= GROUP_BYTES_MAX

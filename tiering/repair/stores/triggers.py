@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -9,8 +10,9 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.repair.plan import Trigger
-from tiering.stores.postgres.connection import execute, execute_format, fetch
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
+from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows.catalog import COLUMN_NAMES, TREE
 
@@ -53,7 +55,10 @@ def suppress_triggers(connection: Connection, triggers: Sequence[Trigger]) -> It
 
     `session_replication_role` would need no lock, but a superuser, and it also turns off foreign keys.
     """
+    # One deadline for all, because the writers of the first partitions wait while we wait for the others.
+    deadline = time.monotonic() + LOCK_TIMEOUT_MS / 1000
     for trigger in triggers:
+        limit_blocking(connection, lock_timeout_ms=max(1, int((deadline - time.monotonic()) * 1000)))
         _alter_trigger(connection, trigger, "DISABLE")
     yield
     execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid enabling a trigger

@@ -17,6 +17,7 @@ from tiering.repair.stores.rows import SelectedRow, batch_relation, find_rows
 from tiering.repair.stores.triggers import count_writes, suppress_triggers
 from tiering.stores.postgres.connection import column_list, execute, execute_format, identifier
 from tiering.stores.postgres.late_guard import bypass_guard
+from tiering.stores.postgres.liveness import limit_blocking
 from tiering.stores.postgres.rows.children import columns_equal
 from tiering.stores.postgres.sequences import advance_sequences
 
@@ -56,12 +57,14 @@ class WritePlan:
         steps: in order. The missing rows of one step may refer to each other.
         watched_tables: those to which no trigger may write.
         is_whole: these are all rows of the repair. Triggers may then update a watched table, since all is read back.
+        parents: rows that these refer to. A total that has its earlier value includes them, so it must stay.
     """
 
     steps: Sequence[Sequence[RowBatch]]
     triggers: TriggerChoice = field(default_factory=TriggerChoice)
     watched_tables: Sequence[str] = ()
     is_whole: bool = False
+    parents: Sequence[RowBatch] = ()
 
     @property
     def batches(self) -> list[RowBatch]:
@@ -88,7 +91,7 @@ def write_rows_back(connection: Connection, plan: WritePlan) -> list[dict[int, R
     Raises:
         RowsRefused: a row violates a constraint, or a trigger rejects it.
         KeysTaken: a missing row is there.
-        WrongOutcome: a trigger has changed a written row, or has written to a watched table.
+        WrongOutcome: a trigger has changed a written row or a parent's earlier value, or written to a watched table.
     """
     tables = {batch.shape.name for batch in plan.batches}
     disabled = [trigger for trigger in plan.triggers.disabled if trigger.table in tables]
@@ -100,6 +103,7 @@ def write_rows_back(connection: Connection, plan: WritePlan) -> list[dict[int, R
             # All rows are checked before any is written, or the work of our triggers would pass for somebody else's.
             results, due_steps = _claim_rows(connection, plan)
             counts = {table: count_writes(connection, table) for table in plan.watched_tables}
+            intact_values = [_find_intact_values(connection, batch) for batch in plan.parents]
             written: list[RowBatch] = []
             for step in due_steps:
                 _write_step(connection, step)
@@ -113,11 +117,16 @@ def write_rows_back(connection: Connection, plan: WritePlan) -> list[dict[int, R
     _require_only_own_writes(connection, plan, counts, written)  # the deferred triggers have run by now
     for batch in written:
         _require_stored(connection, plan, batch)
+    for batch, values in zip(plan.parents, intact_values, strict=True):
+        if names := sorted({name for _, name in values - _find_intact_values(connection, batch)}):
+            raise plan.side_effect_error(f"changes {', '.join(names)} of {batch.shape.name} from its earlier value")
     for batch in written:  # last, because a rollback does not undo it
         if not batch.is_update:
             keys = batch_relation(batch.shape.columns, batch.rows, batch.shape.key)
             is_inserted = sql.SQL("({0}) IN (SELECT {0} FROM {1})").format(column_list(batch.shape.key), keys)
             advance_sequences(connection, batch.shape.name, batch.shape.name, is_inserted)
+    # The caller asks the ledger's server before the commit. If that hangs, this server releases the locks.
+    limit_blocking(connection, may_wait=False)
     return results
 
 
@@ -191,6 +200,17 @@ def _require_only_own_writes(
             raise plan.side_effect_error(f"adds rows to {table}, beside those that return")
         if changed - changed_before > replaced[table] and not plan.is_whole:
             raise plan.side_effect_error(f"changes rows of {table}, which is being repaired")
+
+
+def _find_intact_values(connection: Connection, batch: RowBatch) -> set[tuple[int, str]]:
+    """Return the row's number and the column of each value that equals the side copy's."""
+    shape = batch.shape
+    earlier_digests = {row.number: row.digests for row in batch.rows}
+    intact_values = set()
+    for number, digests, _ in find_rows(connection, shape, identifier(shape.name), batch.rows):
+        values = zip(shape.compared, earlier_digests[number], digests, strict=True)
+        intact_values |= {(number, name) for name, earlier, today in values if earlier == today}
+    return intact_values
 
 
 def _require_stored(connection: Connection, plan: WritePlan, batch: RowBatch) -> None:
