@@ -117,6 +117,12 @@ def test_no_batch_of_parents_is_committed_before_a_counter_fires(apps):
     assert "changes balance" in apps["many"].refuse("accounts", "--fire", "counter").err
 
 
+def test_a_balance_outside_the_compared_columns_is_not_doubled(apps):
+    apps["many"].own("DELETE FROM accounts")
+    options = ["--replace", "--column", "name", "--insert-missing", "--fire", "all"]
+    assert "changes rows of many.accounts" in apps["many"].refuse("accounts", *options).err
+
+
 @pytest.mark.parametrize("table", ["accounts", "entries"])
 def test_a_balance_that_an_interrupted_repair_has_restored_is_not_doubled(apps, table):
     app = apps["resumed"]

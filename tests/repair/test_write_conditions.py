@@ -3,12 +3,13 @@
 import pytest
 
 from tests.support.small_database import open_small_database
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.model.repair import RowState
 from tiering.repair.plan import TableColumn, check_columns, plan_shape
 from tiering.repair.stores import writes
 from tiering.repair.stores.rows import SelectedRow, find_rows
-from tiering.stores.postgres.connection import identifier
+from tiering.stores.postgres.connection import execute, identifier
 
 ID = TableColumn("id", "integer", False, False)
 NOTE = TableColumn("note", "text", False, False)
@@ -70,6 +71,13 @@ def test_a_row_that_a_trigger_skips_is_not_called_repaired(database):
         CREATE TRIGGER skip BEFORE UPDATE ON app.notes FOR EACH ROW WHEN (NEW.id = 2) EXECUTE FUNCTION app.skip()""")
     with pytest.raises(writes.WrongOutcome):
         database.call(write_rows_back, SHAPE, [good_row(1, ["bad"]), good_row(2, ["bad"])])
+
+
+@pytest.mark.slow
+def test_the_locks_are_released_while_the_commit_waits_for_another_server(database):
+    with pytest.raises(errors.TransientError), database.uncommitted(write_rows_back, SHAPE, [good_row(1, ["bad"])]):
+        wait_until(lambda: not database.is_blocked(execute, "LOCK app.notes"))
+    assert database.column(NOTES) == ["bad", "bad"]
 
 
 @pytest.mark.parametrize("today", [OTHER, TableColumn("note", "jsonb", False, False)], ids=["renamed", "retyped"])

@@ -45,12 +45,14 @@ class TableShape:
         columns: those that both tables have, with the same type.
         key: empty if no row can be identified.
         compared: the names of the columns in which a row can have changed.
+        is_narrowed: only the requested columns are compared.
     """
 
     name: str
     columns: Sequence[TableColumn]
     key: Sequence[str]
     compared: Sequence[str]
+    is_narrowed: bool = False
 
 
 def plan_shape(
@@ -67,7 +69,7 @@ def plan_shape(
     if only:
         compared = [name for name in compared if name in only]
     has_key = {column.name for column in columns}.issuperset(key)
-    return TableShape(table, columns, key if has_key else (), compared)
+    return TableShape(table, columns, key if has_key else (), compared, bool(only))
 
 
 def check_columns(table: str, earlier: Sequence[TableColumn], today: Sequence[TableColumn]) -> list[str]:

@@ -70,7 +70,17 @@ class TableWriter:
         if not self.triggers.fired:
             return []
         summaries = [selection.summarize() for selection in self.graph.selections.values()]
-        return [summary.table for summary in summaries if summary.pending_count or summary.counts[RowState.WRITTEN]]
+        tables = [summary.table for summary in summaries if summary.pending_count or summary.counts[RowState.WRITTEN]]
+        return tables + self._narrowed_tables
+
+    @cached_property
+    def _narrowed_tables(self) -> list[str]:
+        """The tables whose rows return whole, but are read back only in some columns, where a total may not be."""
+        return [
+            table
+            for table, selection in self.graph.selections.items()
+            if selection.shape.is_narrowed and RowState.MISSING in selection.chosen_states
+        ]
 
     def _write_at_once(self, components: Sequence[Sequence[RowSelection]]) -> None:
         """Write all in one transaction, so that nothing is written if the triggers make the repair wrong."""
@@ -85,7 +95,7 @@ class TableWriter:
                 if batches:
                     steps.append(batches)
         try:
-            self._commit(steps, is_whole=True)
+            self._commit(steps, is_whole=not self._narrowed_tables)
         except errors.RowsRefused as exc:
             if self.needs_untier(exc.cause):
                 return  # the batches find out for which rows
