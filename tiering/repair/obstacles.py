@@ -106,7 +106,7 @@ class TableInspection:
             if tables := sorted(name for name in trigger.updated_tables if not self._restores_totals(trigger, name)):
                 yield (
                     f"The {trigger} updates rows of {', '.join(tables)} that this repair does not restore. If they "
-                    f"show the mistake, add `--fire {trigger.name}`. If not, as after a TRUNCATE or when an earlier "
+                    f"show the mistake, add `--fire {trigger.name}`. If not, as after a truncate or when an earlier "
                     f"repair has restored them, add `--suppress {trigger.name}`."
                 )
 
