@@ -96,7 +96,8 @@ def test_an_undo_returns_the_unit_without_what_was_deleted_during_its_move(world
     assert world.seen() == raw([late, *kept])
 
 
-def test_late_documents_do_not_hide_an_incomplete_trash_from_an_undo(world):
+@pytest.mark.parametrize("is_unfinished", [False, True])
+def test_late_documents_do_not_hide_an_incomplete_trash_from_an_undo(world, is_unfinished):
     world.skip_warm()
     late, *documents = world.news(DAY, 4)
     world.insert(documents)
@@ -104,6 +105,9 @@ def test_late_documents_do_not_hide_an_incomplete_trash_from_an_undo(world):
     world.insert([late])
     (trash,) = world.hot.database.list_collection_names(filter={"name": {"$regex": "^trash_"}})
     world.hot.database[trash].delete_one({})
+    with world.stores.ledger.lease(world.stores.ledger.moves("news", [State.COMMITTED])[0].move_id, "test") as record:
+        details = MoveDetails(has_unretired_source=is_unfinished)
+        world.stores.ledger.advance_and_commit(record, State.COMMITTED, details=details)
     with pytest.raises(errors.CorruptCopy, match="lacks 1 document"):
         return_unit(world.stores, world.dataset, DAY, NOW, "test", "a mistake")
 

@@ -68,7 +68,7 @@ class DocumentUndo:
             if place:
                 kept_ids.update(place.read_ids(context.unit))
             if plan.move.is_direct_export and plan.move.details.has_unretired_source:
-                kept_ids.update(collections.hot_collection_of(context).read_ids(context.unit))
+                kept_ids.update(_unretired_ids(context, plan))
             with context.stores.warm.transaction("list superseded of", context.unit.name, read_only=True) as connection:
                 kept_ids.update(_superseded_ids(context, connection))
             if (missing_count := plan.present.row_count - len(kept_ids)) > 0:
@@ -167,6 +167,16 @@ class DocumentUndo:
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
         """Return none: documents are not sealed in a place of their own."""
         return []
+
+
+def _unretired_ids(context: MoveContext, plan: UndoPlan) -> KeySet:
+    """Return the exported `_id`s that are still hot. Only the lake object can tell them from late ones."""
+    hot_ids = collections.hot_collection_of(context).read_ids(context.unit)
+    if not is_deep_archived(plan.present):
+        with suppress(errors.NotFound, errors.CorruptCopy):  # an undo is also the remedy for a damaged object
+            batches = collections.read_file_batches(context.stores, context.dataset, plan.present)
+            return collections.collect_ids(context, (collections.with_ids(batch, hot_ids) for batch in batches))
+    return hot_ids
 
 
 def _count_conflicts(context: MoveContext, plan: UndoPlan) -> int:
