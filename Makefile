@@ -14,9 +14,6 @@ TEST_STAMP := $(VENV)/.installed-tests
 # The Python for the environment; if empty, the first supported one that is found.
 PYTHON ?=
 PYTHONS := python3.11 python3.12 python3.13 python3.14 python3 $(wildcard /usr/local/bin/python3.1[1234] $(HOME)/.pyenv/versions/3.1[1234].*/bin/python3)
-WILL_DO := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))
-# Disk space that the environment needs.
-SPACE_MB := 2500
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_INPUT := 1
 export NO_MKDOCS_2_WARNING := 1
@@ -61,54 +58,26 @@ MEMORY := $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8000000 {p
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
+# GNU Make 3.81, which macOS has, ignores .ONESHELL and .SHELLFLAGS. The recipes of these targets need neither.
+PORTABLE := help demo up down status check test clean
 ifeq ($(filter oneshell,$(.FEATURES)),)
-$(error this needs GNU Make 3.82 or later; on macOS: brew install make, then use gmake)
+ifneq ($(filter-out $(PORTABLE),$(MAKECMDGOALS)),)
+$(error this target needs GNU Make 3.82 or later; on macOS: brew install make, then use gmake)
+endif
 endif
 
-# A virtual environment contains its own path, so recreate it if the project has moved. The data in .stack is kept.
+# Install again if the project has moved. The data in .stack is kept.
 ifneq ($(shell [ ! -s $(STAMP) ] || [ "$$(cat $(STAMP))" = "$$(pwd -P)" ] || echo moved),)
 $(STAMP): moved
 endif
 
-define QUIETLY
-trap 'exit 130' INT TERM  # otherwise Ctrl-C would look like a failed installation
-quietly() { said=$$("$$@" 2>&1) || { echo "$$said" >&2; return 1; }; }  # no traceback for Ctrl-C
-endef
-
-# Installs the project with the extras in $(1). uv is ten times faster than pip but ignores pip's configuration, so a
-# mirror that is configured only there needs pip.
-define INSTALL
-[ -w "$${HOME:-/}" ] || export UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1
-quietly $(PY) -m pip install --quiet -c constraints.txt uv \
-  && quietly $(PY) -m uv pip install --quiet --python $(PY) -c constraints.txt -e '.[$(1)]' \
-  || { echo "== uv failed; retrying with pip (two minutes)"
-       quietly $(PY) -m pip install --quiet --no-compile -c constraints.txt -e '.[$(1)]'; }
-endef
-
-$(STAMP): pyproject.toml constraints.txt
-	@began=$$SECONDS
-	$(QUIETLY)
-	[ "$$(cat $@ 2>/dev/null)" = "$$(pwd -P)" ] || grep -qsF "$$(pwd -P)/" $(VENV)/bin/activate || rm -rf $(VENV)
-	if [ ! -x $(PY) ]; then
-	  for python in $(or $(PYTHON),$(PYTHONS)) none; do "$$python" -c '$(WILL_DO)' 2>/dev/null && break; done
-	  [ "$$python" != none ] || { echo "make: found no Python 3.11 to 3.14 with its venv module; install one" \
-	    "(Debian, Ubuntu: python3-venv), or specify one: make PYTHON=/path/to/python3.13" >&2; exit 1; }
-	  free=$$(df -Pm . | awk 'NR == 2 {print $$4}')
-	  [ "$$free" -ge $(SPACE_MB) ] || { echo "make: not enough disk space in $$PWD: $$free MB is free, and the installation" \
-	    "needs $(SPACE_MB) MB; free some space, or clone the project to another disk" >&2; exit 1; }
-	  quietly "$$python" -m venv $(VENV)
-	fi
-	echo "== installing into $(VENV) with $$($(PY) -V) (a minute or less, once)"
-	$(call INSTALL,$(EXTRAS))
-	quietly $(PY) -m tiering.kernels
-	echo "== installed in $$((SECONDS - began)) s"
-	pwd -P > $@
+$(STAMP): pyproject.toml $(wildcard constraints.txt)
+	@bash infra/install.sh $(VENV) $(EXTRAS) $(or $(PYTHON),$(PYTHONS))
+	@pwd -P > $@
 
 $(TEST_STAMP): $(STAMP)
-	@$(QUIETLY)
-	echo "== installing the test tools (once)"
-	$(call INSTALL,$(TEST_EXTRAS))
-	touch $@
+	@bash infra/install.sh $(VENV) $(TEST_EXTRAS)
+	@touch $@
 
 moved:
 
@@ -152,18 +121,18 @@ lock: $(STAMP) ## regenerate constraints.txt from pyproject.toml; UPGRADE=1 also
 
 # The tests download nothing: the servers are installed first.
 define PYTEST
-export TMPDIR="$${TMPDIR:-$(MEMORY)}"
-$(VENV)/bin/tiering servers install >/dev/null
-if [ -z "$$T" ]; then set -- --durations=10 -n $(JOBS) --no-loadscope-reorder $(CHECKED)
-elif [ -e "$${T%%::*}" ]; then set -- "$$T"
-else set -- -k "$$T"
-fi
+export TMPDIR="$${TMPDIR:-$(MEMORY)}"; \
+$(VENV)/bin/tiering servers install >/dev/null || exit; \
+if [ -z "$$T" ]; then set -- --durations=10 -n $(JOBS) --no-loadscope-reorder $(CHECKED); \
+elif [ -e "$${T%%::*}" ]; then set -- "$$T"; \
+else set -- -k "$$T"; \
+fi; \
 exec $(PY) -m tests.support.reaper $(PY) -m pytest -q "$$@"
 endef
 
+# An explicit path includes its slow tests.
 test: $(TEST_STAMP) ## test moves, backups, recovery and their guards on real servers (T=path_or_feature)
-	@[ -e "$${T%%::*}" ] && marks= || marks='not slow'  # an explicit path includes its slow tests
-	$(PYTEST) $(STOP_HANGS) -m "$$marks" $(if $(T),,--quick)
+	@[ -e "$${T%%::*}" ] && marks= || marks='not slow'; $(PYTEST) $(STOP_HANGS) -m "$$marks" $(if $(T),,--quick)
 
 test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature, SHARD=1 to 8)
 	@export SEED="$${SEED:-random}"

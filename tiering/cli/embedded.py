@@ -30,7 +30,6 @@ Server = Annotated[
 ]
 EnvFile = Annotated[Path, typer.Option(help="File to write the servers' URLs and keys to.")]
 DEFAULT_DIRECTORY = Path(".stack")
-PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
 PROGRESS_REPORTS = re.compile("starting|stopping|applying")
 REDUNDANT_REPORTS = re.compile(f"{PROGRESS_REPORTS.pattern}|up in .*|already up|stopped")
 """Reports that the table of servers makes redundant."""
@@ -254,7 +253,9 @@ def verify(
 @servers_app.command()
 def lock(
     file: Annotated[Path, typer.Argument(help="The lock file to write.")],
-    platform: Annotated[str | None, typer.Option(help=f"One of {', '.join(PLATFORMS)}. Default: this one.")] = None,
+    platform: Annotated[
+        str | None, typer.Option(help="One of linux-64, linux-aarch64, osx-64, osx-arm64. Default: this one.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Write a lock file with the newest server packages.
@@ -264,7 +265,7 @@ def lock(
     Examples:
         tiering servers lock osx-arm64.json --platform osx-arm64
     """
-    from tiering.embedded import current_platform, solve
+    from tiering.embedded import PLATFORMS, current_platform, solve
     from tiering.settings import load_server_settings
 
     if (platform := platform or current_platform()) not in PLATFORMS:

@@ -15,6 +15,7 @@ from .install import install_servers as install_servers
 from .install import verify_servers as verify_servers
 from .install.cache import INSTALLED_LOCK as INSTALLED_LOCK
 from .install.conda import solve as solve
+from .install.lock import PLATFORMS as PLATFORMS
 from .install.lock import PackageLock as PackageLock
 from .install.lock import current_platform as current_platform
 from .install.lock import read_lock as read_lock

@@ -290,6 +290,29 @@ def test_a_missing_file_is_solved_within_the_major_version_also_for_an_offline_f
         assert "v8.0.2" in subprocess.check_output([directory / "mongod"], text=True)
 
 
+def test_without_a_lock_file_the_servers_are_solved_once(mirror, place, monkeypatch):
+    def install(*options):
+        done = run_program([*COMMAND, *options], place, os.environ)
+        assert done.returncode == 0, done.stderr
+        return " ".join((done.stdout + done.stderr).split())
+
+    shutil.copytree(PROJECT / "tiering", place / "tiering", ignore=shutil.ignore_patterns("locks", "*.nb?"))
+    monkeypatch.delenv("TIERING_SERVERS_LOCK")
+    mirror.add("postgresql", "19.0")
+    first_output = install()
+    assert "has no lock file: solving" in first_output
+    assert "installing postgresql 18.1" in first_output
+
+    mirror.add("postgresql", "18.2")
+    assert "downloading postgresql 18.1" in install("--download-to", "usb")
+    mirror.requests.clear()
+    assert "installing" not in install()
+    monkeypatch.setenv("TIERING_SERVERS_DIR", str(place / "offline"))
+    monkeypatch.setenv("TIERING_SERVERS_ARCHIVES", "usb")
+    assert "installing postgresql 18.1" in install()
+    assert mirror.requests == []
+
+
 def test_an_offline_folder_needs_no_network(mirror, place, monkeypatch):
     assert run(["servers", "install", "--download-to", "usb stick"]) == 0
     assert find_installed() is None

@@ -2,6 +2,7 @@
 
     <cache>/<lock digest>/   the installation; it appears by one rename, with its manifest already in it
     <cache>/archives/        downloaded packages, kept for repairs
+    <cache>/*.json           the lock that was solved for a platform without a shipped one
     <cache>/staging/         an installation in progress
     <cache>/install.lock     held by whoever changes any of these
 
@@ -21,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.install.lock import PackageLock, find_lock
+from tiering.embedded.install.lock import LOCKS, PackageLock, current_platform, read_lock, solved_lock_name
 from tiering.settings import ServerSettings, load_server_settings
 
 MANIFEST = "tiering-manifest.json"
@@ -43,6 +44,14 @@ def find_installed(program: str = "", settings: ServerSettings | None = None) ->
     prefix = lock and find_prefix(settings, lock)
     without = OPTIONAL_PACKAGES.keys() - {program} if program else ()
     return prefix / "bin" if prefix and is_complete(prefix, without) else None
+
+
+def find_lock(settings: ServerSettings) -> PackageLock | None:
+    """Read the configured lock, or else the one shipped for this platform, or else the one solved on first use."""
+    if settings.servers_lock is not None:
+        return read_lock(settings.servers_lock)
+    files = [LOCKS / f"{current_platform()}.json", *(cache / solved_lock_name() for cache in list_caches(settings))]
+    return next((read_lock(file) for file in files if os.path.exists(file)), None)
 
 
 def list_caches(settings: ServerSettings) -> list[Path]:

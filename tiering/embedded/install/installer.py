@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
 from tiering.embedded.install import cache, conda, machine
-from tiering.embedded.install.lock import PackageLock, current_platform, find_lock, read_lock
+from tiering.embedded.install.lock import PLATFORMS, SPECS, PackageLock, current_platform, read_lock, solved_lock_name
 from tiering.settings import ServerSettings, load_server_settings
 
 Report = Callable[[str, str], None]
@@ -47,7 +47,7 @@ def install_servers(report: Report, without: Collection[str] = ()) -> Path:
         StackError: any other failure, such as a full disk or a damaged archive.
     """
     settings = load_server_settings()
-    lock = _require_lock(settings)
+    lock = _find_or_solve_lock(settings, report)
     prefix = cache.find_prefix(settings, lock)
     if prefix is None or not cache.is_complete(prefix, without):
         conda.require_rattler()
@@ -68,8 +68,8 @@ def verify_servers(report: Report, repair: bool = False) -> InstallationCheck:
         StackError: the servers are not installed, or the repair failed.
     """
     settings = load_server_settings()
-    lock = _require_lock(settings)
-    if (prefix := cache.find_prefix(settings, lock)) is None:
+    lock = cache.find_lock(settings)
+    if lock is None or (prefix := cache.find_prefix(settings, lock)) is None:
         raise StackError("verify", "servers", "they are not installed", "Run `tiering servers install`.")
     report(PROGRESS, f"verifying {prefix}")
     damaged_files = cache.find_damage(prefix)
@@ -88,7 +88,7 @@ def download_to(folder: Path, report: Report) -> PackageLock:
         StackError: they cannot be downloaded or written.
     """
     settings = load_server_settings()
-    lock = _require_lock(settings)
+    lock = _find_or_solve_lock(settings, report)
     with _lock_for_changes(folder, report, "Choose a writable folder with enough free space."):
         report(NOTICE, f"downloading {_describe_servers(lock)} to {folder}: {lock.size / 1e6:.0f} MB")
         lock = _fetch_archives(settings, lock, folder, report)
@@ -96,10 +96,27 @@ def download_to(folder: Path, report: Report) -> PackageLock:
     return lock
 
 
-def _require_lock(settings: ServerSettings) -> PackageLock:
-    if (lock := find_lock(settings)) is None:
-        hint = f"Run `tiering servers lock FILE` and set TIERING_SERVERS_LOCK to that file. Or: {machine.OWN_SERVERS}"
-        raise Unavailable("install", "servers", f"there is no lock for {current_platform()}", hint)
+def _find_or_solve_lock(settings: ServerSettings, report: Report) -> PackageLock:
+    """Return the lock. One that has to be solved is saved, so that the versions stay and no network is needed later."""
+    if lock := cache.find_lock(settings):
+        return lock
+    platform = current_platform()
+    if platform not in PLATFORMS:
+        raise Unavailable("install", "servers", f"there are no packages for {platform}", machine.OWN_SERVERS)
+    file = cache.choose_cache(settings) / solved_lock_name()
+    with _lock_for_changes(file.parent, report):
+        if file.exists():  # another process has solved it meanwhile
+            return read_lock(file)
+        if settings.servers_archives:
+            lock = read_lock(settings.servers_archives.expanduser() / FOLDER_LOCK)
+        else:
+            report(NOTICE, f"{platform} is untested and has no lock file: solving {'; '.join(SPECS)} from conda-forge")
+            lock = conda.solve(settings, platform)
+        machine.check_system(lock)
+        draft = file.with_suffix(".draft")
+        draft.write_text(lock.text())
+        cache.fingerprint(draft, flush=True)
+        draft.replace(file)
     return lock
 
 

@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from tiering.embedded.errors import StackError
-from tiering.settings import ServerSettings
 
 LOCKS = Path(__file__).with_name("locks")
+
+PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
 
 SPECS = ("postgresql 18.*", "redis-server >=8.2,<9", "mongodb 8.0.*")
 """The versions that can open the data of existing stacks. In MongoDB, 8.0 is a major version and 8.3 is another."""
@@ -97,12 +98,9 @@ def current_platform() -> str:
     return f"{'osx' if sys.platform == 'darwin' else sys.platform}-{'64' if machine == 'x86_64' else machine}"
 
 
-def find_lock(settings: ServerSettings) -> PackageLock | None:
-    """Read the configured lock, or else the one shipped for this platform; None if there is neither."""
-    shipped_file = LOCKS / f"{current_platform()}.json"
-    if settings.servers_lock is None and not shipped_file.exists():
-        return None
-    return read_lock(settings.servers_lock or shipped_file)
+def solved_lock_name() -> str:
+    """Name the file of a lock that was solved on this machine. A release with other `SPECS` solves again."""
+    return f"{current_platform()}-{hashlib.sha256(' '.join(SPECS).encode()).hexdigest()[:8]}.json"
 
 
 def read_lock(file: Path) -> PackageLock:
