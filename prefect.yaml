@@ -2,7 +2,7 @@
 # To change a schedule, use `schedules:` in the policy file (docs/reference/policies.md). You can also edit this file:
 # `tiering up` lays your changes over what the policy gives, and lists them. `prefect deploy --all` applies it as it is.
 name: tiering
-prefect-version: 3.8.8
+prefect-version: 3.9.9
 
 definitions:
   work_pool: &work_pool

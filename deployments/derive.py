@@ -37,7 +37,7 @@ from tiering.settings import configured_policies, load_settings, read_policies, 
 FILE = "prefect.yaml"
 NAME = TAG = "tiering"
 POOL = "local"
-PREFECT_VERSION = "3.8.8"
+PREFECT_VERSION = "3.9.9"
 VARIABLES = {MONGODB: "TIERING_HOT_MONGO_URL", REDIS: "TIERING_REDIS_URL", BACKUP_KEY: "TIERING_BACKUP_KEY"}
 """What a deployment can need → the setting that provides it."""
 

@@ -87,7 +87,7 @@ def compare(
 
 
 def ask_duckdb(stores: Stores, files: list[str], statement: str) -> int:
-    with closing(duck.duckdb_connection(stores.objects, extensions=duck.FILE_EXTENSIONS)) as engine:
+    with closing(duck.duckdb_connection(stores.objects)) as engine:
         answer = engine.execute(statement.replace(DATASET, f"read_parquet({files}, hive_partitioning = false)"))
         return int(answer.to_arrow_table().num_rows)
 

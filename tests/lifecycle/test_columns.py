@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from tests.support.iceberg_reader import iceberg_reader
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tests.support.wait import wait_until
@@ -21,7 +22,6 @@ from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.schema import columns
 from tiering.model import LakeColumn, State, Transition
 from tiering.query.api import query
-from tiering.query.stores import duck
 from tiering.settings import Settings
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, take_advisory_lock
@@ -84,7 +84,7 @@ def in_lake(world: InstalledTable, settings: Settings, column: str) -> dict[str,
     """Read one column of the whole lake with our query engine, DuckDB's Iceberg reader and PyIceberg."""
     statement = f"SELECT ts, symbol, {column} AS v FROM %s ORDER BY ts, symbol"
     ours = query(world.stores, statement % "market_bars WHERE ts < TIMESTAMPTZ '2022-06-01 00:00:00+00'")
-    with_duck = duck.duckdb_connection(world.stores.objects)
+    with_duck = iceberg_reader(world.stores.objects)
     try:
         location = world.stores.lake.metadata_location("market_bars")
         theirs = with_duck.execute(statement % f"iceberg_scan('{location}')").to_arrow_table()

@@ -8,9 +8,9 @@ import pytest
 
 from tests.faults.tables.shapes import AUDIT, BARS
 from tests.matrix.cells import JOURNEYS, ROWS, insert_day
+from tests.support.iceberg_reader import iceberg_reader
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import open_world
-from tiering.query.stores.duck import duckdb_connection
 
 
 @pytest.mark.parametrize("shape", [BARS, AUDIT], ids=["decimals", "UUIDs and JSON"])
@@ -24,7 +24,7 @@ def test_pyiceberg_polars_and_duckdb_read_the_same_rows(fresh_settings, shape):
         for transition in next(transitions for one, transitions in JOURNEYS if one is shape):
             world.run(transition)
         table = outside_catalog(fresh_settings).load_table(("lake", shape.dataset))
-        with closing(duckdb_connection(world.stores.objects)) as duck:
+        with closing(iceberg_reader(world.stores.objects)) as duck:
             by_duckdb = duck.execute("FROM iceberg_scan($1)", [table.metadata_location]).fetchall()
     expected = table.scan().to_arrow()
     assert len(expected) == ROWS

@@ -25,13 +25,13 @@ from tests.query.predicate_rows import EXACT_TEXTS, literals
 from tests.query.predicate_worlds import Expected, Source, Verdicts, choose_places, move, open_source, spread
 from tests.query.predicates import Predicate, canonical, draw, lake_sql, truth_of
 from tests.query.predicates_iceberg import NotExpressible, translate
+from tests.support.iceberg_reader import iceberg_reader
 from tests.support.seeds import choose_seed
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW
 from tiering.lifecycle import install
 from tiering.model import EXACT_COLUMN, Form, Kind, Transition
 from tiering.query.api import query
-from tiering.query.stores.duck import duckdb_connection
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 
@@ -118,7 +118,7 @@ def by_duckdb(source: Source, predicates: Sequence[Predicate], expected: Expecte
         f"SELECT {number} AS number, {label} AS name FROM {scan} WHERE {lake_sql(predicate)}"
         for number, predicate in enumerate(pruned)
     )
-    with closing(duckdb_connection(source.stores.objects)) as engine:
+    with closing(iceberg_reader(source.stores.objects)) as engine:
         found = engine.execute(f"SELECT {label}, {expressions} FROM {scan}").fetchall()
         compare("DuckDB", predicates, found, expected.lake)
         answers: dict[int, list[str]] = {}

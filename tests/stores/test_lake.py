@@ -15,6 +15,7 @@ import pytest
 from pydantic import SecretStr
 from pyiceberg.expressions import EqualTo
 
+from tests.support.iceberg_reader import iceberg_reader
 from tests.support.setups.lake_table import (
     BARS,
     BEGIN,
@@ -29,7 +30,6 @@ from tests.support.setups.lake_table import (
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.model import Column, Kind, Span
-from tiering.query.stores.duck import duckdb_connection
 from tiering.settings import Settings
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.tables import StagedCommit
@@ -141,7 +141,7 @@ def wait_for_lock(bench: LakeWithTable) -> None:
 def test_duckdb_and_pyiceberg_read_the_same_rows(bench: LakeWithTable) -> None:
     rows = bar_rows(BEGIN, 50) + bar_rows(BEGIN + timedelta(days=1), 50)
     bench.publish(bench.write(rows[:50]), bench.write(rows[50:]))
-    with duckdb_connection(bench.objects) as duck:
+    with iceberg_reader(bench.objects) as duck:
         location = bench.lake.metadata_location("bars")
         query = "SELECT symbol, ts, close, volume FROM iceberg_scan($1) ORDER BY ts"
         seen_by_duckdb = duck.execute(query, [location]).fetchall()
@@ -165,7 +165,7 @@ def test_partial_row_group_bounds_do_not_prune_a_file(bench: LakeWithTable) -> N
     (file,) = [task.file for task in table.scan().plan_files()]
     kept = {column.name for column in BARS if column.field_id in file.lower_bounds}
     assert kept == {"ts", "close", "volume"}, "the others' bounds stay"
-    with duckdb_connection(bench.objects) as duck:
+    with iceberg_reader(bench.objects) as duck:
         location = bench.lake.metadata_location("bars")
         for symbol in ("a", "m", "z" * 5000):
             statement = "SELECT count(*) FROM iceberg_scan($1) WHERE symbol = $2"
@@ -203,7 +203,7 @@ def test_every_column_kind_is_supported(bench: LakeWithTable) -> None:
     nothing = {kind.value: None for kind in kinds} | {"timestamptz": BEGIN, "_exact": '{"decimal": "NaN"}'}
     file = bench.write([row, nothing], columns, "kinds")
     bench.lake.publish(bench.lake.stage("kinds", add=[file]))
-    with duckdb_connection(bench.objects) as duck:
+    with iceberg_reader(bench.objects) as duck:
         found = duck.execute(
             "SELECT * FROM iceberg_scan($1) ORDER BY bool NULLS LAST", [bench.lake.metadata_location("kinds")]
         )
@@ -287,7 +287,7 @@ def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: LakeW
     table = scanned(bench.settings).sort_by("ts")
     assert table["source"].to_pylist() == [None] * 10 + ["feed"] * 5
     assert table["volume"].to_pylist() == [*range(10), *[2**40] * 5]
-    with duckdb_connection(bench.objects) as duck:
+    with iceberg_reader(bench.objects) as duck:
         query = "SELECT count(source), sum(volume)::BIGINT FROM iceberg_scan($1)"
         seen = duck.execute(query, [bench.lake.metadata_location("bars")]).fetchone()
     assert seen == (5, 45 + 5 * 2**40)

@@ -19,6 +19,7 @@ from pymongo.collection import Collection
 
 from tests.query.predicates import canonical
 from tests.support.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
+from tests.support.iceberg_reader import iceberg_reader
 from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_news
 from tests.support.setups.lake_table import outside_catalog
@@ -26,7 +27,6 @@ from tests.support.setups.table_dataset import days_ago
 from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.model import Field, Kind, State, Tier, Transition
 from tiering.query.api import query
-from tiering.query.stores.duck import duckdb_connection
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
@@ -124,7 +124,7 @@ def others_read_the_same(world: InstalledCollection, settings: Settings, bodies:
     rows, _ = to_lake_batch(RawBatch.from_documents(bodies), world.dataset)
     names = [name for name in rows.schema.names if name != "_raw"]
     expected = bits(pa.Table.from_batches([rows]), names)
-    with closing(duckdb_connection(world.stores.objects)) as engine:
+    with closing(iceberg_reader(world.stores.objects)) as engine:
         location = world.stores.lake.metadata_location("news")
         by_duckdb = engine.execute("SELECT * FROM iceberg_scan($1)", [location]).to_arrow_table()
     by_pyiceberg = outside_catalog(settings).load_table(("lake", "news")).scan().to_arrow()
@@ -162,7 +162,7 @@ def test_values_that_mongod_rejects_survive_a_lake_file(
     assert written.row_count == len(bodies)
     back = [body for batch in read_parquet_batches(file, columns) for body in as_raw_batch(batch["_raw"]).documents()]
     assert sorted(back) == sorted(bodies)
-    with closing(duckdb_connection(world.stores.objects)) as engine:
+    with closing(iceberg_reader(world.stores.objects)) as engine:
         found = engine.execute("SELECT _raw FROM read_parquet($1)", [str(file)]).fetchall()
     assert sorted(bytes(raw) for (raw,) in found) == sorted(bodies)
 
@@ -170,7 +170,7 @@ def test_values_that_mongod_rejects_survive_a_lake_file(
 def assert_every_reader_finds_nul(world: InstalledCollection, settings: Settings) -> None:
     asked = "SELECT _id FROM {} WHERE as_text = 'a' || chr(0) || 'b' AND length(as_text) = 3"
     assert query(world.stores, asked.format("news")).to_pylist() == [{"_id": "string_with_nul"}]
-    with closing(duckdb_connection(world.stores.objects)) as engine:
+    with closing(iceberg_reader(world.stores.objects)) as engine:
         scan = f"iceberg_scan('{world.stores.lake.metadata_location('news')}')"
         assert engine.execute(asked.format(scan)).fetchall() == [("string_with_nul",)]
     table = outside_catalog(settings).load_table(("lake", "news"))

@@ -26,7 +26,6 @@ from tiering.stores.ports import Bucket, S3Credentials
 Connection = duckdb.DuckDBPyConnection
 
 FILE_EXTENSIONS = ("httpfs",)
-TABLE_EXTENSIONS = ("httpfs", "avro", "iceberg")  # in this order: iceberg needs avro
 
 OFFLINE_CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
@@ -58,9 +57,9 @@ def duckdb_connection(
     *,
     memory_limit: str = "300MB",
     threads: int = 2,
-    extensions: Sequence[str] = TABLE_EXTENSIONS,
+    extensions: Sequence[str] = FILE_EXTENSIONS,
 ) -> duckdb.DuckDBPyConnection:
-    """Open an in-memory DuckDB that can run `iceberg_scan(metadata_location)` on this bucket. The caller closes it.
+    """Open an in-memory DuckDB that can read this bucket's files. The caller closes it.
 
     It uses UTC, stores no secret on disk, and spills beyond `memory_limit`. Without a bucket it loads no extension, and
     `connect_to_lake` can do that later.
@@ -121,7 +120,7 @@ def connect_to_lake(
 
 @functools.cache
 def _check_signatures(extensions: tuple[str, ...]) -> None:
-    """Let DuckDB verify the extensions' signatures once per process, because that takes 0.5 s for `TABLE_EXTENSIONS`.
+    """Let DuckDB verify the extensions' signatures once per process, because that takes 0.2 s for each.
 
     The verified libraries stay mapped in the process, so later connections run the same code without a check.
     """
@@ -184,7 +183,7 @@ def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> d
 
 def hash_object(objects: Bucket, key: str) -> str:
     """Return the SHA-256 of a small object, read as a query would read it."""
-    with duckdb_connection(objects, threads=1, extensions=FILE_EXTENSIONS) as connection:
+    with duckdb_connection(objects, threads=1) as connection:
         return hash_files(connection, [objects.location(key)]).get(objects.location(key), "")
 
 
