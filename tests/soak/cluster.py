@@ -22,7 +22,8 @@ from tests.soak.scenario import BACKUPS, DRILL, ROUND_MINUTES, TO_WARM, FaultKin
 from tests.soak.stack import SupervisedInstallation
 from tests.support.setups.mongo_replica_set import mongo_replica_set
 from tests.support.setups.postgres_cluster import postgres_cluster
-from tiering.embedded.processes import ProcessIdentity, find_descendants, send_signal
+from tiering.embedded.processes import ProcessIdentity, ServerCommand, find_descendants, is_running, send_signal, spawn
+from tiering.launch import command_of
 
 OUT_SECONDS = 2
 ELECTION_SECONDS = 200
@@ -51,6 +52,7 @@ class ClusterInstallation(SupervisedInstallation):
         self.seconds: dict[str, list[float]] = defaultdict(list)
         self.mongo_events: Counter[str] = Counter()
         self._frozen: list[ProcessIdentity] = []
+        self._services: dict[str, ProcessIdentity] = {}
         self._killed_member = 0
         self._members_lock = threading.Lock()
         self.postgres.set_everywhere("synchronous_standby_names", "*")
@@ -60,6 +62,24 @@ class ClusterInstallation(SupervisedInstallation):
 
     def setting(self, name: str) -> str:
         return self.environment.get(f"TIERING_{name.upper()}") or super().setting(name)
+
+    def start(self) -> None:
+        """Also start the services that `up` leaves to the owner of the servers. Nothing restarts them."""
+        for name, words in bringup.MANUAL_COMMANDS.items():
+            command = command_of("tiering.cli", *words.split())
+            log = self.logs / f"{name}.log"
+            self._services[name] = spawn(ServerCommand(name, command, log, self.environment, self.directory))
+        super().start()
+
+    def stop_services(self) -> None:
+        for process in self._services.values():
+            send_signal(process, signal.SIGTERM)
+        self.wait_until(lambda: not any(map(is_running, self._services.values())), "the services' end")
+
+    def find_down(self) -> Iterator[str]:
+        for name, process in self._services.items():
+            assert is_running(process), f"{name} has ended"
+        yield from super().find_down()
 
     def disturb_mongo(self, stopping: threading.Event) -> None:
         """Replace a collection and hold elections, which are routine: they excuse no failure."""
@@ -178,6 +198,7 @@ class ClusterCampaign(Campaign):
             stopping.set()
             disturber.join()
             self.site.thaw()
+            self.site.stop_services()
             for log in self.site.postgres.directory.glob("*.log"):
                 shutil.copy(log, self.site.logs / f"member-{log.name}")
 
@@ -198,6 +219,7 @@ class ClusterCampaign(Campaign):
         super()._check_schedules()
         self.check("moves, backups and a drill follow the last fault", lambda: self._wait_rounds(self._find_missing))
         self.check("no slot is left behind", lambda: self._wait_rounds(lambda: self._find_slots(recovered_lsn)))
+        self.check("every service still runs", self.site.find_down)
         self.check("a frozen run loses its locks", lambda: self.site.problems)
 
     def _find_missing(self) -> list[str]:
