@@ -23,6 +23,7 @@ from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.mongo.standalone import GATEWAY
 from tiering.cli.commands import run
 from tiering.context import open_current_stores
+from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import BackupKind, BackupState
 from tiering.recovery.api import backed_up_sources
 from tiering.recovery.recover import plan_recovery
@@ -152,6 +153,22 @@ def test_a_collection_that_is_renamed_or_replaced_is_dumped_again(database, back
     for name in "abd":
         database[name].insert_one({})
     take(lambda: (database.b.rename("c"), database.d.aggregate([{"$out": "a"}])))
+    expected = contents(database)
+    database.client.drop_database(database)
+    restore(backups, url)
+    assert contents(database) == expected
+
+
+@pytest.mark.slow
+def test_a_document_that_moves_before_the_second_dump_of_its_collection_is_kept(database, backups, take, url):
+    for name in (MARKS_COLLECTION, "zinc", "warm_zinc"):
+        database[name].insert_one({"_id": name})
+
+    def replace_and_move():
+        database.zinc.aggregate([{"$out": "zinc"}])
+        database.warm_zinc.insert_one(database.zinc.find_one_and_delete({}))
+
+    take(lambda: None, lambda: None, replace_and_move)
     expected = contents(database)
     database.client.drop_database(database)
     restore(backups, url)
