@@ -19,7 +19,7 @@ definitions:
 deployments:
   - name: market-data
     description: Moves the units of market_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, hot-to-warm, market_data]
+    tags: [tiering, lifecycle, hot-to-warm, market_data, start-here]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: market_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -39,7 +39,7 @@ deployments:
 
   - name: market-data
     description: Exports the units of market_data past their warm age to the lake.
-    tags: [tiering, lifecycle, warm-to-cold, market_data]
+    tags: [tiering, lifecycle, warm-to-cold, market_data, start-here]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: market_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -59,7 +59,7 @@ deployments:
 
   - name: news-data
     description: Moves the units of news_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, hot-to-warm, news_data]
+    tags: [tiering, lifecycle, hot-to-warm, news_data, start-here]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: news_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -69,7 +69,7 @@ deployments:
 
   - name: news-data
     description: Exports the units of news_data past their warm age to the lake.
-    tags: [tiering, lifecycle, warm-to-cold, news_data]
+    tags: [tiering, lifecycle, warm-to-cold, news_data, start-here]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: news_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -89,7 +89,7 @@ deployments:
 
   - name: social-data
     description: Moves the units of social_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, hot-to-warm, social_data]
+    tags: [tiering, lifecycle, hot-to-warm, social_data, start-here]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: social_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -99,7 +99,7 @@ deployments:
 
   - name: social-data
     description: Exports the units of social_data past their warm age to the lake.
-    tags: [tiering, lifecycle, warm-to-cold, social_data]
+    tags: [tiering, lifecycle, warm-to-cold, social_data, start-here]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: social_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -119,7 +119,7 @@ deployments:
 
   - name: analysis-results
     description: Moves the units of analysis_results past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, hot-to-warm, analysis_results]
+    tags: [tiering, lifecycle, hot-to-warm, analysis_results, start-here]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: analysis_results, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -129,7 +129,7 @@ deployments:
 
   - name: analysis-results
     description: Exports the units of analysis_results past their warm age to the lake.
-    tags: [tiering, lifecycle, warm-to-cold, analysis_results]
+    tags: [tiering, lifecycle, warm-to-cold, analysis_results, start-here]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: analysis_results, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -149,7 +149,7 @@ deployments:
 
   - name: user-data
     description: Moves the units of user_data past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, hot-to-warm, user_data]
+    tags: [tiering, lifecycle, hot-to-warm, user_data, start-here]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: user_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -159,7 +159,7 @@ deployments:
 
   - name: user-data
     description: Exports the units of user_data past their warm age to the lake.
-    tags: [tiering, lifecycle, warm-to-cold, user_data]
+    tags: [tiering, lifecycle, warm-to-cold, user_data, start-here]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: user_data, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -179,7 +179,7 @@ deployments:
 
   - name: audit-logs
     description: Moves the units of audit_logs past their hot age to the warm tier, and merges late rows.
-    tags: [tiering, lifecycle, hot-to-warm, audit_logs]
+    tags: [tiering, lifecycle, hot-to-warm, audit_logs, start-here]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: {data_class: audit_logs, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -189,7 +189,7 @@ deployments:
 
   - name: audit-logs
     description: Exports the units of audit_logs past their warm age to the lake.
-    tags: [tiering, lifecycle, warm-to-cold, audit_logs]
+    tags: [tiering, lifecycle, warm-to-cold, audit_logs, start-here]
     entrypoint: flows.lifecycle.warm_to_cold
     parameters: {data_class: audit_logs, dataset: null, at: null, dry_run: false}
     work_pool: *work_pool
@@ -287,7 +287,7 @@ deployments:
 
   - name: postgresql-full
     description: Takes a full base backup of PostgreSQL, and verifies it by a test restore.
-    tags: [tiering, backup, postgresql]
+    tags: [tiering, backup, postgresql, start-here]
     entrypoint: flows.backup.backup
     parameters: {store: postgresql, kind: full, source: null, proof: true, if_changed: false, at: null}
     work_pool: *work_pool
@@ -307,7 +307,7 @@ deployments:
 
   - name: mongodb-full
     description: Takes a consistent dump of MongoDB, and verifies it by a test restore.
-    tags: [tiering, backup, mongodb]
+    tags: [tiering, backup, mongodb, start-here]
     entrypoint: flows.backup.backup
     parameters: {store: mongodb, kind: full, source: null, proof: true, if_changed: false, at: null}
     work_pool: *work_pool
@@ -367,7 +367,7 @@ deployments:
 
   - name: lake-full
     description: Takes an inventory of the lake and files buckets with a copy of the new objects, and verifies it by a test restore.
-    tags: [tiering, backup, lake]
+    tags: [tiering, backup, lake, start-here]
     entrypoint: flows.backup.backup
     parameters: {store: lake, kind: full, source: null, proof: true, if_changed: false, at: null}
     work_pool: *work_pool
@@ -415,7 +415,7 @@ deployments:
 
   - name: tier-1
     description: Restores the components of recovery tier 1 onto scratch servers, and measures RTO and RPO.
-    tags: [tiering, recovery, drill]
+    tags: [tiering, recovery, drill, start-here]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 1, incident: complete_outage, seed: null, at: null, check: null, quick: false}
     work_pool: *work_pool
@@ -425,7 +425,7 @@ deployments:
 
   - name: tier-2
     description: Restores the components of recovery tier 2 onto scratch servers, and measures RTO and RPO.
-    tags: [tiering, recovery, drill]
+    tags: [tiering, recovery, drill, start-here]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 2, incident: complete_outage, seed: null, at: null, check: null, quick: false}
     work_pool: *work_pool
@@ -435,7 +435,7 @@ deployments:
 
   - name: tier-3
     description: Restores the components of recovery tier 3 onto scratch servers, and measures RTO and RPO.
-    tags: [tiering, recovery, drill]
+    tags: [tiering, recovery, drill, start-here]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 3, incident: complete_outage, seed: null, at: null, check: null, quick: false}
     work_pool: *work_pool
@@ -624,24 +624,24 @@ deployments:
 
 # Checksums of the generated values, by which your edits are recognised. Leave them as they are.
 generated:
-  flows.lifecycle.hot_to_warm/market-data: 1031e5 829aac 34d669 dda446 809c68 f4534a
+  flows.lifecycle.hot_to_warm/market-data: 1031e5 4915d7 34d669 dda446 809c68 f4534a
   flows.lifecycle.compress/market-data: 834207 f6de23 34d669 dda446 809c68 b47032
-  flows.lifecycle.warm_to_cold/market-data: 1ba334 5e6da7 34d669 dda446 809c68 be50ec
+  flows.lifecycle.warm_to_cold/market-data: 1ba334 36bfaa 34d669 dda446 809c68 be50ec
   flows.lifecycle.expire/market-data: 76d195 12dc6b 34d669 dda446 809c68 121db7
-  flows.lifecycle.hot_to_warm/news-data: f60373 d0703b ab37ed dda446 809c68 a895a9
-  flows.lifecycle.warm_to_cold/news-data: b32b87 b715c8 ab37ed dda446 809c68 d28251
+  flows.lifecycle.hot_to_warm/news-data: f60373 aa4cdc ab37ed dda446 809c68 a895a9
+  flows.lifecycle.warm_to_cold/news-data: b32b87 6cc873 ab37ed dda446 809c68 d28251
   flows.lifecycle.expire/news-data: 813004 593ee4 ab37ed dda446 809c68 b9ba8a
-  flows.lifecycle.hot_to_warm/social-data: 747a08 0d062e 24ea1d dda446 809c68 7f47b7
-  flows.lifecycle.warm_to_cold/social-data: 4b7a65 79e666 24ea1d dda446 809c68 3a4848
+  flows.lifecycle.hot_to_warm/social-data: 747a08 10793a 24ea1d dda446 809c68 7f47b7
+  flows.lifecycle.warm_to_cold/social-data: 4b7a65 872784 24ea1d dda446 809c68 3a4848
   flows.lifecycle.expire/social-data: adb332 8a7a61 24ea1d dda446 809c68 e02c83
-  flows.lifecycle.hot_to_warm/analysis-results: 2e162b 7e67ca f62829 dda446 809c68 b24944
-  flows.lifecycle.warm_to_cold/analysis-results: 4f9181 1a6584 f62829 dda446 809c68 363561
+  flows.lifecycle.hot_to_warm/analysis-results: 2e162b 363149 f62829 dda446 809c68 b24944
+  flows.lifecycle.warm_to_cold/analysis-results: 4f9181 453fc6 f62829 dda446 809c68 363561
   flows.lifecycle.expire/analysis-results: 268f24 4d9bff f62829 dda446 809c68 fa7ddd
-  flows.lifecycle.hot_to_warm/user-data: 36f891 2d9b08 2ff000 dda446 809c68 5803d3
-  flows.lifecycle.warm_to_cold/user-data: 2fcae2 0a4694 2ff000 dda446 809c68 ae5f62
+  flows.lifecycle.hot_to_warm/user-data: 36f891 0213ed 2ff000 dda446 809c68 5803d3
+  flows.lifecycle.warm_to_cold/user-data: 2fcae2 b442f7 2ff000 dda446 809c68 ae5f62
   flows.lifecycle.expire/user-data: 8db08c afb960 2ff000 dda446 809c68 044a8f
-  flows.lifecycle.hot_to_warm/audit-logs: 6df71a ce566d b0962c dda446 809c68 036340
-  flows.lifecycle.warm_to_cold/audit-logs: 14ed01 435b39 b0962c dda446 809c68 4c41f3
+  flows.lifecycle.hot_to_warm/audit-logs: 6df71a cf8220 b0962c dda446 809c68 036340
+  flows.lifecycle.warm_to_cold/audit-logs: 14ed01 40d186 b0962c dda446 809c68 4c41f3
   flows.lifecycle.expire/audit-logs: 7ccc69 56f997 b0962c dda446 809c68 bc2d62
   flows.lifecycle.archive/all: d60020 df672d 40bf61 dda446 809c68 60150a
   flows.restores.rehydrate_objects/all: 657f93 b7069b efa899 dda446 809c68 be47f8
@@ -651,22 +651,22 @@ generated:
   flows.compact.compact/all: 00183b 23c46e 40bf61 dda446 809c68 19261f
   flows.scrub.scrub/all: b206cb dca058 72a0dc dda446 809c68 c95768
   flows.rehydrate.rehydrate/range: a72c67 9bcdf9 4c2088 dda446 809c68 4f53cd
-  flows.backup.backup/postgresql-full: cab783 8e9d66 3c4330 dda446 809c68 fc14fc
+  flows.backup.backup/postgresql-full: cab783 af6147 3c4330 dda446 809c68 fc14fc
   flows.backup.backup/postgresql-incremental: 090c15 8e9d66 974e0e dda446 809c68 fc9a42
-  flows.backup.backup/mongodb-full: 2bcf66 61d9a3 4fae81 dda446 809c68 ffd469
+  flows.backup.backup/mongodb-full: 2bcf66 6e3568 4fae81 dda446 809c68 ffd469
   flows.backup.backup/redis-full: 907878 33d3ca 2c7cef dda446 809c68 293b05
   flows.backup.backup/redis-aof: 9b2bce 33d3ca 1caa65 dda446 809c68 2496b9
   flows.backup.backup/application-data-full: 418b70 9a2dcf 8d7ee5 dda446 809c68 781435
   flows.backup.backup/configuration-full: af7395 6a801c 0e2492 dda446 809c68 731dd7
   flows.backup.backup/configuration-on-change: 41133b 6a801c 761fc5 dda446 809c68 c94f72
-  flows.backup.backup/lake-full: 169775 7ebddf 27b4b5 dda446 809c68 f911b0
+  flows.backup.backup/lake-full: 169775 e15cef 27b4b5 dda446 809c68 f911b0
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
   flows.drill.recover/on-demand: ab6304 886549 8aa589 dda446 74234e 4f53cd
   flows.repair.repair/on-demand: 3ea7d0 886549 d75da4 dda446 74234e 4f53cd
-  flows.drill.dr_drill/tier-1: 522aae 344dd5 8e3e35 dda446 809c68 ca9715
-  flows.drill.dr_drill/tier-2: c7e665 344dd5 225a2a dda446 809c68 12b844
-  flows.drill.dr_drill/tier-3: 772308 344dd5 85dcc0 dda446 809c68 1f841c
+  flows.drill.dr_drill/tier-1: 522aae 4e494b 8e3e35 dda446 809c68 ca9715
+  flows.drill.dr_drill/tier-2: c7e665 4e494b 225a2a dda446 809c68 12b844
+  flows.drill.dr_drill/tier-3: 772308 4e494b 85dcc0 dda446 809c68 1f841c
   flows.regions.replication/all: 4f0c44 228ec8 44136f dda446 809c68 4f53cd
   flows.regions.failover/on-demand: 0e07f9 fedb39 53dd7a dda446 74234e 4f53cd
   flows.regions.failback/on-demand: de3db8 fedb39 44136f dda446 74234e 4f53cd

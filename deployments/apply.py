@@ -83,8 +83,9 @@ def deploy(
     document = derived.document | {
         "deployments": [resolve_names(entry, server) for entry in derived.document["deployments"]]
     }
+    policies = load_policies(configured_policies())
     plan = DeployPlan(
-        survey, InstallationIdentity(str(project), lake_of(settings)), pool, document, variables, form_choices(), reset
+        survey, InstallationIdentity(str(project), lake_of(settings)), pool, document, variables, policies, reset
     )
     plan.require_deployable(take_over)
 
@@ -216,15 +217,6 @@ def lake_of(settings: dict[str, str]) -> str:
     host = re.sub(r"^\w+://([^/]*@)?|[:/].*", "", settings.get("TIERING_S3_URL", ""))
     is_local = host in ("", "127.0.0.1", "localhost")
     return "" if is_local else f"{host}/{settings.get('TIERING_LAKE_BUCKET', 'tiering-lake')}"
-
-
-def form_choices() -> dict[str, list[str]]:
-    """Return the values that the forms offer for the parameters `data_class` and `dataset`."""
-    policies = load_policies(configured_policies())
-    return {
-        "data_class": [policy.name for policy in policies.classes],
-        "dataset": [dataset.name for dataset in policies.datasets if dataset.is_tiered],
-    }
 
 
 def former_limits() -> list[str]:

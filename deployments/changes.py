@@ -7,7 +7,7 @@ import copy
 import fnmatch
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from pathlib import Path
@@ -20,7 +20,7 @@ from prefect.flows import Flow, load_flow_from_entrypoint
 from prefect.workers.process import ProcessWorker
 from pydantic import ValidationError
 
-from deployments import automations, definitions, merge, ownership
+from deployments import automations, definitions, forms, merge, ownership
 from deployments.definitions import Request
 from deployments.edits import CHECKSUMS, checksum_of, key_of
 from deployments.merge import MergedDeployment
@@ -30,6 +30,7 @@ from deployments.runtime import backup_queue
 from tiering import errors
 from tiering.config.prefect_api import TAG, UNFINISHED, Entry, PrefectServer, read_mark
 from tiering.launch import PROJECT, command_of
+from tiering.model import Policies
 from tiering.policy.reader import read_yaml
 from tiering.settings import read_text
 
@@ -132,7 +133,7 @@ class DeployPlan:
     Attributes:
         document: in the format of prefect.yaml.
         variables: environment variables to pass to every run.
-        choices: parameter of our flows → the values that its form offers.
+        policies: what the forms of our flows offer.
         reset: patterns of the deployments whose edits in Prefect are discarded.
     """
 
@@ -141,7 +142,7 @@ class DeployPlan:
     pool: str
     document: Entry
     variables: dict[str, str]
-    choices: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    policies: Policies | None = None
     reset: Sequence[str] = ()
 
     @cached_property
@@ -260,7 +261,7 @@ class DeployPlan:
         """Return the fields that describe a deployment's parameters. Only our own flows get the choices."""
         entry = self.entries[name]
         is_shipped = key_of(entry).partition("/")[0] in {key.partition("/")[0] for key in shipped_slugs()}
-        return definitions.describe_form(load_flow(entry["entrypoint"]), parameters, self.choices if is_shipped else {})
+        return forms.describe_form(load_flow(entry["entrypoint"]), parameters, self.policies if is_shipped else None)
 
     def require_deployable(self, take_over: bool) -> None:
         """Refuse what would harm somebody else's objects, or fail halfway.

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from prefect.flows import Flow
-from prefect.utilities.callables import parameter_schema
-from prefect.utilities.schema_tools import validate
 
 from deployments.ownership import SET_DIRECTORY
 from tiering.config.prefect_api import Entry
@@ -74,21 +71,6 @@ def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull:
     }
     body |= {"work_queue_name": pool["work_queue_name"]} if pool.get("work_queue_name") else {}
     return dict(json.loads(json.dumps(body, default=str)))  # YAML has dates
-
-
-def describe_form(flow: Flow[..., Any], parameters: Entry, choices: Mapping[str, Sequence[str]]) -> Entry:
-    """Return a deployment's parameter schema, in which each parameter of `choices` is a list to choose from.
-
-    The schema is not enforced while a value that a person has set breaks it, such as a dataset that the policy has
-    lost. Prefect would refuse the deployment, and dropping the value would widen its runs. They fail instead.
-    """
-    schema = parameter_schema(flow).model_dump(mode="json", exclude_unset=True)
-    for name, field in schema.get("properties", {}).items():
-        for alternative in field.get("anyOf", [field]):
-            if choices.get(name) and alternative.get("type") == "string":
-                alternative["enum"] = list(choices[name])
-    is_valid = not validate(parameters, schema, ignore_required=True)
-    return {"parameter_openapi_schema": schema, "enforce_parameter_schema": is_valid}
 
 
 def describe_schedule(schedule: Entry) -> Entry:

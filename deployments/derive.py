@@ -24,6 +24,7 @@ from deployments.edits import (
     full_name,
     key_of,
 )
+from tiering.config.prefect_api import START_TAG
 from tiering.context import load_policies
 from tiering.errors import SettingsError
 from tiering.launch import PROJECT
@@ -37,6 +38,11 @@ from tiering.settings import configured_policies, load_settings, read_policies, 
 FILE = "prefect.yaml"
 NAME = TAG = "tiering"
 POOL = "local"
+FIRST_DEPLOYMENTS = (
+    *("hot-to-warm/", "warm-to-cold/", "dr-drill/"),
+    *("backup/postgresql-full", "backup/mongodb-full", "backup/lake-full"),
+)
+"""The beginnings of the names of those that get `START_TAG`."""
 PREFECT_VERSION = "3.9.9"
 VARIABLES = {MONGODB: "TIERING_HOT_MONGO_URL", REDIS: "TIERING_REDIS_URL", BACKUP_KEY: "TIERING_BACKUP_KEY"}
 """What a deployment can need → the setting that provides it."""
@@ -188,10 +194,11 @@ def _describe_entry(deployment: Deployment, pool: str) -> Entry:
         parameters = {"parameters": dict(schedule.parameters)} if schedule.parameters else {}
         return {"cron": schedule.cron, "timezone": schedule.timezone, "slug": schedule.slug, **parameters}
 
+    first_tags = [START_TAG] if deployment.full_name.startswith(FIRST_DEPLOYMENTS) else []
     return {
         "name": deployment.name,
         "description": deployment.description,
-        "tags": list(dict.fromkeys((TAG, *deployment.tags))),
+        "tags": list(dict.fromkeys((TAG, *deployment.tags, *first_tags))),
         "entrypoint": deployment.entrypoint,
         "parameters": dict(deployment.parameters),
         "work_pool": {"name": pool, "job_variables": {"env": dict(ENVIRONMENT)}},

@@ -45,7 +45,7 @@ def backup(
         source: back up only this server: main, hot or warm. Default: each server of the store.
         proof: verify each backup by a test restore, and mark it PROVEN.
         if_changed: for files and the configuration, skip the backup if it would equal the newest one.
-        at: the time to run for, with a time zone. Default: the run's scheduled start. A backup that begins later is
+        at: pretend it is this time. It needs a time zone, and does not schedule the run. A backup that begins later is
             dated when it begins.
     """
     if reason := tasks.backup.why_outdated(store, kind):
@@ -87,7 +87,8 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
     """Expire the backups, WAL and oplog that the retention rules no longer keep, and report the reason for each backup.
 
     Args:
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and delete NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
         dry_run: report what would expire, and delete nothing.
     """
     outcomes = tasks.backup.apply_retention(run_now(at), owner(), dry_run)
@@ -110,7 +111,7 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     The run also fails and sends a notification if the monitor has stopped, which the monitor cannot report itself.
 
     Args:
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
     gaps = result_of(tasks.backup.check_archive_gaps(run_now(at), ARCHIVE_LAG_MAX, return_state=True))
     if gaps:

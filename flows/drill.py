@@ -40,9 +40,9 @@ def dr_drill(
         tier: a recovery tier of the policy file.
         incident: the incident to simulate.
         seed: seeds the random recovery point and the choice of what fails; default: derived from the date.
-        at: the time of the simulated incident, with time zone, from which RTO and RPO count. Nothing stored later
-            is used. Default: when the run was scheduled, so that the wait for a worker is included; for a retry, when
-            that starts.
+        at: pretend that the incident was at this time. It needs a time zone. RTO and RPO count from it, and nothing
+            stored later is used. Default: when the run was scheduled, so that the wait for a worker is included; for a
+            retry, when that starts.
         check: for data corruption, a SELECT that returns rows only if the data is wrong; default: assume that
             corruption started at a random second.
         quick: restore only the latest recovery point, not also a random one and the oldest.

@@ -17,7 +17,8 @@ def trim(at: AwareDatetime | None = None) -> FlowResult:
     """Trim the documents that are older than their window in `hot_windows:`, including unused recalled ones.
 
     Args:
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and delete NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
     """
     now = run_now(at)
     states = {name: tasks.gateway.trim(name, now, return_state=True) for name in tasks.gateway.list_collections()}

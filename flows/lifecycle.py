@@ -5,7 +5,7 @@ of due units seal → check → copy → verify → commit (`submit_move`). Smal
 tiering/lifecycle/runs/run.py decides that order, also for `tiering run`.
 
 A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
-as **Quarantined**, a completed state, while a unit of its datasets is in quarantine and needs an operator. Otherwise
+as **Quarantined**, a completed state, while a unit that has failed its checkpoint needs an operator. Otherwise
 it ends as Completed. Units that another run has leased are reported and skipped. So are those that wait for a
 budget of disk space or WAL, but a wait that needs a person fails the run. A deployment's run moves a backlog only up
 to `sweep.run_budget`, and queues another run for the rest.
@@ -27,7 +27,7 @@ from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_n
 from tasks.lifecycle import MoveGroup, check, choose_datasets, commit, copy, group_of, seal, verify
 from tasks.run_steps import TaskSteps, run_moves
 from tasks.runner import ThreadsOrDask, groups_at_once
-from tiering.model import Transition
+from tiering.model import State, Transition
 from tiering.model.results import MoveResult
 
 
@@ -75,7 +75,8 @@ def hot_to_warm(
     Args:
         data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and move NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
         dry_run: publish the plan, and change nothing.
     """
     return _run_transition(Transition.HOT_TO_WARM, data_class, dataset, at, dry_run)
@@ -94,7 +95,8 @@ def compress(
     Args:
         data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and compress NOW what would be due then. It needs a time zone, and does not
+            schedule the run.
         dry_run: publish the plan, and change nothing.
     """
     return _run_transition(Transition.COMPRESS, data_class, dataset, at, dry_run)
@@ -113,7 +115,8 @@ def warm_to_cold(
     Args:
         data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and move NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
         dry_run: publish the plan, and change nothing.
     """
     return _run_transition(Transition.WARM_TO_COLD, data_class, dataset, at, dry_run)
@@ -132,7 +135,8 @@ def archive(
     Args:
         data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and move NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
         dry_run: publish the plan, and change nothing.
     """
     return _run_transition(Transition.ARCHIVE, data_class, dataset, at, dry_run)
@@ -151,7 +155,8 @@ def expire(
     Args:
         data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and delete NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
         dry_run: publish the plan, and change nothing.
     """
     return _run_transition(Transition.EXPIRE, data_class, dataset, at, dry_run)
@@ -179,5 +184,14 @@ def _run_transition(
         dry_run=dry_run,
         wait_seconds=wait_seconds,
     )
-    result = run_moves(steps, transition, datasets)
-    return conclude_run(result, "Quarantined" if result.quarantined else "Completed")
+    return _conclude_moves(run_moves(steps, transition, datasets), transition)
+
+
+def _conclude_moves(result: MoveResult, transition: Transition) -> MoveResult:
+    """End the run. Each one mentions a quarantine, but only those that it concerns are named after it."""
+    has_checkpoints = transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
+    has_quarantined = any(receipt.state is State.QUARANTINED for receipt in result.receipts)
+    if result.quarantined and (has_checkpoints or has_quarantined):
+        outcome = f"{len(result.quarantined):,} in quarantine, {result.summary}"
+        return conclude_run(result, "Quarantined", outcome=outcome)
+    return conclude_run(result)

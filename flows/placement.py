@@ -35,7 +35,7 @@ def placement(
     Args:
         data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
         dry_run: publish the terms of every score, and record nothing.
     """
     datasets = choose_datasets(data_class, dataset)

@@ -20,7 +20,7 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
 
     Args:
         market: the market whose trading hours and holidays the users follow.
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
     training = tasks.preload.train(run_now(at), market)
     tasks.preload.show_training(training)

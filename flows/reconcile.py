@@ -21,7 +21,7 @@ def reconcile(
     The run ends as Failed if rows are lost; its artifact lists them.
 
     Args:
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
         dry_run: list the repairs, and change nothing.
         accept_loss: continue without the lake objects that are in no store.
         unattended: act only after a failover of PostgreSQL, and only if that loses and erases nothing.

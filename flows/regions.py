@@ -66,7 +66,7 @@ def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
     """Simulate the loss of the primary and promote clones of the replicas; measure RTO and RPO, sign, notify.
 
     Args:
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
     with resource_scope():
         drill_state = tasks.regions.open_drill(attempt_began_at(at), return_state=True)

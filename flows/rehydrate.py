@@ -33,7 +33,7 @@ def rehydrate(
         begin: start of the range; whole units are copied.
         end: end of the range, exclusive.
         keep_for: how long to keep the copies: `7d`, `12h`, `1mo`.
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
     now = run_now(at)
     until = tasks.rehydrate.expiry_of_copies(now, keep_for)

@@ -37,7 +37,7 @@ def rehydrate_objects(
         prefix: restore the objects with this key prefix, of any dataset.
         days: how long the restored objects stay readable.
         speed: "Standard" (12 hours) or "Bulk" (48 hours, cheapest).
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
     """
     now = run_now(at)
     requested = []

@@ -63,8 +63,10 @@ def name_run_as(template: str) -> Callable[[], str]:
 
 
 def dated_name(title: str) -> str:
-    """Add the run's time to a title, and whether it is a dry run."""
+    """Add the run's time to a title, and whether that is pretended or the run is a dry run."""
     parameters = runtime.flow_run.parameters
+    if parameters.get("at"):
+        title += " pretending it is"
     name = f"{one_line(title)} {run_now(parameters.get('at')):%Y-%m-%d %H:%M}Z"
     return f"{name} (dry run)" if parameters.get("dry_run") else name
 
@@ -101,14 +103,16 @@ def failed(result: T, message: str, *, outcome: str = "") -> T:
     return cast(T, Failed(message=message, data=error))
 
 
-def conclude_run(result: Result, name: str = "Completed") -> Result:
+def conclude_run(result: Result, name: str = "Completed", *, outcome: str = "") -> Result:
     """End a flow's run with the result's summary, or as Failed with its first problems. The artifacts list all."""
     if not result.problems:
-        return completed(result, result.summary, name)
+        return completed(result, result.summary, name, outcome=outcome)
     # Subjects are grouped by message, so that one outage does not crowd out the other problems.
     subjects: dict[str, list[str]] = {}
     for subject, text in result.problems.items():
         subjects.setdefault(text[:PROBLEM_CHARACTERS_MAX], []).append(subject)
     details = "; ".join(f"{abbreviate(names)}: {text}" for text, names in list(subjects.items())[:PROBLEMS_MAX])
     failures = f"{len(result.problems)} failed"
-    return failed(result, f"{failures}; {result.summary}. {details}", outcome=f"{failures}, {result.summary}")
+    return failed(
+        result, f"{failures}; {result.summary}. {details}", outcome=f"{failures}, {outcome or result.summary}"
+    )

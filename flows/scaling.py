@@ -19,7 +19,7 @@ def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgres
     """Measure a store's utilisation, and add or remove a node if a threshold is crossed.
 
     Args:
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
     scale = tasks.scaling.scale_redis if store == "redis" else tasks.scaling.scale_postgresql

@@ -18,7 +18,8 @@ def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     """Delete superseded copies whose undo window is over, and the leftovers of crashed runs.
 
     Args:
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time, and delete NOW what would be due then. It needs a time zone, and does not schedule
+            the run.
         dry_run: list what would be deleted, and delete nothing.
     """
     results = sweep_copies(run_now(at), owner(), dry_run)

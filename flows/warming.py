@@ -42,7 +42,7 @@ def warm_cache(
     Args:
         mode: which keys to load.
         market: the market whose keys to load; default: each market that trades today.
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: pretend it is this time. It needs a time zone, and does not schedule the run.
         dry_run: publish what would be loaded, and load nothing.
     """
     now = run_now(at)

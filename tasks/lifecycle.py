@@ -174,7 +174,7 @@ def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
     return group.after_step(outcome.remaining, outcome.failed, outcome.leased)
 
 
-@task(name="take receipts", **PLAN)
+@task(name="take receipts", task_run_name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | None]:
     """Read the result or the progress of one dataset's moves, in the given order, and its disk space after them."""
     from tiering import lifecycle

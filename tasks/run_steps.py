@@ -50,6 +50,7 @@ class TaskSteps:
     wait_seconds: float = 0.0
     forces_search: bool = False
     _prepared: dict[str, list[State[Any]]] = field(default_factory=dict)
+    _begun: dict[str, list[State[Any]]] = field(default_factory=dict)
     _seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
 
     def prepare(self, dataset: str) -> None:
@@ -70,9 +71,12 @@ class TaskSteps:
         return plan
 
     def begin(self, plan: Plan) -> list[MoveGroup]:
-        """Begin the next wave."""
+        """Begin the next wave. The receipts get an edge from this task."""
         with self._measure("recording the plan"):
-            return lifecycle.begin_moves(plan, self.moved_at(), self.owner, self.lanes())
+            state = lifecycle.begin_moves(plan, self.moved_at(), self.owner, self.lanes(), return_state=True)
+        groups = state.result()
+        self._begun[plan.dataset] = [state]
+        return groups
 
     def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
         """Move the groups."""
@@ -89,7 +93,7 @@ class TaskSteps:
 
     def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
         """Read the receipts, and publish them with the time that the plan took."""
-        receipts, space = lifecycle.take_receipts(move_ids)
+        receipts, space = lifecycle.take_receipts(move_ids, wait_for=self._begun.pop(dataset, []))
         seconds = {
             "waiting for a worker": self.wait_seconds,
             **self._seconds,

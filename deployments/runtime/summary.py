@@ -8,10 +8,11 @@ import shutil
 import sys
 from pathlib import Path
 
-from deployments.external import WorkerTarget
+from deployments.external import UI_PATH, WorkerTarget
 from deployments.runtime.bringup import monitor_url, ui_url
 from deployments.runtime.first_commands import first_commands, is_installed
 from deployments.runtime.monitor_settings import LOGIN, read_setting
+from tiering.config.prefect_api import START_PAGE
 
 
 def activate_command() -> str:
@@ -32,8 +33,10 @@ def addresses(stack_dir: Path) -> str:
             "PREFECT_API_AUTH_STRING in .env is user:password, for both\n"
             "            (Prefect asks for all of it in one field, the monitor for the two parts)"
         )
+    ui_path = "" if WorkerTarget.read(stack_dir).address else UI_PATH
     return f"""\
 Prefect UI: {ui_url(stack_dir)}
+Start here: {ui_url(stack_dir)}{ui_path}{START_PAGE} (moves, backups and drills)
 Monitor:    {monitor_url(stack_dir)}
 Login:      {login}"""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import stat
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -65,6 +66,13 @@ def test_invalid_plan_arguments_are_reported(
     install("market_bars")
     done = run("plan", *arguments)
     assert (done.returncode, message in done.stderr) == (code, True), done.stderr
+
+
+@pytest.mark.slow
+def test_a_unit_that_waits_for_newer_rows_has_no_next_change_in_the_past(seeded: Run) -> None:
+    lines = seeded("plan", "--dataset", "market_bars", "--at", "2099-01-01T00:00Z").stdout.splitlines()
+    [line] = [line for line in lines if " hot " in line and " newest " in line]
+    assert not re.search(r"\d{4}-\d\d-\d\d", line)
 
 
 @pytest.mark.slow

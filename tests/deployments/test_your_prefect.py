@@ -216,7 +216,8 @@ def test_edits_in_prefect_stay_until_they_are_reset(shared, project, how, monkey
     schedule = {name: f"{path[name]}/schedules/{one['schedules'][0]['id']}" for name, one in found.items()}
     choices = found["plain"]["parameter_openapi_schema"]["properties"]
     assert "news_data" in choices["data_class"]["anyOf"][0]["enum"]
-    assert "market_bars" in choices["dataset"]["anyOf"][0]["enum"]
+    assert "news" in choices["dataset"]["anyOf"][0]["enum"]
+    assert "market_bars" not in choices["dataset"]["anyOf"][0]["enum"]
     if how == "over release 0.3.0":
         for name, one in found.items():
             del one["job_variables"]["tiering"]["applied"], one["job_variables"]["tiering"]["version"]

@@ -227,6 +227,20 @@ def test_each_kind_of_failure_sends_one_message_and_a_healthy_hour_none(
         ]
 
 
+def test_a_mistyped_parameter_neither_raises_an_alert_nor_hides_one(
+    world: InstalledTable, project: PrefectProject
+) -> None:
+    healthy, broken = project.deploy("hot-to-warm/healthy"), project.deploy("hot-to-warm/broken")
+    project.add_run(broken, "FAILED", message="the disk is full")
+    for parameters in ({"at": "2026-12-01"}, {"dataset": "market_bar"}):
+        message = run(hot_to_warm, **parameters).message
+        for deployment in (healthy, *[broken] * (PAGE_RUNS // 2)):
+            project.add_run(deployment, "FAILED", message=message, parameters=parameters)
+    details = RunCollector(project.server)().details
+    assert [series.of for series in details] == ["hot-to-warm/broken"]
+    assert "the disk is full" in str(details)
+
+
 def test_run_that_has_notified_by_itself_is_shown_but_not_sent_again(
     stack: Stack, world: InstalledTable, project: PrefectProject, policy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,11 @@ pytestmark = pytest.mark.slow
 
 NAME = "hot-to-warm/market-data"
 # Fields that are generated for each deployment, or that depend on other activity on the server.
+FORM_KEYS = {
+    "at": ("title", "position"),
+    **dict.fromkeys(("data_class", "dataset", "store", "kind"), ("anyOf", "$ref", "enum", "type")),
+}
+"""What only we put into a form; test_forms.py has it."""
 VOLATILE = {"id", "created", "updated", "flow_id", "deployment_id", "labels", "last_polled", "status"}
 
 
@@ -49,9 +54,9 @@ def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
     for one in found:
         (one["global_concurrency_limit"] or {}).pop("name", None)  # it holds the deployment's id
         one["job_variables"].pop("tiering", None)  # our mark
-        for described in one["parameter_openapi_schema"]["properties"].values():
-            if described["title"] in ("data_class", "dataset"):  # the choices, which only the policy file knows
-                described.get("anyOf", [described])[0].pop("enum", None)
+        for name, described in one["parameter_openapi_schema"]["properties"].items():
+            for key in FORM_KEYS.get(name, ()):
+                described.pop(key, None)
         if one["entrypoint"].startswith(backup_queue.FLOWS):  # only our own pool has their queue, and the file does not
             del one["work_queue_name"], one["work_queue_id"]
         one["schedules"].sort(key=lambda schedule: schedule["slug"])  # those created together have no defined order

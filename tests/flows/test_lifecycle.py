@@ -104,7 +104,7 @@ def test_dry_run_needs_no_write_privilege(
         assert ended.is_completed(), ended.message
         with get_client(sync_client=True) as client:
             run_name = client.read_flow_run(ended.state_details.flow_run_id).name
-        assert run_name.startswith("hot-to-warm market_data/market_bars 2024-06-20 12:00Z (dry run): ")
+        assert run_name.startswith("hot-to-warm market_data/market_bars pretending it is 2024-06-20 12:00Z (dry run): ")
         assert ended.message == "2 moves due; dry run, nothing was changed"
         assert [row["unit"] for row in artifact("hot-to-warm-market-bars-plan")] == [
             str(Unit(BARS, days_ago(days), days_ago(days - 1))) for days in (800, 30)
@@ -136,6 +136,9 @@ def test_a_bad_unit_is_quarantined_visibly_in_every_run(world: InstalledTable) -
         "Quarantined",
         f"0 units done; 1 in quarantine until `tiering release`: {unit}",
     )
+    with get_client(sync_client=True) as client:
+        assert client.read_flow_run(ended.state_details.flow_run_id).name.endswith(": 1 in quarantine, 1 unit done")
+    assert run(expire, dataset=BARS).name == "Completed"
 
 
 @pytest.mark.slow
@@ -234,6 +237,7 @@ def test_concurrent_runs_move_every_unit_once(world: InstalledTable) -> None:
         ({"data_class": "weather"}, "choose datasets weather: no such tiered dataset"),
         ({"dataset": "positions"}, "choose datasets positions: no such tiered dataset"),
         ({"at": "2024-06-20T12:00:00"}, "timezone"),
+        ({"data_class": "market_data", "dataset": "news"}, "it belongs to the class news_data"),
         ({"at": "soon"}, "datetime"),
         ({"datasets": "market_bars"}, "unexpected"),
     ],

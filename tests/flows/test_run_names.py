@@ -34,7 +34,7 @@ def test_a_run_is_renamed_when_it_ends_and_keeps_its_owner(prefect, result, outc
 
     with get_client(sync_client=True) as client:
         name = client.read_flow_run(ended.state_details.flow_run_id).name
-    assert name == f"tidy-up orders 2026-11-22 21:30Z: {outcome}"
+    assert name == f"tidy-up orders pretending it is 2026-11-22 21:30Z: {outcome}"
     assert len(owners) == 1
 
 

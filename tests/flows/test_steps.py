@@ -102,6 +102,8 @@ def test_graph_has_the_five_steps_and_their_true_states(world: InstalledTable) -
     assert chains(ended.state_details.flow_run_id, 1) == [chain(check="Quarantined", **skipped)]
     red = [run["name"] for run in task_runs(ended.state_details.flow_run_id, 10) if run["state_type"] == "FAILED"]
     assert red == ["check market_bars/2024-05-21"]
+    [receipts] = [run for run in task_runs(ended.state_details.flow_run_id, 10) if run["name"].startswith("take rec")]
+    assert receipts["task_inputs"].get("wait_for")
     assert (ended.is_completed(), ended.name) == (True, "Quarantined")
 
 

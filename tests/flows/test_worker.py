@@ -89,7 +89,7 @@ def test_a_deployment_of_one_class_never_runs_for_all(
     finally:
         client.request("PATCH", path, json={key: found[key] for key in ("parameters", "job_variables")})
     for ended in (nulls, missing, empty):
-        assert ended.name.startswith("expire market_data 2024-06-20 12:00Z (dry run): ")
+        assert ended.name.startswith("expire market_data pretending it is 2024-06-20 12:00Z (dry run): ")
         assert ended.parameters["data_class"] == "market_data"
     assert states(world) == []
     # Only market_bars is installed, so the runs have failed for the other datasets of the class, and say so plainly.
@@ -97,7 +97,7 @@ def test_a_deployment_of_one_class_never_runs_for_all(
     assert ("tiering install" in logs, "Traceback" in logs) == (True, False)
     archive = client.request("GET", "/deployments/name/archive/all").json()["id"]
     archived = run(f"/deployments/{archive}", data_class=None, dry_run=True)
-    assert archived.name.startswith("archive everything 2024-06-20 12:00Z (dry run): ")
+    assert archived.name.startswith("archive everything pretending it is 2024-06-20 12:00Z (dry run): ")
 
 
 def runs_of(client: SyncPrefectClient, deployment: str) -> list[FlowRun]:

@@ -48,5 +48,5 @@ def call_flow(prefect, site, flow, **parameters):
         document = {"error": {"type": type(error).__name__}}
     messages = [state.message, *document.get("problems", {}).values()]  # the state has only their beginnings
     messages += [receipt["problem"] for receipt in document.get("receipts", ()) if receipt["problem"]]
-    is_done = state.is_completed() and state.name != "Quarantined"
+    is_done = state.is_completed() and not document.get("quarantined")
     return CommandResult(0 if is_done else 1, json.dumps(document, default=str), "\n".join(messages))

@@ -38,6 +38,9 @@ VERSION_MIN = (3, 5)
 UNFINISHED = ("RUNNING", "PENDING", "CANCELLING")
 TAG = "tiering"
 """The tag of our deployments, and the name of the job variable that marks them as ours."""
+START_TAG = "start-here"
+START_PAGE = f"/deployments?tags=%5B%22{START_TAG}%22%5D&limit=25"
+"""The page of the UI that lists only the moves, backups and drills."""
 FIRST_BACKUP_TAG = "first-backup"
 
 BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*}}")

@@ -168,6 +168,9 @@ def select_datasets(policies: Policies, dataset: str | None = None, data_class: 
         d for d in tiered if (dataset in (None, d.name) or d.name in children) and data_class in (None, d.policy.name)
     ]
     if not selection:
+        if its_class := next((d.policy.name for d in tiered if d.name == dataset), None):
+            cause = f"it belongs to the class {its_class}, not to {data_class}"
+            raise errors.BadArgument("choose datasets", str(dataset), cause, "Choose that class, or its deployment.")
         subject = " ".join(name for name in (data_class, dataset) if name) or "any"
         names = ", ".join(f"{d.name} ({d.policy.name})" for d in tiered)
         hint = f"Tiered datasets: {names}." if tiered else "The policy file has none; see `tiering policies lint`."

@@ -20,6 +20,9 @@ FINDINGS = ("log-gaps/all", "replication/all")
 SETUP_TIME = timedelta(hours=1)
 """`tiering up` starts the schedules before `tiering install` can run. For so long, a run may fail for lack of it."""
 
+REFUSALS = ("Validation of flow parameters failed", "Flow run encountered an exception: BadArgument:")
+"""How Prefect begins the message of a run whose parameters it has refused, or we have."""
+
 NOTIFY_TASK = "notify"
 DEPLOYMENTS_SECONDS = 300.0
 """How long the list of deployments is reused: reading it costs the server far more than filtering runs."""
@@ -83,9 +86,12 @@ class RunCollector:
     def _newest_runs(self, state_type: str, since: datetime) -> Iterator[Entry]:
         """Yield each deployment's newest run of a state type. The requests do not grow with the number of runs."""
         remaining = set(self._deployments)
-        while remaining and (runs := self._ended_runs(remaining, state_type, since.isoformat())):
+        mistyped_ids: list[str] = []
+        while remaining and (runs := self._ended_runs(remaining, state_type, since.isoformat(), mistyped_ids)):
             for run in runs:
-                if run["deployment_id"] in remaining:
+                if _is_mistyped(run, self._deployments[run["deployment_id"]]):
+                    mistyped_ids.append(run["id"])
+                elif run["deployment_id"] in remaining:
                     remaining.remove(run["deployment_id"])
                     yield run
             if len(runs) < PAGE_RUNS:
@@ -118,9 +124,12 @@ class RunCollector:
             for task in self._server.request("POST", "/task_runs/filter", filters)
         )
 
-    def _ended_runs(self, deployment_ids: Collection[str], state_type: str, since: str) -> list[Entry]:
+    def _ended_runs(
+        self, deployment_ids: Collection[str], state_type: str, since: str, skipped_ids: Collection[str] = ()
+    ) -> list[Entry]:
         """List the runs that have ended in a state type since a time, newest first."""
         filters = {
+            "id": {"not_any_": list(skipped_ids)},
             "deployment_id": {"any_": list(deployment_ids)},
             "state": {"type": {"any_": [state_type]}},
             "end_time": {"after_": since},
@@ -135,6 +144,13 @@ class RunCollector:
 def lacks_installation(run: Entry) -> bool:
     """Return whether a run has failed because `tiering install` had not been run."""
     return "`tiering install`" in _message_of(run)
+
+
+def _is_mistyped(run: Entry, deployment: Entry) -> bool:
+    """Return whether a run was refused for a parameter that was given to it alone. Whoever started it sees that."""
+    usual = deployment["parameters"] or {}
+    has_own_values = any(value not in (None, usual.get(name)) for name, value in run["parameters"].items())
+    return has_own_values and not run["auto_scheduled"] and _message_of(run).startswith(REFUSALS)
 
 
 def _message_of(run: Entry) -> str:

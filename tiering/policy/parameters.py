@@ -1,8 +1,48 @@
-"""The parameters of a deployment's runs: which values an empty one inherits. Pure."""
+"""The parameters of a deployment's runs: which values a form offers, and which an empty one inherits. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+
+from tiering.model import Dataset, Policies, StorageClass
+from tiering.policy.kinds import rules_of
+
+_IDENTITY = ("data_class", "store", "kind")
+"""Another value of these has a deployment of its own, if it can work."""
+
+
+def accepted_values(policies: Policies) -> dict[str, list[str]]:
+    """Return the values of the parameters that only the policy knows."""
+    return {
+        "data_class": [policy.name for policy in policies.classes],
+        "dataset": [dataset.name for dataset in policies.datasets if dataset.is_tiered],
+    }
+
+
+def offered_values(flow: str, parameters: Mapping[str, object], policies: Policies) -> dict[str, list[str]]:
+    """Return the values that can work together with a deployment's other parameters."""
+    datasets = [dataset for dataset in policies.datasets if dataset.is_tiered and _applies_to(flow, dataset)]
+    if data_class := parameters.get("data_class"):
+        datasets = [dataset for dataset in datasets if dataset.policy.name == data_class]
+    offered = {
+        "data_class": [dataset.policy.name for dataset in datasets],
+        "dataset": [dataset.name for dataset in datasets],
+    }
+    return offered | {name: [str(parameters[name])] for name in _IDENTITY if parameters.get(name)}
+
+
+def _applies_to(flow: str, dataset: Dataset) -> bool:
+    match flow:
+        case "hot-to-warm" | "compress" | "warm-to-cold":
+            return flow.replace("-", "_") in rules_of(dataset).flows
+        case "compact" | "rehydrate" | "scrub":
+            return "warm_to_cold" in rules_of(dataset).flows
+        case "archive":
+            return bool(dataset.storage)
+        case "rehydrate-objects":
+            return StorageClass.DEEP_ARCHIVE in dict(dataset.storage)
+        case _:
+            return True
 
 
 def is_empty(value: object) -> bool:

@@ -137,7 +137,7 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
         for stay in plan.stays:
             row = counts.setdefault((plan.dataset, str(stay.tier), stay.reasons[0].code), [0, None])
             row[0] += 1
-            dates = [date for date in (row[1], stay.next_date) if date]
+            dates = [date for date in (row[1], stay.next_date) if date and date >= plans.now]
             row[1] = min(dates, default=None)
     stay_rows = [(*key, *row) for key, row in sorted(counts.items())]
     return [
