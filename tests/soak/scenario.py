@@ -160,6 +160,7 @@ class Scenario:
         dice = random.Random(self.seed)
         kinds = ([kind for kind in FaultKind if (kind in CLUSTER_FAULTS) == self.is_cluster] * count)[:count]
         dice.shuffle(kinds)
+        kinds.sort(key=lambda kind: kind is not FaultKind.FREEZE_WORKER)  # it needs a partition that is still due
         if self.is_cluster:  # the rebuild after a failover would remove the slot that a switchover has left
             kinds.append(FaultKind.SWITCH_OVER)
         return [(self.time_at(0.15 + 0.5 * (index + dice.random()) / count), kind) for index, kind in enumerate(kinds)]
