@@ -15,6 +15,7 @@ NUMBERS = st.integers(0, 2**32)
 TEXTS = st.text(st.characters(exclude_characters="\n"))
 ENTRIES = st.builds(ArchiveEntry, NUMBERS, st.tuples(NUMBERS, NUMBERS), TEXTS, st.lists(NUMBERS).map(tuple))
 CRON = DumpedExtension("pg_cron", "1.6", "pg_catalog", False, ["cron job"])
+NOTHING = dumps.DestinationObjects()
 DATABASE = DumpedDatabase("shop", 14, "UTF8", "C", "C", [CRON], {}, [], [], [], [], [])
 
 
@@ -31,7 +32,21 @@ def test_a_listing_is_parsed_whatever_the_names(entries):
 def test_only_a_new_primary_gets_the_logins_to_other_servers(use):
     texts = ["TABLE DATA public t me", "TABLE DATA cron job me", "ACL public TABLE t me", "USER MAPPING - USER MAPPING"]
     entries = [ArchiveEntry(number, (0, 0), text) for number, text in enumerate(texts)]
-    assert dumps.select_entries(entries, DATABASE, use, ["pg_cron"]) == ([0], [2, 3] if use is DumpUse.PRIMARY else [2])
+    assert dumps.select_entries(entries, DATABASE, use, ["pg_cron"], NOTHING) == (
+        [0],
+        [2, 3] if use is DumpUse.PRIMARY else [2],
+    )
+
+
+@pytest.mark.parametrize("use", list(DumpUse))
+def test_only_a_new_primary_gets_the_jobs_of_pg_cron(use):
+    jobs = ArchiveEntry(1, (0, 0), "TABLE DATA cron job me")
+    assert dumps.select_entries([jobs], DATABASE, use, [], NOTHING) == ([1] if use is DumpUse.PRIMARY else [], [])
+
+
+def test_a_view_of_the_jobs_is_optional_without_pg_cron():
+    entries = [ArchiveEntry(1, (0, 0), "EXTENSION - pg_cron "), ArchiveEntry(2, (0, 0), "VIEW public jobs me", (1,))]
+    assert dumps.select_entries(entries, DATABASE, DumpUse.SCRATCH, ["pg_cron"], NOTHING) == ([], [2])
 
 
 def test_a_manifest_of_a_later_format_is_not_called_corrupt():

@@ -13,12 +13,14 @@ from tiering.errors import CorruptCopy, Unsupported
 
 FORMAT_VERSION = 1
 TIMESCALE = "timescaledb"
+CRON = "pg_cron"
 
 _ENTRY = re.compile(r"(\d+); (\d+) (\d+) (.*)")
 _DEPENDS_ON = ";\tdepends on:"
-_OUTWARD_KINDS = ("USER MAPPING ", "EVENT TRIGGER ", "PUBLICATION ")
+_OUTWARD_KINDS = ("USER MAPPING ", "EVENT TRIGGER ", "PUBLICATION ", "TABLE DATA cron job ")
 """Objects with which a database connects to other servers or acts for them. Only a new primary gets them."""
-_OPTIONAL_KINDS = (*_OUTWARD_KINDS, "ACL ", "DEFAULT ACL ", "SECURITY LABEL ", "MATERIALIZED VIEW DATA ")
+_PRIVILEGE_KINDS = ("ACL ", "DEFAULT ACL ")
+_OPTIONAL_KINDS = (*_OUTWARD_KINDS, *_PRIVILEGE_KINDS, "SECURITY LABEL ", "MATERIALIZED VIEW DATA ")
 """Entries that hold no original rows, and may need privileges that a managed service does not grant."""
 
 
@@ -87,6 +89,34 @@ class ArchiveEntry:
     text: str
     depends_on: tuple[int, ...] = ()
 
+    @property
+    def identity(self) -> str:
+        """What names the same object in another database: the text without the owner."""
+        return self.text.rpartition(" ")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class DestinationObjects:
+    """What a database has before a restore, from its provider and its extensions.
+
+    Attributes:
+        identities: those of the entries that a dump of it has.
+        closed_schemas: the schemas in which our role cannot create objects.
+        kept_relations: the tables and sequences that the restore does not write, as `schema name`.
+    """
+
+    identities: frozenset[str] = frozenset()
+    closed_schemas: tuple[str, ...] = ()
+    kept_relations: tuple[str, ...] = ()
+
+    def has_object(self, entry: ArchiveEntry) -> bool:
+        """Return whether an entry defines an object that exists. Privileges add to the existing ones."""
+        return entry.identity in self.identities and not entry.text.startswith(_PRIVILEGE_KINDS)
+
+    def is_closed_to(self, entry: ArchiveEntry) -> bool:
+        """Return whether an entry is in a closed schema."""
+        return any(re.match(f"[A-Z ]+ {re.escape(schema)} ", entry.text) for schema in self.closed_schemas)
+
 
 def manifest_to_json(databases: list[DumpedDatabase]) -> bytes:
     """Serialise the manifest of a backup."""
@@ -115,7 +145,11 @@ def parse_archive_listing(listing: str) -> list[ArchiveEntry]:
 
 
 def select_entries(
-    entries: Sequence[ArchiveEntry], dumped: DumpedDatabase, use: DumpUse, absent_extensions: Collection[str]
+    entries: Sequence[ArchiveEntry],
+    dumped: DumpedDatabase,
+    use: DumpUse,
+    absent_extensions: Collection[str],
+    destination: DestinationObjects,
 ) -> tuple[list[int], list[int]]:
     """Return the numbers of the entries that must succeed, and of those whose failure is only reported.
 
@@ -130,25 +164,42 @@ def select_entries(
                 for kind in ("TABLE DATA", "SEQUENCE SET", "POLICY", "ROW SECURITY"):
                     absent_prefixes.append(f"{kind} {relation} ")
     left_out = tuple(absent_prefixes)
+    for relation in destination.kept_relations:
+        left_out += (f"TABLE DATA {relation} ", f"SEQUENCE SET {relation} ")
     if use is not DumpUse.PRIMARY:
         left_out += _OUTWARD_KINDS
 
     required = list[int]()
     optional = list[int]()
     groups: dict[int, list[int]] = {}
+    cron_entries = _with_dependents(entries, f"EXTENSION - {CRON} ") if CRON in absent_extensions else set()
     for entry in entries:
-        if entry.text.startswith(existing + left_out) or entry.object_id in dumped.omitted_keys:
+        is_left_out = entry.text.startswith(existing + left_out) or entry.object_id in dumped.omitted_keys
+        if is_left_out or destination.has_object(entry):
             group = []
+        elif entry.text.startswith("TABLE DATA "):
+            # Rows are never optional: after a refused COPY, psql would run them as commands.
+            group = required
         elif entry.text.startswith(_OPTIONAL_KINDS):
             group = optional
         elif entry.text.startswith("COMMENT ") and entry.depends_on:
             # A comment is required, optional or skipped together with the object that it describes.
             group = groups.get(entry.depends_on[0], optional)
+        elif entry.number in cron_entries or destination.is_closed_to(entry):
+            group = optional
         else:
             group = required
         group.append(entry.number)
         groups[entry.number] = group
     return required, optional
+
+
+def _with_dependents(entries: Sequence[ArchiveEntry], prefix: str) -> set[int]:
+    numbers = set[int]()
+    for entry in entries:  # each follows those that it depends on
+        if entry.text.startswith(prefix) or numbers.intersection(entry.depends_on):
+            numbers.add(entry.number)
+    return numbers
 
 
 def compare_tables(expected: Mapping[str, tuple[int, str]], restored: Mapping[str, tuple[int, str]]) -> list[str]:

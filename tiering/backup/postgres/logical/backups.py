@@ -186,7 +186,7 @@ class LogicalBackups(StoreBackups):
         for number, (dumped, url) in enumerate(zip(manifest, urls, strict=True)):
             parts = [part for part in backup.objects if part.name.startswith(f"{backup.prefix}dump-{number}.")]
             archive = DumpArchive(tools, backup.backup_id, partial(self.catalogue.vault.stream, parts))
-            remarks += restore_dump(archive, dumped, url, use)
+            remarks += restore_dump(archive, dumped, url, use, find_dump_tools)
         if len(remarks) > _REMARKS_MAX:
             log.warning("restore of %s: %s", backup.backup_id, "; ".join(remarks[_REMARKS_MAX:]))
         return remarks[:_REMARKS_MAX]

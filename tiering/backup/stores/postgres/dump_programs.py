@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import secrets
@@ -107,6 +108,13 @@ def dump_definitions(tools: PgTools, url: SecretStr, tables: Sequence[str], *, h
     return re.sub(r"(?m)^(\\(un)?restrict \w+|SET (transaction|lock)_timeout = 0;)$", "", script)
 
 
+def list_definitions(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: DumpedDatabase) -> str:
+    """Return the table of contents of a dump without rows. Raises as `open_dump`."""
+    with open_dump(tools, url, snapshot, dumped, ["--schema-only"]) as output:
+        archive = output.read()
+    return DumpArchive(tools, dumped.name, lambda: io.BytesIO(archive)).read_listing()
+
+
 @dataclass(frozen=True)
 class DumpArchive:
     """An archive of pg_dump. Each use reads it from its start, and only as far as it needs."""
@@ -121,11 +129,19 @@ class DumpArchive:
             return output.read().decode(errors="replace")
 
     def run_entries(
-        self, numbers: Sequence[int], url: SecretStr, observer: Connection, options: Sequence[str], *, is_strict: bool
+        self,
+        numbers: Sequence[int],
+        url: SecretStr,
+        observer: Connection,
+        options: Sequence[str],
+        *,
+        is_strict: bool,
+        preamble: str = "",
     ) -> list[tuple[str, str]]:
         """Run entries in a database, and return the SQLSTATE and message of each error; if `is_strict`, stop at one.
 
         `options` are pg_restore's. `observer` is another connection to the server, which reports to the watchdog.
+        `preamble` is a statement to run first.
 
         Raises:
             CorruptCopy: the archive is damaged.
@@ -138,6 +154,7 @@ class DumpArchive:
         command = [self.tools.program("psql"), "--no-psqlrc", "--quiet", f"--output={os.devnull}", *login]
         command += ["--set=VERBOSITY=verbose", f"--set=ON_ERROR_STOP={int(is_strict)}"]
         with ThreadPoolExecutor(1, "restore") as pool, _start(command, environment) as psql:
+            psql.stdin.write(f"{preamble};\n".encode())
             future = pool.submit(self._send_script, numbers, options, psql, observer.server_version)
             _await_session(future, observer, session)
             code, messages = psql.finish()

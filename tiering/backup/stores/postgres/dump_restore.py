@@ -1,12 +1,13 @@
-"""Restore a dump into an empty database, and compare every table with the snapshot. Nothing is ever overwritten.
+"""Restore a dump into a new database, and compare every table with the snapshot. Nothing is ever overwritten.
 
 Source for TimescaleDB: the functions in sql/restoring.sql of https://github.com/timescale/timescaledb
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 import psycopg2
 from psycopg2 import sql
@@ -15,16 +16,24 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.plan import dumps
-from tiering.backup.plan.dumps import TIMESCALE, DumpedDatabase, DumpUse
-from tiering.backup.stores.postgres.dump_programs import DumpArchive
-from tiering.backup.stores.postgres.dump_snapshot import hash_tables, list_relations
-from tiering.model.text import plural
+from tiering.backup.plan.dumps import CRON, TIMESCALE, DestinationObjects, DumpedDatabase, DumpUse
+from tiering.backup.plan.source_inventory import describe_names
+from tiering.backup.stores.postgres.dump_destination import (
+    ProviderSchemas,
+    find_unwritable_configuration,
+    require_new_database,
+)
+from tiering.backup.stores.postgres.dump_programs import DumpArchive, list_definitions
+from tiering.backup.stores.postgres.dump_snapshot import describe_database, hash_tables
+from tiering.backup.stores.postgres.programs import PgTools
 from tiering.stores.postgres.connection import Postgres, classify_sqlstate, execute, fetch, fetch_value, map_errors
 from tiering.stores.postgres.restore_settings import UNFINISHED_SCHEMA
 
 SCRATCH_HINT = "Set TIERING_SCRATCH_PG_URL to a server like the original, with a role that may create its extensions."
 _PAUSE_JOBS = """SELECT {0}.alter_job(job_id, scheduled => false) FROM timescaledb_information.jobs
                  WHERE pg_has_role(owner::oid, 'USAGE')"""
+_SKIP_TRIGGERS = "SET session_replication_role = replica"
+"""A dump has its rows in no order that existing foreign keys accept, and already has what triggers would add."""
 _LOCKS_PER_TABLE = 20
 """Generous, for a table with its type, indexes, constraints and TOAST table."""
 _LOCKS_MAX = "SELECT current_setting('max_locks_per_transaction')::int * current_setting('max_connections')::int"
@@ -54,28 +63,29 @@ def require_destination(url: SecretStr, dumped: DumpedDatabase) -> None:
     """Check, without writing, that a database can take a dump.
 
     Raises:
-        AlreadyExists: it has tables.
+        AlreadyExists: it has tables other than its provider's.
+        AccessDenied: our role cannot fill the provider's tables.
         SettingsError: it has an older major version, or another encoding.
     """
     with connect_autocommit(url, "the destination") as connection:
         name = connection.info.dbname
-        relations = list_relations(connection)
-        is_unfinished = fetch_value(connection, "SELECT to_regnamespace(%s)", (UNFINISHED_SCHEMA,))
+        if require_new_database(connection, dumped).has_triggers and try_statement(connection, _SKIP_TRIGGERS):
+            cause = "the provider's tables have triggers or foreign keys, which our role may not suspend"
+            hint = "Have an administrator grant it SET ON PARAMETER session_replication_role."
+            raise errors.AccessDenied("restore into", name, cause, hint)
         encoding = fetch_value(connection, "SHOW server_encoding")
         major = connection.server_version // 10_000
-    if relations:
-        cause = f"it has {plural(len(relations), 'relation')}, such as {relations[0].name}"
-        if is_unfinished:
-            cause += ", from a restore that did not finish"
-        hint = "A logical backup overwrites nothing. Create a new database for it: docs/runbooks/managed-postgresql.md."
-        raise errors.AlreadyExists("restore into", name, cause, hint)
     if encoding != dumped.encoding or major < dumped.major_version:
         hint = f"Use a database with the encoding {dumped.encoding}, on PostgreSQL {dumped.major_version} or later."
         raise errors.SettingsError("restore into", name, f"it has {encoding} on PostgreSQL {major}", hint)
 
 
-def restore_dump(archive: DumpArchive, dumped: DumpedDatabase, url: SecretStr, use: DumpUse) -> list[str]:
+def restore_dump(
+    archive: DumpArchive, dumped: DumpedDatabase, url: SecretStr, use: DumpUse, find_tools: Callable[[int], PgTools]
+) -> list[str]:
     """Restore and verify one database. Return what differs from the original, apart from its tables and rows.
+
+    `find_tools` returns the programs for a major version, since the destination may be newer than the dump.
 
     Raises:
         VerificationError: the archive is damaged, or does not give the rows of the snapshot.
@@ -83,27 +93,41 @@ def restore_dump(archive: DumpArchive, dumped: DumpedDatabase, url: SecretStr, u
     """
     entries = dumps.parse_archive_listing(archive.read_listing())
     with connect_autocommit(url, f"the database for {dumped.name}") as connection:
+        provider = require_new_database(connection, dumped)
+        remarks = _describe_provider(provider, dumped)
+        identities = frozenset[str]()
+        if provider.names:
+            tools = find_tools(connection.server_version // 10_000)
+            dumped, identities = _subtract_existing(dumped, provider, url, tools)
         absent_extensions = _create_extensions(connection, dumped, use)
-        remarks = [f"the extension {name} is missing: {reason}" for name, reason in absent_extensions.items()]
+        remarks += [f"the extension {name} is missing: {reason}" for name, reason in absent_extensions.items()]
+        configuration = find_unwritable_configuration(connection, dumped)
+        remarks += describe_names(
+            "left as the extension creates them, since our role may not write them", list(configuration)
+        )
+        kept_relations = (*provider.kept_tables.values(), *configuration.values())
+        destination = DestinationObjects(identities, tuple(provider.closed_names), kept_relations)
         remarks += _create_roles(connection, dumped)
 
         # While this schema exists, the database counts as a side copy. A killed or unverified restore therefore cannot
         # take over the stores.
         execute(connection, f"CREATE SCHEMA IF NOT EXISTS {UNFINISHED_SCHEMA}")
         _run_timescale(connection, dumped, "SELECT {0}.timescaledb_pre_restore()")
-        required, optional = dumps.select_entries(entries, dumped, use, absent_extensions)
+        required, optional = dumps.select_entries(entries, dumped, use, absent_extensions, destination)
         # In a scratch database the restoring role owns everything: the original owners lack their attributes there.
         sets_owners = use is not DumpUse.SCRATCH and fetch_value(connection, "SHOW is_superuser") == "on"
         options = [] if sets_owners else ["--no-owner"]
         # A single transaction rolls back on failure, but holds a lock on every object that it creates.
         has_locks = len(dumped.tables) * _LOCKS_PER_TABLE < fetch_value(connection, _LOCKS_MAX)
         strict_options = [*options, "--single-transaction"] if has_locks else options
-        if failures := archive.run_entries(required, url, connection, strict_options, is_strict=True):
+        preamble = _SKIP_TRIGGERS if provider.has_triggers else ""
+        failures = archive.run_entries(required, url, connection, strict_options, is_strict=True, preamble=preamble)
+        if failures:
             is_same_version = connection.server_version // 10_000 == dumped.major_version
             raise _restore_error(archive.name, *failures[0], use, is_like_original=is_same_version)
 
         # The tables are compared before timescaledb_post_restore starts the jobs, which may delete rows.
-        _verify_tables(url, dumped, archive.name)
+        _verify_tables(url, dumped, provider, archive.name)
         if use is not DumpUse.PRIMARY:
             _run_timescale(connection, dumped, _PAUSE_JOBS)
         _run_timescale(connection, dumped, "SELECT {0}.timescaledb_post_restore()")
@@ -118,6 +142,27 @@ def restore_dump(archive: DumpArchive, dumped: DumpedDatabase, url: SecretStr, u
         remarks += _restore_settings(connection, dumped, use)
         execute(connection, f"DROP SCHEMA {UNFINISHED_SCHEMA}")
     return list(dict.fromkeys(remarks))
+
+
+def _describe_provider(provider: ProviderSchemas, dumped: DumpedDatabase) -> list[str]:
+    with_rows = {table for table, (row_count, _) in dumped.tables.items() if row_count}
+    return [
+        *describe_names("existing objects keep their definitions, as in the schemas", sorted(provider.names)),
+        *describe_names("the provider's tables that are not restored", sorted(with_rows & set(provider.kept_tables))),
+        *describe_names("verified only by row count", sorted(with_rows & set(provider.filled_tables))),
+    ]
+
+
+def _subtract_existing(
+    dumped: DumpedDatabase, provider: ProviderSchemas, url: SecretStr, tools: PgTools
+) -> tuple[DumpedDatabase, frozenset[str]]:
+    """Return a dump's description without what the destination keeps, and the identities of the existing objects."""
+    with closing(Postgres(url, "the destination")) as database, database.snapshot("inspect", database.name) as snapshot:
+        existing = describe_database(snapshot, ())
+        entries = dumps.parse_archive_listing(list_definitions(tools, url, snapshot, existing))
+    tables = {table: digest for table, digest in dumped.tables.items() if table not in provider.kept_tables}
+    owners = [row for row in dumped.owners if row not in existing.owners and row[1] not in provider.kept_tables]
+    return replace(dumped, tables=tables, owners=owners), frozenset(entry.identity for entry in entries)
 
 
 def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: DumpUse) -> dict[str, str]:
@@ -135,7 +180,9 @@ def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: Dump
         elif not reason:
             version = fetch_value(connection, "SELECT extversion FROM pg_extension WHERE extname = %s", (TIMESCALE,))
             reason = "" if version == extension.version else f"the database has version {version}"
-        if reason and (extension.is_used or extension.name == TIMESCALE):
+        # pg_cron exists in only one database of a server, so a copy has to do without the views of its tables.
+        is_needed = extension.is_used and (extension.name != CRON or use is DumpUse.PRIMARY)
+        if reason and (is_needed or extension.name == TIMESCALE):
             cause = f"it needs the extension {extension.name} {extension.version}: {reason}"
             hint = f"Have an administrator create it in the schema {extension.schema} of the destination."
             raise errors.SettingsError("restore", dumped.name, cause, SCRATCH_HINT if use is DumpUse.SCRATCH else hint)
@@ -161,11 +208,15 @@ def _run_timescale(connection: Connection, dumped: DumpedDatabase, template: str
             execute(connection, sql.SQL(template).format(sql.Identifier(extension.schema)))
 
 
-def _verify_tables(url: SecretStr, dumped: DumpedDatabase, subject: str) -> None:
+def _verify_tables(url: SecretStr, dumped: DumpedDatabase, provider: ProviderSchemas, subject: str) -> None:
     with connect_autocommit(url, subject) as connection:
         # Only this session leaves the restore mode. TimescaleDB's jobs, which delete rows, stay stopped.
         _run_timescale(connection, dumped, "SET timescaledb.restoring = off")
-        differences = dumps.compare_tables(dumped.tables, hash_tables(connection, dumped.tables))
+        restored = hash_tables(connection, dumped.tables)
+    # The provider may have added columns since the backup, which changes the hashes of its tables.
+    for table in provider.filled_tables:
+        restored[table] = restored[table][0], dumped.tables[table][1]
+    differences = dumps.compare_tables(dumped.tables, restored)
     if differences:
         hint = "Do not use the restored database. Take a new backup, or restore an older one."
         raise errors.FingerprintMismatch("restore", subject, "; ".join(differences[:5]), hint)

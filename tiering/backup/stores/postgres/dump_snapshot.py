@@ -28,7 +28,7 @@ LOCK_WAIT_SECONDS = 60
 ATTEMPTS = 10
 PAUSE_SECONDS = 0.5
 """Each attempt waits this much longer than the last for the steps that are under way."""
-_OWN_SCHEMAS = ("hot", "warm", "tiering", "tiering_stage", "tier_trash")
+OWN_SCHEMAS = ("hot", "warm", "tiering", "tiering_stage", "tier_trash")
 
 _IS_USER_RELATION = """n.nspname !~ '^pg_' AND n.nspname <> 'information_schema' AND NOT EXISTS (
     SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')"""
@@ -152,7 +152,7 @@ def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict
         AccessDenied: a tiered table, one of Tiering's own or TimescaleDB's catalog is among them.
     """
     unreadable = {relation.oid: relation.name for relation in list_relations(connection) if not relation.is_readable}
-    rows = fetch(connection, _WITH_DEPENDENTS, (list(unreadable), list(_OWN_SCHEMAS), list(tiered_tables)))
+    rows = fetch(connection, _WITH_DEPENDENTS, (list(unreadable), list(OWN_SCHEMAS), list(tiered_tables)))
     # What depends on these stays, because CREATE EXTENSION creates them again. Only their rows are missing.
     rows += fetch(connection, _UNREADABLE_CONFIGURATION)
     if needed := [name for _, name, is_needed in rows if is_needed]:

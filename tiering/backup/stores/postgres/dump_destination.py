@@ -1,0 +1,110 @@
+"""Inspect what a new database has from its provider, such as Supabase's schema `auth`, and from its extensions.
+
+Those objects keep their definitions and rows. A provider's empty table gets the rows of the dump, because the owner's
+tables may refer to them.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.backup.plan.dumps import TIMESCALE, DumpedDatabase
+from tiering.backup.stores.postgres.dump_snapshot import OWN_SCHEMAS, list_relations
+from tiering.model.text import plural
+from tiering.stores.postgres.connection import fetch, fetch_value
+from tiering.stores.postgres.restore_settings import UNFINISHED_SCHEMA
+
+_NEW_DATABASE = (
+    "A logical backup overwrites nothing. Create a new database for it: docs/runbooks/managed-postgresql.md."
+)
+_SERVICE_STATE = re.compile(r".*\.(schema_)?migrations|realtime\..*")
+"""A provider's tables that describe its own installation: applied migrations, and Supabase's open channels."""
+
+# Whoever has a superuser has no provider: the schemas of other roles are then those of applications.
+_PROVIDER_SCHEMAS = """
+    SELECT nspname, has_schema_privilege(n.oid, 'CREATE'),
+           ARRAY(SELECT oid::bigint FROM pg_class WHERE relnamespace = n.oid AND relowner NOT IN (r.oid, datdba))
+    FROM pg_namespace n, pg_roles r, pg_database
+    WHERE rolname = current_user AND datname = current_database() AND NOT rolsuper AND nspowner NOT IN (r.oid, datdba)
+      AND nspname !~ '^pg_' AND nspname NOT IN ('public', 'information_schema') AND nspname <> ALL (%s)"""
+_IS_WRITABLE = """(has_schema_privilege(n.oid, 'USAGE') AND NOT row_security_active(c.oid)
+                   AND has_table_privilege(c.oid, CASE c.relkind WHEN 'S' THEN 'UPDATE' ELSE 'INSERT' END))"""
+# The dumped tables that the restore does not create: they exist, or their schema is closed to our role.
+_PROVIDER_TABLES = f"""
+    SELECT name, array_to_string(parts, ' '), {_IS_WRITABLE} AND has_table_privilege(c.oid, 'SELECT'), c.relhastriggers
+    FROM unnest(%s::text[]) name CROSS JOIN parse_ident(name) parts JOIN pg_namespace n ON n.nspname = parts[1]
+    LEFT JOIN pg_class c ON (c.relnamespace, c.relname) = (n.oid, parts[2])
+    WHERE c.oid IS NOT NULL OR n.nspname = ANY (%s) ORDER BY 1"""
+_UNWRITABLE_CONFIGURATION = f"""
+    SELECT format('%%I.%%I', n.nspname, c.relname), n.nspname || ' ' || c.relname
+    FROM pg_extension e JOIN pg_class c ON c.oid = ANY (e.extconfig) JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE e.extname = ANY (%s) AND NOT {_IS_WRITABLE} ORDER BY 1"""
+
+
+@dataclass(slots=True)
+class ProviderSchemas:
+    """The schemas of a destination that belong to neither our role nor the database's owner.
+
+    Attributes:
+        closed_names: those in which our role cannot create objects.
+        filled_tables: the quoted names of their empty tables that get the dump's rows.
+        has_triggers: whether one of those has a trigger or a foreign key.
+        kept_tables: the dump's tables in them that are not restored, by quoted name, as `schema name`.
+    """
+
+    names: list[str] = field(default_factory=list)
+    closed_names: list[str] = field(default_factory=list)
+    filled_tables: list[str] = field(default_factory=list)
+    has_triggers: bool = False
+    kept_tables: dict[str, str] = field(default_factory=dict)
+
+
+def require_new_database(connection: Connection, dumped: DumpedDatabase) -> ProviderSchemas:
+    """Check that a database has only its provider's relations, and that they can take the dump's rows.
+
+    Raises:
+        AlreadyExists: it has other relations, or rows in a table of the dump.
+        AccessDenied: our role cannot fill one of the provider's tables.
+    """
+    database = connection.info.dbname
+    provider = ProviderSchemas()
+    relations = list_relations(connection)
+    for schema, may_create, oids in fetch(connection, _PROVIDER_SCHEMAS, (list(OWN_SCHEMAS),)):
+        provider.names.append(schema)
+        if not may_create:
+            provider.closed_names.append(schema)
+        relations = [relation for relation in relations if relation.oid not in oids]
+    if relations:
+        cause = f"it has {plural(len(relations), 'relation')}, such as {relations[0].name}"
+        if fetch_value(connection, "SELECT to_regnamespace(%s)", (UNFINISHED_SCHEMA,)):
+            cause += ", from a restore that did not finish"
+        raise errors.AlreadyExists("restore into", database, cause, _NEW_DATABASE)
+
+    tables = fetch(connection, _PROVIDER_TABLES, (list(dumped.tables), provider.closed_names))
+    for table, listed_name, is_writable, has_triggers in tables:
+        row_count, _ = dumped.tables[table]
+        if _SERVICE_STATE.fullmatch(table) or not (row_count or is_writable):
+            provider.kept_tables[table] = listed_name
+            continue
+        if not is_writable:
+            cause = f"the backup has rows of {table}, which our role can neither create nor fill"
+            hint = "Grant it CREATE on the schema or, if the table exists, SELECT and INSERT on all its rows."
+            raise errors.AccessDenied("restore into", database, cause, hint)
+        if fetch(connection, f"SELECT FROM ONLY {table} LIMIT 1"):  # parse_ident has accepted the name
+            raise errors.AlreadyExists("restore into", database, f"{table} has rows", _NEW_DATABASE)
+        provider.filled_tables.append(table)
+        if row_count and has_triggers:
+            provider.has_triggers = True
+    return provider
+
+
+def find_unwritable_configuration(connection: Connection, dumped: DumpedDatabase) -> dict[str, str]:
+    """Return the extensions' dumped tables and sequences that our role cannot write, like `kept_tables`."""
+    # TimescaleDB's catalog is not a mere configuration: without it, the restore has to fail.
+    extensions = [extension.name for extension in dumped.extensions if extension.name != TIMESCALE]
+    rows = fetch(connection, _UNWRITABLE_CONFIGURATION, (extensions,))
+    return {name: listed_name for name, listed_name in rows if name not in dumped.omitted}
