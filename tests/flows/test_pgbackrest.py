@@ -14,7 +14,9 @@ from tests.support.setups.installation import days_ago
 from tests.support.setups.rented_postgres import POLICY, RentedShop
 from tests.support.setups.short_backups import hidden_from_base_backups
 from tests.support.wait import wait_until
+from tiering import errors
 from tiering.backup import api
+from tiering.backup.stores.postgres.pgbackrest import PgBackRest
 from tiering.backup.stores.postgres.programs import major_version
 from tiering.embedded.ports import choose_port
 from tiering.monitor.backups import collect_overdue_backups
@@ -320,3 +322,11 @@ def test_scheduled_test_restores_and_saved_configuration_cover_the_owners_backup
     rules.unlink()
     assert "shop.public.sessions" in restore(shop, server.directory / "copy").out
     server.start_on(server.directory / "copy", choose_port(set()))
+
+
+def test_a_failed_read_is_transient(server):
+    server.create_database()
+    # Reading a directory gives the exit code of a network timeout.
+    directory = server.archive().parent.relative_to(server.directory / "repository")
+    with pytest.raises(errors.StoreUnavailable, match="042"):
+        PgBackRest("shop", 1).read_file(str(directory))

@@ -198,6 +198,22 @@ def test_incremental_restore_that_does_not_fit_is_refused_or_uses_the_full_backu
 
 
 @pytest.mark.slow
+def test_nearly_empty_segments_take_only_the_space_of_their_records(world):
+    with small_disk(world, 200 << 20) as disk:
+        with world.streaming() as receiver:
+            world.backup()
+            for row in range(16):
+                world.execute("SELECT pg_switch_wal()")
+                world.insert(row, 1)
+            world.await_stored(receiver)
+        restored = world.restore(LATEST, disk / "data")
+        segments = [path.stat() for path in (restored.directory / "pg_wal").iterdir()]
+        assert sum(stat.st_size for stat in segments) > shutil.disk_usage(disk).total
+        assert sum(stat.st_blocks * 512 for stat in segments) < 16 << 20
+        assert world.rows_in(restored) == set(range(16))
+
+
+@pytest.mark.slow
 def test_disk_that_fills_up_while_backups_are_combined_does_not_fail_them(world):
     with small_disk(world, 160 << 20) as disk:
         with world.streaming():

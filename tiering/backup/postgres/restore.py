@@ -318,9 +318,17 @@ def _fit_to_disk(stop_point: ResolvedTarget, into: Path, scan: WalScan, *, may_u
         StoreFull: neither fits.
     """
 
-    def find_shortage(links: tuple[Backup, ...]) -> StoreFull | None:
-        wal_bytes = stop_point.stop - lsn_number(links[-1].begins) + 2 * scan.archive.segment_bytes
+    def find_shortage_with(links: tuple[Backup, ...], wal_bytes: int) -> StoreFull | None:
+        wal_bytes += 2 * scan.archive.segment_bytes
         return find_space_shortage(scan.archive.catalogue.vault, links, wal_bytes, into, can_link=scan.tools.can_link)
+
+    def find_shortage(links: tuple[Backup, ...]) -> StoreFull | None:
+        begins = lsn_number(links[-1].begins)
+        shortage = find_shortage_with(links, stop_point.stop - begins)
+        if shortage and not find_shortage_with(links, 0):
+            # The distance is only an upper limit: with `archive_timeout`, a quiet server's segments are nearly empty.
+            return find_shortage_with(links, scan.measure_segments(begins, stop_point.stop))
+        return shortage
 
     shortage = find_shortage(stop_point.links)
     if shortage is None:

@@ -16,7 +16,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import WalRange
 from tiering.backup.primary import find_primary
-from tiering.backup.stores.postgres.wal import check_segment_bytes
+from tiering.backup.stores.postgres.wal import check_segment_bytes, count_used_bytes
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError
 from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_text
 
@@ -103,7 +103,7 @@ class LogArchive:
         return wal.covered_until(self.spans, [wal_range], begins) >= begins + self.segment_bytes
 
     def read_segment(self, begins: int) -> dict[int, bytes]:
-        """Assemble a segment along the timeline path, padded with zeros, and return it for each timeline it spans.
+        """Assemble a segment along the timeline path, without its final zeros, for each timeline it spans.
 
         If a timeline ended in the segment, recovery reads the newest version and the WAL summarizer reads the older
         ones. Without those the summarizer would wait forever, and the recovered server would never recycle WAL.
@@ -111,7 +111,6 @@ class LogArchive:
         Raises:
             NotFound: no part of the segment is archived.
         """
-        buffer = bytearray(self.segment_bytes)
         by_timeline = dict[int, bytes]()
         earlier = list[tuple[int, bytes]]()
         for wal_range in self.path:
@@ -122,10 +121,8 @@ class LogArchive:
             pieces = self.read_pieces(wal_range.timeline, begins)
             own_pieces = [(start, data[: max(0, wal_range.ends - start)]) for start, data in pieces]
             earlier = own_pieces + earlier
-            for start, data in earlier:
-                buffer[start - begins : start - begins + len(data)] = data
             if own_pieces:
-                by_timeline[wal_range.timeline] = bytes(buffer)
+                by_timeline[wal_range.timeline] = _join_pieces(earlier, begins)
         if not by_timeline:
             hint = "Choose an earlier recovery target. `tiering backups` shows the gaps."
             raise NotFound("read", f"WAL at {lsn_text(begins)}", "no part of the segment is in the bucket", hint)
@@ -176,6 +173,16 @@ class LogArchive:
             # One range beyond the segment is enough to distinguish a gap from the end of the archive.
             if lsn_number(span.begins) >= begins + self.segment_bytes:
                 return
+
+
+def _join_pieces(pieces: list[tuple[int, bytes]], begins: int) -> bytes:
+    """Write each piece at its LSN, over those before it in the list, up to the last page that is in use."""
+    ends = max((start + size for start, data in pieces if (size := count_used_bytes(data))), default=begins)
+    buffer = bytearray(ends - begins)
+    for start, data in pieces:
+        used = data[: max(0, ends - start)]
+        buffer[start - begins : start - begins + len(used)] = used
+    return bytes(buffer)
 
 
 def with_late_uploads(catalogue: Catalogue, ranges: list[LogRange]) -> list[LogRange]:
@@ -267,7 +274,8 @@ def segment_bytes_of(backup: Backup) -> int:
     return check_segment_bytes(int(size_text) if size_text.isdecimal() else 0, backup.backup_id)
 
 
-def write_private_file(path: Path, data: bytes) -> None:
-    """Write a file that only its owner may read."""
+def write_private_file(path: Path, data: bytes, size_bytes: int = 0) -> None:
+    """Write a file that only its owner may read, padded to `size_bytes`. Its final zeros take no disk space."""
     with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        file.write(data)
+        file.write(data[: count_used_bytes(data)])
+        file.truncate(max(size_bytes, len(data)))

@@ -117,6 +117,21 @@ class WalScan:
         """Return the first commit in an LSN range."""
         return next((_commit_of(record) for record in self._transactions(begins, ends) if record.is_commit), None)
 
+    def measure_segments(self, begins: int, ends: int) -> int:
+        """Fetch the segments of `[begins, ends)`, and return the disk space that they take.
+
+        The disk may be shared, so fetching stops well before it is full. The remaining segments then count in full.
+        """
+        segment_bytes = self.archive.segment_bytes
+        starts = range(begins - begins % segment_bytes, ends, segment_bytes)
+        used_bytes = 0
+        while starts and 2 * used_bytes + _READERS * segment_bytes < shutil.disk_usage(self.directory).free:
+            batch = starts[:_READERS]
+            self._fetch_segments(batch)
+            used_bytes += sum(self._segment_path(start).stat().st_blocks * 512 for start in batch)
+            starts = starts[_READERS:]
+        return used_bytes + len(starts) * segment_bytes
+
     def write_segments(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
         """Write the segments of `[begins, ends)` as a recovery to `timeline` expects them.
 
@@ -132,10 +147,11 @@ class WalScan:
             # A fetched segment is reused, unless a timeline ended in it: that needs one file for each timeline.
             if archive is self.archive and not archive.has_timeline_switch(start):
                 name = segment_name(self._here[start], start, archive.segment_bytes)
-                shutil.move(self._segment_path(start), directory / name)
+                shutil.move(self._segment_path(start), directory / name, _copy_sparsely)
                 return
             for file_timeline, data in archive.read_segment(start).items():
-                write_private_file(directory / segment_name(file_timeline, start, archive.segment_bytes), data)
+                name = segment_name(file_timeline, start, archive.segment_bytes)
+                write_private_file(directory / name, data, archive.segment_bytes)
 
         with ThreadPoolExecutor(_READERS, "log-put") as pool:
             list(pool.map(write_segment, starts))
@@ -268,7 +284,7 @@ class WalScan:
 
         def fetch(start: int) -> None:
             file_timeline, data = max(self.archive.read_segment(start).items())
-            write_private_file(self._segment_path(start), data)
+            write_private_file(self._segment_path(start), data, self.archive.segment_bytes)
             self._here[start] = file_timeline
 
         with ThreadPoolExecutor(_READERS, "log-read") as pool:
@@ -276,6 +292,11 @@ class WalScan:
 
     def _segment_path(self, start: int) -> Path:
         return self.directory / segment_name(_FILE_TIMELINE, start, self.archive.segment_bytes)
+
+
+def _copy_sparsely(source: str, destination: str) -> None:
+    """Copy a segment to another file system. A plain copy would write out its zeros."""
+    write_private_file(Path(destination), Path(source).read_bytes())
 
 
 def _commit_of(record: WalRecord) -> CommitRecord:

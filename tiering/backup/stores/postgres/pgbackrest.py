@@ -26,7 +26,9 @@ GUIDE_HINT = "See docs/guides/pgbackrest.md."
 _USABLE_STATUSES = (0, 2)  # "ok" and "no valid backups"
 _OTHER_STATUS = 99
 _DAMAGE_CODES = (26, 29, 55, 95)  # checksum, format, missing file, decryption
-_OUTAGE_CODES = (39, 49, 50, 56, 63, 82, 101)  # protocol, host, lock, database, signal, archive timeout, service
+# Protocol, read, host, lock, database, signal, write, archive timeout, service. A network timeout and a truncated
+# response are read or write errors.
+_OUTAGE_CODES = (39, 42, 49, 50, 56, 63, 64, 82, 101)
 _CODECS = {"": None, ".gz": "gzip", ".bz2": "bz2", ".lz4": "lz4", ".zst": "zstd"}
 _LOG_LINES_MAX = 40
 _READ_SECONDS_MAX = 600

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import google_crc32c
 
-from tiering.backup.stores.postgres.wal import SEGMENT_NAME, parse_segment_name
+from tiering.backup.stores.postgres.wal import SEGMENT_NAME, count_used_bytes, parse_segment_name
 
 # The layout is that of xlog_internal.h, xlogrecord.h and commands/tablespace.h.
 _LONG_HEADER_BYTES = 40
@@ -85,9 +85,8 @@ def find_tablespaces(segment: bytes, read_next: Callable[[], bytes]) -> Iterator
         return
     pages = _Pages(page_bytes, len(segment))
     view = memoryview(segment)
-    stream = b"".join(
-        view[pages.offset_of(pages.start_of(page)) : (page + 1) * page_bytes] for page in pages.page_numbers
-    )
+    used_pages = pages.page_numbers[: count_used_bytes(segment) // page_bytes + 1]
+    stream = b"".join(view[pages.offset_of(pages.start_of(page)) : (page + 1) * page_bytes] for page in used_pages)
     # A row can contain the same bytes, so a match only selects a page, whose records are then followed one by one.
     matched_pages = {pages.page_of(max(0, match.start() - _KIND.start - 1)) for match in _CANDIDATE.finditer(stream)}
     # The last page is always read, because the pattern misses a header that continues in the next segment.

@@ -256,6 +256,15 @@ def parse_segment_name(name: str, segment_bytes: int) -> tuple[int, int]:
     return timeline, (high << 32) + low * segment_bytes
 
 
+def count_used_bytes(wal: bytes) -> int:
+    """Return the length of some WAL without the pages of zeros that follow an early segment switch."""
+    zeros = bytes(8192)
+    size = len(wal)
+    while wal.endswith(zeros, 0, size):
+        size -= len(zeros)
+    return size
+
+
 def check_segment_bytes(size: int, subject: str) -> int:
     """Return `size` if it is a valid WAL segment size; raise CorruptCopy otherwise.
 
