@@ -363,6 +363,22 @@ def test_with_two_databases_only_writes_that_need_no_older_row_pass(fresh_two_da
 
 
 @slow
+def test_the_syntax_of_later_versions_is_not_taken_for_a_plain_insert(events):
+    expected = {
+        "INSERT INTO hot.events VALUES (1, now()) RETURNING id": "insert",
+        "INSERT INTO hot.events (id, ts) (SELECT id, ts FROM a JOIN conflict ON conflict.id = a.id)": "insert",
+        "COPY hot.events (id, ts) FROM STDIN WITH (FORMAT csv, FORCE_NULL (id, ts), HEADER)": "insert",
+        "INSERT INTO hot.events VALUES (1, now()) ON CONFLICT (id, ts) DO SELECT RETURNING *": "other",
+        "INSERT INTO hot.events (id, ts) VALUES (1, now()) ON CONFLICT (id, ts) DO SELECT FOR SHARE": "other",
+        "INSERT INTO hot.events (id, ts) BY NAME SELECT 1 AS id": "other",
+        "COPY hot.events FROM STDIN (FORMAT csv, ON_CONFLICT ignore)": "other",
+    }
+    classify = """SELECT tiering.classify(%s, partdefid, '{id, ts}', '{}', %s) ->> 'action'
+                  FROM pg_partitioned_table WHERE partrelid = 'hot.events'::regclass"""
+    assert {text: events.sql(classify, (text, text.startswith("COPY")))[0][0] for text in expected} == expected
+
+
+@slow
 def test_on_conflict_of_another_unique_index_is_refused(events):
     events.sql("ALTER TABLE hot.events ADD CONSTRAINT once UNIQUE (n, ts)")
     insert = "INSERT INTO hot.events VALUES (%s, %s, 1) ON CONFLICT {} DO NOTHING RETURNING id"

@@ -124,6 +124,15 @@ BEGIN
     RETURN CASE WHEN replace(replace(targets, '( ', ''), ' )', '') = sources THEN tiering.sql_names(sources, ',') END;
 END $body$;
 
+-- Whether an outline, from after the table's name and alias, is a plain INSERT or COPY of PostgreSQL 18. Later syntax,
+-- such as ON CONFLICT DO SELECT, may be meant to leave an existing row alone.
+CREATE OR REPLACE FUNCTION tiering.is_plain_insert(rest text) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN rest ~ '^( [(][^()]*[)])?( overriding [^ ]+ value)?( [(])? (values|default values|select|with|table|from|[?]) '
+    AND rest !~ ' on conflict (?![.=] )'
+    AND coalesce(substring(rest FROM '^(?: [(][^()]*[)])? from (?:program )?[^ ]+ (?:with )?([(][^()]*)'), '') !~ (
+        '[(,] (?!(format|freeze|delimiter|null|default|header|quote|escape|force_not_null|force_null|on_error'
+        '|reject_limit|encoding|log_verbosity) )');
+
 -- Classify the outline of an INSERT or COPY, from after its table's name. `columns` are those of that table or view.
 --   action   insert, nothing (DO NOTHING), update (DO UPDATE of columns from EXCLUDED) or other
 --   given    the columns that it writes to an existing row
@@ -141,7 +150,9 @@ BEGIN
         RETURN CASE WHEN given <@ columns THEN jsonb_build_object('action', 'update', 'given', given) END;
     END IF;
     rest := regexp_replace(rest, '^ as [^ ]+', '');
-    IF rest ~ '^ [(] (?!(select|with|table|[?]) |values [?])' THEN
+    IF NOT tiering.is_plain_insert(rest) THEN
+        RETURN NULL;
+    ELSIF rest ~ '^ [(] (?!(select|with|table|[?]) |values [?])' THEN
         given := tiering.sql_names(substr(split_part(rest, ' ) ', 1), 3), ',');
     ELSIF rest LIKE ' from %' THEN
         given := columns;
