@@ -165,3 +165,17 @@ def test_a_slot_without_a_publication_sees_no_delete_unless_acknowledged(open_si
         site.move("t", "hot-to-warm")
         assert site.sql(deletes, (slot,)) == [(300,)]
     assert site.count("t") == 10
+
+
+def test_a_pattern_acknowledges_only_the_slots_that_it_matches(open_site):
+    site = open_site()
+    site.ok("install")
+    site.sql("SELECT pg_create_logical_replication_slot('realtime_2_134', 'test_decoding')")
+    site.acknowledge("`acknowledge: [other_*]`")
+    assert "slot realtime_2_134" in site.run("t").err
+    site.acknowledge("`acknowledge: [realtime_*]`")
+    site.sql("CREATE PUBLICATION realtime_feed FOR ALL TABLES")
+    assert "realtime_feed" in site.run("t").err
+    site.sql("DROP PUBLICATION realtime_feed")
+    site.move("t", "hot-to-warm")
+    assert site.count("t") == 10

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from enum import Enum, IntEnum, auto
+from fnmatch import fnmatchcase
 
 from tiering.model import Dataset
 from tiering.policy.obstacles import Obstacle, unacknowledged
@@ -74,6 +75,7 @@ class ItemKind:
     Attributes:
         safe_if: the condition under which listing `token` in `acknowledge` is safe; empty if it never is.
         is_of_role: whether it depends on the role that takes the inventory.
+        accepts_pattern: whether `acknowledge` may match `token` with wildcards, because another program chooses it.
     """
 
     verdicts: tuple[KindVerdict, KindVerdict, KindVerdict]
@@ -82,6 +84,7 @@ class ItemKind:
     safe_if: str = ""
     token: str = "{name}"
     is_of_role: bool = False
+    accepts_pattern: bool = False
 
 
 _ALWAYS = (OBSTACLE, OBSTACLE, OBSTACLE)
@@ -191,7 +194,7 @@ KINDS = {
     "logical slot": ItemKind(
         _OF_ROWS, "the replication slot {name} ({detail}) reports the rows that leave {table} as deleted",
         "Make its consumer ignore those deletes and our schemas, and accept a returning row twice.",
-        "it does, or may delete the rows"),
+        "it does, or may delete the rows", accepts_pattern=True),
     # Roles
     "hidden slots": ItemKind(
         _OF_ROWS, "the role {name} cannot see whether a replication slot reads {table}",
@@ -256,6 +259,10 @@ def evaluate_items(
             remedy += (
                 f" If {kind.safe_if}, add `acknowledge: [{_quote_for_yaml(token)}]` to the dataset {dataset.name}."
             )
+        if kind.accepts_pattern:
+            if any(fnmatchcase(token, pattern) for pattern in dataset.acknowledge):
+                continue
+            remedy += " Write * for a suffix of the name that changes."
         partition = item.table if part is TablePart.PARTITION else ""
         if partition:
             cause = f"{partition} cannot move, because {cause}"

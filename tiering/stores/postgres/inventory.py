@@ -167,7 +167,9 @@ _LAG = "SELECT 'hidden lag', quote_ident(current_user), '' FROM pg_stat_replicat
 # pgoutput sends only what is published. Other plugins need no publication.
 _SLOTS = """SELECT 'logical slot', slot_name::text, plugin::text FROM pg_replication_slots
             WHERE database = current_database() AND plugin <> 'pgoutput' ORDER BY 2"""
-_HIDDEN_SLOTS = "SELECT 'hidden slots', quote_ident(current_user), '' WHERE current_setting('wal_level') = 'logical'"
+# From PostgreSQL 19 on, a logical slot raises the effective level by itself.
+_HIDDEN_SLOTS = """SELECT 'hidden slots', quote_ident(current_user), ''
+                   WHERE 'logical' IN (current_setting('wal_level'), current_setting('effective_wal_level', true))"""
 
 _STAYING_BRANCHES = f"""{_DEPENDENCIES} UNION ALL {_SETTINGS} UNION ALL {_WRITES}
     UNION ALL SELECT * FROM ({_COLUMNS} UNION ALL {_ROLE}) of_root (kind, name, detail) WHERE c.oid = %(root)s"""
