@@ -1,5 +1,7 @@
 """A legal hold and an erasure outlive a restore, and an erasure reaches every region."""
 
+import hashlib
+import re
 from contextlib import closing
 
 import pytest
@@ -18,6 +20,7 @@ from tests.support.people import (
     rows_of,
     stored_rows,
 )
+from tests.support.servers.http_proxy import http_proxy
 from tests.support.setups.few_datasets import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tiering.regions.mirrors import MirrorService
@@ -148,3 +151,34 @@ def test_an_erasure_deletes_in_the_other_region_even_what_only_the_mirror_still_
     assert (stored_rows(site, PERSON, west.bucket), stored_rows(site, OTHER, west.bucket)) == (0, 10)
     assert not [key for key, body in contents(site, west.bucket) if PERSON.encode() in body]
     assert (done.code, done.json["complete"]) == (0, True)
+
+
+@pytest.mark.slow
+def test_a_copy_under_sse_kms_is_downloaded_only_if_its_recorded_hash_differs(site, west):
+    downloads = []
+
+    def answer_with_kms(request):
+        if request.method == "GET" and "/notes/" in request.path:
+            downloads.append(request.path)
+        answer = request.forward()
+        answer.body = re.sub(rb'(<ETag>(?:"|&.+?;)?)', rb"\1kms", answer.body)
+        answer.headers["etag"] = answer.headers.get("etag", "").replace('"', '"kms', 1)
+        answer.headers["x-amz-server-side-encryption"] = "aws:kms"
+        return answer
+
+    def put_note(bucket, text):
+        metadata = {"sha256": hashlib.sha256(text.encode()).hexdigest()}
+        site.s3().put_object(Bucket=bucket, Key="notes/1", Body=text.encode(), Metadata=metadata)
+
+    put_note(site.setting("lake_bucket"), "x" * len(PERSON))
+    site.ok("mirror", "--once")
+    with http_proxy(site.setting("s3_url"), answer_with_kms) as url:
+        west._lead_to(url)
+        site.tiering("mirror", "--compare")
+        erase(site)
+        assert not downloads
+        site.tiering("mirror", "--compare", "--read")
+        assert downloads
+        put_note(west.bucket, PERSON)
+        assert "notes/1" in site.tiering("mirror", "--compare", "--json").out
+        assert "notes/1" in erase(site).out

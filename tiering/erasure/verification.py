@@ -49,6 +49,7 @@ from tiering.model import Dataset, Form
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.objects.inventory import is_kms_copy
 from tiering.stores.opening import Stores
 from tiering.stores.ports import Bucket, ObjectVersion
 from tiering.stores.postgres.connection import Postgres
@@ -269,10 +270,25 @@ class TraceSearch:
                 if isinstance(bucket, errors.TieringError):
                     raise bucket
                 extra_versions = [v for v in bucket.versions() if (v.key, v.size, v.etag) not in scanned_keys]
+                with ThreadPoolExecutor(PARALLEL_READS, "erase-proof") as pool:
+                    copies = pool.map(partial(self._is_scanned_kms_copy, scanned_keys, bucket), extra_versions)
+                extra_versions = [v for v, is_copy in zip(extra_versions, copies, strict=True) if not is_copy]
                 count += self._scan_objects(f"{region}: ", bucket, extra_versions)
             except errors.TieringError as exc:
                 self._add_hit(self._finder.people, f"region {region}", f"cannot be scanned: {exc.cause}")
         return count
+
+    def _is_scanned_kms_copy(
+        self, scanned_keys: Collection[tuple[str, int, str]], bucket: Bucket, version: ObjectVersion
+    ) -> bool:
+        try:
+            original = self._stores.objects.stat(version.key)
+            copy = bucket.stat(version.key)
+        except errors.NotFound:
+            return False
+        # `stat` describes the current versions, which need not be the listed ones.
+        is_scanned = (original.key, original.size, original.etag) in scanned_keys
+        return is_scanned and copy.etag == version.etag and is_kms_copy(original, copy)
 
     def _scan_objects(self, label: str, bucket: Bucket, versions: Sequence[ObjectVersion]) -> int:
         for version in versions:

@@ -18,7 +18,9 @@ _CHOICES = {
     "addressing": ("path", "virtual"),
     "create_only": (IF_NONE_MATCH, _OSS_HEADER, _COS_HEADER, NO_CREATE_ONLY),
     "checksum": ("sha256", "md5"),
+    "sse": ("AES256", "aws:kms", "aws:kms:dsse"),
 }
+_OPTIONS = (*_CHOICES, "kms_key", "ca_file")
 PROVIDER_OPTIONS = {
     "aliyuncs.com": {"addressing": "virtual", "create_only": _OSS_HEADER, "checksum": "md5"},
     "myqcloud.com": {"addressing": "virtual", "create_only": _COS_HEADER, "checksum": "md5"},
@@ -46,6 +48,7 @@ class S3Endpoint:
         create_only: the header that makes a write fail if its key exists, or `none`.
         checksum: what the store verifies an upload with.
         ca_file: the certificates of a private CA.
+        sse, kms_key: the server-side encryption that uploads request; empty for the bucket's default.
     """
 
     url: str
@@ -53,6 +56,8 @@ class S3Endpoint:
     create_only: str = IF_NONE_MATCH
     checksum: str = "sha256"
     ca_file: str = ""
+    sse: str = ""
+    kms_key: str = ""
 
     @property
     def has_own_header(self) -> bool:
@@ -73,13 +78,15 @@ def parse_endpoint(text: str) -> S3Endpoint:
     options: dict[str, str] = {}
     for option in filter(None, query.split("&")):
         name, _, value = option.partition("=")
-        if name in options or name not in (*_CHOICES, "ca_file"):
-            raise ValueError(f"its options are {', '.join(_CHOICES)} and ca_file, each at most once")
-        if name in _CHOICES and value not in _CHOICES[name]:
+        if name in options or name not in _OPTIONS:
+            raise ValueError(f"its options are {', '.join(_OPTIONS)}, each at most once")
+        if name in _CHOICES and unquote(value) not in _CHOICES[name]:
             raise ValueError(f"{name} is one of {', '.join(_CHOICES[name])}")
         options[name] = unquote(value)
     if "ca_file" in options and not (address.scheme == "https" and options["ca_file"].startswith("/")):
         raise ValueError("ca_file needs https and an absolute path")
+    if "kms_key" in options and not (options["kms_key"] and options.get("sse", "").startswith("aws:kms")):
+        raise ValueError("kms_key needs a key's ARN, and sse=aws:kms")
     defaults = next((values for domain, values in PROVIDER_OPTIONS.items() if f".{host}".endswith(f".{domain}")), {})
     endpoint = S3Endpoint(url.rstrip("/"), **defaults | options)
     if endpoint.addressing == "virtual" and (address.path or re.fullmatch(r"[\d.]*|.*:.*", host)):

@@ -31,6 +31,7 @@ class ObjectStat:
         modified_at: when the object became visible, in UTC by the store's clock.
         sha256: in hex, as passed to `put_new`; empty if the store does not report it (`list` never does).
         storage_class: the S3 name of the class.
+        is_kms_encrypted: whether it has SSE-KMS. `list` does not report it.
     """
 
     key: str
@@ -39,6 +40,7 @@ class ObjectStat:
     modified_at: datetime
     sha256: str = ""
     storage_class: str = "STANDARD"
+    is_kms_encrypted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

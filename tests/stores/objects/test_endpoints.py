@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import secrets
 from contextlib import suppress
@@ -21,7 +22,7 @@ from pydantic import SecretStr, ValidationError
 from tests.stores.objects.buckets import made, on_seaweed
 from tests.stores.objects.contract_objects import put
 from tests.stores.objects.tutorial import Tutorial
-from tests.support.servers.http_proxy import http_proxy
+from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.s3_providers import error, forward_signed
 from tiering import errors
 from tiering.model.buckets import S3Endpoint, normalize_location, parse_endpoint, split_location
@@ -37,6 +38,7 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
     [
         *(("lake_bucket", text) for text in ("s3://a/b", "/a", "a//b", "a/../b", "a/year=1", "a/*", "a/b c")),
         *(("s3_url", f"https://s3.test?{text}") for text in ("x=1", "checksum", "checksum=md5&checksum=md5")),
+        ("s3_url", "https://s3.test?sse=AES256&kms_key=key"),
         ("s3_url", "http://s3.test?ca_file=/ca.pem"),
         ("s3_url", "https://127.0.0.1?addressing=virtual"),
         ("backup_s3_url", "https://s3.test/path?addressing=virtual"),
@@ -124,6 +126,52 @@ def expiring_url(settings, tmp_path, monkeypatch):
 def chain_keys():
     """Return keys that select the credential chain. A process caches its result by the secret."""
     return {"access_key": SecretStr(""), "secret_key": SecretStr(secrets.token_hex(8))}
+
+
+def test_a_credential_process_that_fails_once_is_a_transient_error(settings, expiring_url, tmp_path):
+    bucket = replace(made(on_seaweed(settings)), endpoint_url=expiring_url, **chain_keys())
+    for key in ("first lookup", "renewal"):
+        hidden = (tmp_path / "credentials.json").rename(tmp_path / "hidden")
+        with pytest.raises(errors.TransientError, match="role's or profile's credentials"):
+            put(bucket, key, b"data")
+        hidden.rename(tmp_path / "credentials.json")
+        put(bucket, key, b"data")
+
+
+def test_an_instance_role_is_asked_for_again(settings, tmp_path, monkeypatch):
+    keys = {"AccessKeyId": "of-the-role", "SecretAccessKey": "s", "Token": "t", "Expiration": "9000-01-01T00:00:00Z"}
+    failures = [Answer(503) for _ in range(5)]
+
+    def answer(request):
+        if request.path.endswith("/name"):
+            return failures.pop() if failures else Answer(200, json.dumps(keys).encode())
+        return Answer(200, b"name")
+
+    bucket = replace(on_seaweed(settings), **chain_keys())
+    with http_proxy(settings.s3_url, answer) as url:
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            monkeypatch.delenv(name)
+        monkeypatch.setenv("HOME", str(tmp_path))
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", url)
+        with pytest.raises(errors.TransientError):
+            bucket.credentials()
+        assert bucket.credentials().access_key == "of-the-role"
+
+
+@pytest.mark.slow
+def test_tutorial_in_a_bucket_that_demands_a_kms_key(fresh_settings, tmp_path):
+    key = "arn:aws:kms:us-east-1:111122223333:key/ours"
+
+    def answer(request):
+        given = [request.headers.pop(f"x-amz-server-side-encryption{end}", "") for end in ("", "-aws-kms-key-id")]
+        is_upload = re.fullmatch(r"PUT /[^/]+/[^?]+|POST .*\?uploads", f"{request.method} {request.path}")
+        if given != (["aws:kms", key] if is_upload else ["", ""]):
+            return error(403, "AccessDenied")
+        return forward_signed(request, fresh_settings)
+
+    with http_proxy(fresh_settings.s3_url, answer) as url:
+        Tutorial(fresh_settings, tmp_path, s3_url=f"{url}?sse=aws:kms&kms_key={key}").tier()
 
 
 @pytest.mark.slow

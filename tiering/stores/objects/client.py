@@ -289,4 +289,5 @@ def stat_from_head(key: str, head: Any) -> ObjectStat:
         head["LastModified"],
         head["Metadata"].get("sha256", ""),
         head.get("StorageClass", "STANDARD"),
+        is_kms_encrypted=head.get("ServerSideEncryption", "").startswith("aws:kms"),
     )

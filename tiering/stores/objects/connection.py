@@ -14,7 +14,7 @@ from botocore.credentials import Credentials, ReadOnlyCredentials
 from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
-from tiering.errors import AccessDenied
+from tiering.errors import AccessDenied, StoreUnavailable
 from tiering.model.buckets import S3Endpoint
 from tiering.stores.objects.dialects import install_dialect
 from tiering.stores.objects.errors import map_errors
@@ -23,6 +23,7 @@ from tiering.stores.objects.listing import install_parser, parse_time
 from tiering.stores.objects.prefixes import install_prefixes
 
 _SMALL_BYTES_MAX = 1 << 20
+_METADATA_ATTEMPTS = 3
 
 
 @functools.cache
@@ -48,20 +49,33 @@ class _RotatingCredentials(Credentials):  # type: ignore[misc]
         return ReadOnlyCredentials(*(key.get_secret_value() for key in self._keys), None, None)
 
 
+def create_session() -> Any:
+    """Create a botocore session that asks more than once for an instance's role. The default is one try of a second."""
+    session = botocore.session.get_session()
+    attempts = session.get_config_variable("metadata_service_num_attempts")
+    session.set_config_variable("metadata_service_num_attempts", max(attempts, _METADATA_ATTEMPTS))
+    return session
+
+
 @functools.lru_cache(maxsize=16)
 def find_credentials(access_key: SecretStr, secret_key: SecretStr) -> Credentials:
     """Return the configured keys, or else those of AWS's default chain: environment, profile, role.
 
     Raises:
-        AccessDenied: no credentials were found.
+        AccessDenied: no credentials are configured.
+        StoreUnavailable: their source did not answer.
     """
     if access_key.get_secret_value():
         return _RotatingCredentials(access_key, secret_key)
     with map_errors("find credentials for", "object store"):
-        credentials = botocore.session.get_session().get_credentials()
+        credentials = create_session().get_credentials()
     if credentials is None:
         hint = "Set TIERING_S3_ACCESS_KEY and TIERING_S3_SECRET_KEY, or give this machine an AWS profile or role."
-        raise AccessDenied("find credentials for", "object store", "none were found", hint)
+        if os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
+            raise AccessDenied("find credentials for", "object store", "none were found", hint)
+        # botocore does not distinguish a machine without a role from a metadata service that missed its answers.
+        cause = "none were found, and the instance metadata service gave no role"
+        raise StoreUnavailable("find credentials for", "object store", cause, hint)
     return credentials
 
 
@@ -116,6 +130,8 @@ def make_client(
         client.meta.events.register_last("before-call.s3", _send_small_bodies_at_once)
         if owner:
             client.meta.events.register("provide-client-params.s3", functools.partial(_expect_owner, owner))
+        if endpoint.sse:
+            client.meta.events.register("provide-client-params.s3", functools.partial(_request_encryption, endpoint))
         reject_truncated_headers(client)
         install_parser(client)
         install_prefixes(client)
@@ -126,6 +142,14 @@ def make_client(
 def _expect_owner(owner: str, params: dict[str, Any], model: Any, **_: Any) -> None:
     if model.input_shape and "ExpectedBucketOwner" in model.input_shape.members:
         params["ExpectedBucketOwner"] = owner
+
+
+def _request_encryption(endpoint: S3Endpoint, params: dict[str, Any], model: Any, **_: Any) -> None:
+    # A change of storage class keeps the object's own KMS key, which decides who can read it.
+    if model.input_shape and "ServerSideEncryption" in model.input_shape.members and "SSEKMSKeyId" not in params:
+        params["ServerSideEncryption"] = endpoint.sse
+        if endpoint.kms_key:
+            params["SSEKMSKeyId"] = endpoint.kms_key
 
 
 def _send_small_bodies_at_once(params: dict[str, Any], **_: Any) -> None:

@@ -64,8 +64,8 @@ BY_CLASS: tuple[tuple[type[Exception], type[TieringError]], ...] = (
     (exceptions.FlexibleChecksumError, errors.CorruptCopy),
     (exceptions.NoCredentialsError, errors.AccessDenied),
     (exceptions.PartialCredentialsError, errors.AccessDenied),
-    (exceptions.CredentialRetrievalError, errors.AccessDenied),
-    (exceptions.MetadataRetrievalError, errors.AccessDenied),
+    (exceptions.CredentialRetrievalError, errors.StoreUnavailable),
+    (exceptions.MetadataRetrievalError, errors.StoreUnavailable),
     (exceptions.NoAuthTokenError, errors.AccessDenied),
     (exceptions.TokenRetrievalError, errors.AccessDenied),
     (exceptions.RefreshWithMFAUnsupportedError, errors.AccessDenied),
@@ -92,6 +92,7 @@ _HINTS_BY_CAUSE = {
     "TIERING_WITNESS_BUCKET.",
     "InvalidStorageClass": "The store lacks this storage class: remove `storage` from the dataset in the policy file.",
     "DomainForbidden": "The store needs virtual-host addressing: add `?addressing=virtual` to its URL.",
+    "Error when retrieving credentials": "Check the source of the role's or profile's credentials. It will be retried.",
     "CERTIFICATE_VERIFY_FAILED": "If the store has a private CA, add `?ca_file=/path/to/ca.pem` to its URL.",
 }
 

@@ -112,7 +112,10 @@ def compare_objects(
         return MirrorDifference(original.key, DifferenceKind.DIFFERS, original.size)
 
     def has_same_content(key: str) -> bool:
-        sha256 = source.stat(key).sha256
+        original = source.stat(key)
+        if not read and is_kms_copy(original, target.stat(key)):
+            return True
+        sha256 = original.sha256
         try:
             return target.digest(key) == (sha256 or source.digest(key))
         except InDeepArchive:  # only the hash that was verified at the upload is available
@@ -122,6 +125,12 @@ def compare_objects(
     with ThreadPoolExecutor(LANES, "compare") as pool:
         while batch := list(islice(pending_pairs, _BATCH_SIZE)):
             yield from pool.map(compare_pair, batch)
+
+
+def is_kms_copy(original: ObjectStat, copy: ObjectStat) -> bool:
+    """Return whether two objects recorded the same hash, and SSE-KMS, whose ETags are no MD5, explains their ETags."""
+    has_kms = original.is_kms_encrypted or copy.is_kms_encrypted
+    return has_kms and bool(original.sha256) and (original.size, original.sha256) == (copy.size, copy.sha256)
 
 
 def has_same_hash(source: ObjectStore, target: ObjectStore, key: str) -> bool:

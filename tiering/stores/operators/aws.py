@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import botocore.session
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 from botocore.parsers import ResponseParserError
@@ -17,6 +16,7 @@ from botocore.parsers import ResponseParserError
 from tiering import errors
 from tiering.model.operators import OperatorName
 from tiering.stores.activity import record_store_call
+from tiering.stores.objects.connection import create_session
 from tiering.stores.objects.errors import translate_error
 
 log = logging.getLogger(__name__)
@@ -97,8 +97,7 @@ class AwsService:
 
     def _client(self, region: str) -> Any:
         if region not in self._clients:
-            session = botocore.session.get_session()
-            self._clients[region] = session.create_client(self._service, region, config=_CONFIG)
+            self._clients[region] = create_session().create_client(self._service, region, config=_CONFIG)
         return self._clients[region]
 
 
