@@ -79,6 +79,21 @@ def test_random_keys_have_one_time_and_one_range(time_format, connection):
         assert set(fetch(connection, in_unit)) == {(key,) for key, at in expected.items() if at and begin <= at < end}
 
 
+def test_a_sonyflake_id_counts_in_steps_of_ten_milliseconds(connection):
+    epoch = datetime(2014, 9, 1, tzinfo=UTC)
+    layout = {"time_epoch": millis_of(epoch), "time_shift": 24, "time_tick": 10}
+    axis = time_axis(parse_dataset({"time_format": "snowflake"} | layout))
+    lowest = (START - epoch) // timedelta(milliseconds=10) * 2**24
+    highest = lowest + 2**24 - 1
+    assert axis.parameters == layout
+    assert axis.time_of(highest) == START
+    assert fetch_value(connection, f"SELECT {axis.micros_sql(str(highest))}") == 1000 * millis_of(START)
+    for micros, bound in {-9999: lowest, 0: lowest, 1: highest + 1, 10_000: highest + 1, 10**17: 2**63 - 2**24}.items():
+        at = START + timedelta(microseconds=micros)
+        assert axis.bound(at) == bound
+        assert fetch_value(connection, f"SELECT {axis.bound_sql('%s')}", (at,)) == bound
+
+
 def test_any_text_has_a_position_that_prunes_no_matching_ulid():
     random = Random(choose_seed())
     axis = time_axis(parse_dataset({"time_format": "ulid"}))
@@ -101,6 +116,7 @@ def test_collations_that_reorder_ulids_are_found(connection):
         ({"time_format": "snowflake"}, "time_epoch"),
         ({"time_format": "snowflake", "time_epoch": 1420070400}, "milliseconds"),
         ({"time_format": "snowflake", "time_epoch": 0, "time_shift": 41}, "time_shift"),
+        ({"time_format": "snowflake", "time_epoch": 0, "time_tick": 0}, "time_tick"),
         ({"time_format": "ulid", "time_epoch": 0}, "only with"),
         ({"time_format": "ulid", "time_zone": "UTC"}, "time_zone"),
         ({"time_format": "uuid7", "table": None}, "with `table`"),

@@ -207,6 +207,7 @@ class Dataset:
         prefix: the key prefix of a files dataset.
         time_format, time_zone: how the time is written, and the zone of times that have none.
         time_epoch, time_shift: the epoch of snowflake IDs in milliseconds since 1970, and their bits after the time.
+        time_tick: the milliseconds in one step of a snowflake ID's time.
         late: what a plain INSERT does to a row that has left the hot tier: "replace", "keep" or "refuse".
             For a collection, which documents may replace a moved one: "complete" ones, all ("replace") or none.
         wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
@@ -260,6 +261,7 @@ class Dataset:
     tenant_retention: TenantRetention | None = None
     time_epoch: int = 0
     time_shift: int = 22
+    time_tick: int = 1
 
     @property
     def is_tiered(self) -> bool:

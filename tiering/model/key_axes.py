@@ -275,10 +275,11 @@ class UlidAxis(KeyAxis):
 
 @dataclass(frozen=True)
 class SnowflakeAxis(KeyAxis):
-    """A bigint that has `shift` bits after its time."""
+    """A bigint that has `shift` bits after its time, which counts in steps of `step_millis`, a power of ten."""
 
     shift: int
     epoch_millis: int
+    step_millis: int = 1
 
     kind = Kind.INT8
     type_names = "bigint"
@@ -291,36 +292,41 @@ class SnowflakeAxis(KeyAxis):
     @property
     @override
     def parameters(self) -> dict[str, int]:
-        return {"time_epoch": self.epoch_millis, "time_shift": self.shift}
+        # The default step is left out, so that the definitions which were recorded without one still match.
+        step = {} if self.step_millis == 1 else {"time_tick": self.step_millis}
+        return {"time_epoch": self.epoch_millis, "time_shift": self.shift} | step
 
     @property
     @override
     def dated_range(self) -> tuple[datetime, datetime]:
         # Serial numbers from before a switch to snowflake IDs fall into the first day, and would expire at once.
         epoch = UNIX_EPOCH + self.epoch_millis * _MILLI
-        lifetime = min(self._tick_range[-1] * _MILLI, _KEY_YEARS[1] - epoch)
+        lifetime = min(self._tick_range[-1], (_KEY_YEARS[1] - epoch) // _MILLI) * _MILLI
         return epoch + timedelta(days=1), epoch + lifetime
 
     @property
     @override
     def _tick_range(self) -> range:
-        return range(-(2**63) >> self.shift, 2**63 >> self.shift)
+        end = (2**63 >> self.shift) * self.step_millis
+        return range(-end, end, self.step_millis)
 
     @override
     def _ticks(self, value: Any) -> int:
-        return int(value) >> self.shift
+        return (int(value) >> self.shift) * self.step_millis
 
     @override
     def _ticks_sql(self, value: str) -> str:
-        return f"({value}::bigint >> {self.shift})"
+        steps = f"({value}::bigint >> {self.shift})"
+        return steps if self.step_millis == 1 else f"({steps} * {self.step_millis})"
 
     @override
     def _lowest_key(self, ticks: int) -> int:
-        return ticks << self.shift
+        return -(-ticks // self.step_millis) << self.shift
 
     @override
     def _lowest_key_sql(self, ticks: str) -> str:
-        return f"({ticks} << {self.shift})"
+        steps = ticks if self.step_millis == 1 else f"ceil({ticks} * {1 / self.step_millis})::bigint"
+        return f"({steps} << {self.shift})"
 
 
 def _is_open(end: datetime) -> bool:

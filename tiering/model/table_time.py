@@ -24,7 +24,7 @@ _AXES: dict[TimeFormat, Callable[[Dataset], TimeAxis]] = {
     TimeFormat.UUID7: lambda _: Uuid7Axis(),
     TimeFormat.ULID: lambda _: UlidAxis(),
     TimeFormat.ULID_LOWERCASE: lambda _: UlidAxis(is_lowercase=True),
-    TimeFormat.SNOWFLAKE: lambda dataset: SnowflakeAxis(dataset.time_shift, dataset.time_epoch),
+    TimeFormat.SNOWFLAKE: lambda dataset: SnowflakeAxis(dataset.time_shift, dataset.time_epoch, dataset.time_tick),
 }
 
 

@@ -9,12 +9,13 @@ from typing import Any
 from tiering.model import Dataset, TimeFormat
 from tiering.policy.reader import PolicyKey
 
-SNOWFLAKE_KEYS = ("time_epoch", "time_shift")
+SNOWFLAKE_KEYS = ("time_epoch", "time_shift", "time_tick")
 
 _EPOCHS = range(10**11, 4 * 10**12)
 """The years 1973 to 2096. A lower number is probably in seconds."""
 
 _SHIFTS = range(10, 25)
+_TICKS = (1, 10, 100, 1000)
 
 
 def with_key_time(dataset: Dataset, fields: Mapping[str, Any], at: PolicyKey) -> Dataset:
@@ -34,4 +35,8 @@ def with_key_time(dataset: Dataset, fields: Mapping[str, Any], at: PolicyKey) ->
     if type(shift) is not int or shift not in _SHIFTS:
         hint = "It is the number of bits after the time: those of the machine and of the sequence."
         raise (at / "time_shift").error(f"must be a number from {_SHIFTS[0]} to {_SHIFTS[-1]}", hint)
-    return replace(dataset, time_epoch=epoch, time_shift=shift)
+    tick = fields.get("time_tick", dataset.time_tick)
+    if type(tick) is not int or tick not in _TICKS:
+        hint = "It is the number of milliseconds in one step of the IDs' time. Sonyflake's is 10."
+        raise (at / "time_tick").error(f"must be one of {', '.join(map(str, _TICKS))}", hint)
+    return replace(dataset, time_epoch=epoch, time_shift=shift, time_tick=tick)

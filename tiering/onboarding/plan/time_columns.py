@@ -200,7 +200,7 @@ def time_findings(candidate: TieringCandidate, time: TimeColumn, zone: str) -> I
         remedy = "Change `time_zone` if that is wrong."
         yield CandidateFinding(f"{time.name} has no time zone; the draft says {zone}", remedy)
     if time.format is TimeFormat.SNOWFLAKE:
-        remedy = "Change `time_epoch` and `time_shift` to those of your generator."
+        remedy = "Change `time_epoch` and `time_shift` to those of your generator. Sonyflake needs `time_tick: 10`."
         yield CandidateFinding(f"{time.name} does not show its epoch; the draft has Twitter's", remedy)
     if undated_count := round(candidate.days.get(None, 0)):
         yield CandidateFinding(f"{time.name} has no time in about {undated_count:,} of the rows, which never move")
