@@ -41,6 +41,11 @@ x-app: &app
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   environment: # a variable without a value is passed through if it is set
+    AWS_ACCESS_KEY_ID:
+    AWS_SECRET_ACCESS_KEY:
+    AWS_SESSION_TOKEN:
+    AWS_DEFAULT_REGION:
+    AWS_EC2_METADATA_DISABLED:
     PREFECT_API_URL: ${PREFECT_API_URL:-http://127.0.0.1:4200/api}
     PREFECT_API_AUTH_STRING:
     PREFECT_API_KEY:

@@ -112,3 +112,8 @@ def test_generated_env_has_all_required_variables(tmp_path: Path) -> None:
     before = file.read_bytes()
     assert subprocess.run(command, capture_output=True, check=False).returncode == 1
     assert file.read_bytes() == before
+
+
+def test_temporary_aws_credentials_are_passed_through() -> None:
+    passed = {name for name, value in SERVICES["worker"]["environment"].items() if value is None}
+    assert {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"} <= passed

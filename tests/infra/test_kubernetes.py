@@ -30,6 +30,7 @@ FAULTS = {
     "kustomization.yaml": ("resources: [base]", "resources: [bass]"),
     "base/kustomization.yaml": ("worker.yaml", "workers.yaml"),
     "base/namespace.yaml": ("metadata:", "metadatum:"),
+    "base/account.yaml": ("automountService", "mountService"),
     "base/network.yaml": ("podSelector", "podSelektor"),
     "base/install.yaml": ("backoffLimit: 10", "backoffLimit: often"),
     "base/worker.yaml": ("minAvailable", "minimumAvailable"),
@@ -142,6 +143,13 @@ def test_every_pod_is_allowed_in_a_restricted_namespace(built: list[dict[str, An
         "services",
         "worker",
     ]
+
+
+def test_the_pods_that_use_the_object_store_have_an_account_for_a_role() -> None:
+    base = documents("base")
+    (account,) = (one["metadata"]["name"] for one in base if one["kind"] == "ServiceAccount")
+    pods = [one["spec"]["template"]["spec"] for one in base if one["kind"] in ("Deployment", "Job")]
+    assert {pod.get("serviceAccountName") for pod in pods} == {account}
 
 
 def test_the_guard_has_the_account_that_may_fence(built: list[dict[str, Any]]) -> None:

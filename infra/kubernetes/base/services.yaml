@@ -10,6 +10,7 @@ spec:
   template:
     metadata: {labels: {app.kubernetes.io/name: services}}
     spec:
+      serviceAccountName: tiering
       automountServiceAccountToken: false
       enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 60

@@ -8,6 +8,7 @@ spec:
   template:
     metadata: {labels: {app.kubernetes.io/name: worker}}
     spec:
+      serviceAccountName: tiering
       automountServiceAccountToken: false
       enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 60

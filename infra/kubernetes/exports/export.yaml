@@ -4,6 +4,7 @@ kind: PodTemplate
 metadata: {name: export}
 template:
   spec:
+    serviceAccountName: tiering
     automountServiceAccountToken: false
     enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
     terminationGracePeriodSeconds: 60

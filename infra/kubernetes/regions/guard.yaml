@@ -8,6 +8,7 @@ spec:
   template:
     metadata: {labels: {app.kubernetes.io/name: guard}}
     spec:
+      serviceAccountName: tiering
       automountServiceAccountToken: false
       enableServiceLinks: false
       topologySpreadConstraints:

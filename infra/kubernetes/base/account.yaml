@@ -1,0 +1,5 @@
+# The identity of the pods that use the object store. Give it your cloud's role (docs/guides/deployment.md).
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: tiering}
+automountServiceAccountToken: false
