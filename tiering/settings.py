@@ -457,6 +457,11 @@ def _exported_variables() -> dict[str, str]:
     return {name.upper(): os.environ[name] for name in os.environ if name.upper().startswith(("TIERING_", "PREFECT_"))}
 
 
+def is_instance_metadata_disabled() -> bool:
+    """Return whether botocore is told not to ask the machine for its AWS role."""
+    return os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
+
+
 def read_ca_bundle() -> str:
     """Return the file of CA certificates that botocore takes from the environment; empty if there is none."""
     return os.environ.get("AWS_CA_BUNDLE") or os.environ.get("REQUESTS_CA_BUNDLE", "")

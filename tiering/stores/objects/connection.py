@@ -16,6 +16,7 @@ from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, StoreUnavailable
 from tiering.model.buckets import S3Endpoint
+from tiering.settings import is_instance_metadata_disabled
 from tiering.stores.objects.dialects import install_dialect
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.headers import reject_truncated_headers
@@ -71,7 +72,7 @@ def find_credentials(access_key: SecretStr, secret_key: SecretStr) -> Credential
         credentials = create_session().get_credentials()
     if credentials is None:
         hint = "Set TIERING_S3_ACCESS_KEY and TIERING_S3_SECRET_KEY, or give this machine an AWS profile or role."
-        if os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
+        if is_instance_metadata_disabled():
             raise AccessDenied("find credentials for", "object store", "none were found", hint)
         # botocore does not distinguish a machine without a role from a metadata service that missed its answers.
         cause = "none were found, and the instance metadata service gave no role"
