@@ -137,6 +137,9 @@ class Settings(BackupLocation, TransferSettings, WatchdogSettings):
     backup_key: SecretStr | None = Field(
         default=None, description="the backup encryption key, 32 bytes in base64; older keys follow, comma-separated"
     )
+    archive_interval_seconds: float | None = Field(
+        default=None, ge=0.05, le=10, description="how long commits wait for an upload; default: WAL 0.2, oplog 0.4"
+    )
     files_bucket: BucketLocation = "tiering-files"
     notify_urls: OptionalUrl = Field(
         default=None,

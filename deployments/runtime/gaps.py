@@ -10,7 +10,7 @@ from typing_extensions import override
 from deployments.runs import start_run
 from deployments.runtime.first_backups import FirstBackups
 from flows.backup import ARCHIVE_LAG_MAX
-from tiering.backup import Catalogue, api, open_catalogue
+from tiering.backup import Catalogue, IdleCheckFilter, api, open_catalogue
 from tiering.errors import TieringError
 from tiering.process.service import Reporter, Service
 from tiering.settings import Settings, load_settings
@@ -24,6 +24,7 @@ class GapWatch(Service):
 
     def __init__(self, log: Reporter) -> None:
         self._log = log
+        self._idle_filter = IdleCheckFilter()
         self._known: frozenset[tuple[str, str]] = frozenset()
         self._opened: tuple[Settings, Catalogue] | None = None
 
@@ -45,7 +46,7 @@ class GapWatch(Service):
         # An open catalogue remembers the records that it has read, and how far it has listed each archive.
         if self._opened is None or self._opened[0] != settings:
             self._opened = (settings, open_catalogue(settings))
-        gaps = api.check_archives(*self._opened, datetime.now(UTC), ARCHIVE_LAG_MAX)
+        gaps = api.check_archives(*self._opened, datetime.now(UTC), ARCHIVE_LAG_MAX, self._idle_filter)
         gap_sources = frozenset((str(gap.store), gap.source) for gap in gaps)
         if gap_sources != self._known:
             start_run(DEPLOYMENT)

@@ -54,6 +54,7 @@ from .postgres.service import WalArchiveService as WalArchiveService
 from .postgres.take import take_postgres_backup as take_postgres_backup
 from .postgres.wal.fetch import ABORT_RECOVERY as ABORT_RECOVERY
 from .postgres.wal.fetch import fetch_wal_file as fetch_wal_file
+from .postgres.wal.idle import IdleCheckFilter as IdleCheckFilter
 from .postgres.wal.members import describe_left_slot as describe_left_slot
 from .postgres.wal.slot import DROP as DROP
 from .postgres.wal.stream import SLOT as SLOT

@@ -7,7 +7,9 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from pydantic import SecretStr
 
@@ -35,6 +37,9 @@ from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.postgres.connection import Postgres
+
+if TYPE_CHECKING:
+    from tiering.backup.postgres.wal.idle import IdleCheckFilter
 
 log = logging.getLogger(__name__)
 
@@ -389,7 +394,13 @@ def find_log_gaps(
     return gaps
 
 
-def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_lag: timedelta) -> list[LogGap]:
+def check_archives(
+    settings: Settings,
+    catalogue: Catalogue,
+    now: datetime,
+    max_lag: timedelta,
+    idle_filter: IdleCheckFilter | None = None,
+) -> list[LogGap]:
     """Check that every WAL and oplog archive has no gaps and is at most `max_lag` behind its server.
 
     Servers that have never been backed up are skipped, because their archive has no backup to start from.
@@ -409,7 +420,9 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
     gaps: list[LogGap] = []
     for store in read_strategy(settings).archived:
         for source, url in sources_of(settings, store).items():
-            gaps += [LogGap(store, source, text) for text in problems(store, source, url)]
+            check = partial(problems, store, source, url)
+            texts = idle_filter.run(url, check) if idle_filter and store is StoreName.POSTGRESQL else check()
+            gaps += [LogGap(store, source, text) for text in texts]
     return gaps
 
 

@@ -31,6 +31,7 @@ WAIT_MAX = timedelta(hours=24)
 _WAIT_POLL_SECONDS_MAX = 15.0
 _RENEWALS_PER_EXPIRY = 4
 _RENEWAL_INTERVAL_MIN = timedelta(milliseconds=100)
+_OLD_RENEWALS_MAX = 20  # a deletion takes three requests, and the oplog archiver renews for ever
 _POLLS_PER_EXPIRY = 60
 _HINT = "Wait for the holder to finish. If it has died, the lease expires within minutes."
 _TAKEN_OVER = "the lease expired, and another process took it over"
@@ -98,11 +99,11 @@ class BackupLease:
             self._is_open = False
 
     def renew(self, stop: threading.Event, interval: timedelta) -> None:
-        """Renew the lease until `stop` is set, deleting each previous renewal record. Runs in its own thread."""
+        """Renew the lease until `stop` is set, deleting the previous renewal records. Runs in its own thread."""
         # Renewals continue while a backup hangs, so the watchdog must not count them as progress.
         ignore_this_thread()
         number = 0
-        last_name = ""
+        old_names: list[str] = []
         while not stop.wait(interval.total_seconds()):
             with self._lock:
                 name = f"{number:010d}"
@@ -110,8 +111,10 @@ class BackupLease:
                     if self._is_open:
                         # The new renewal is written first, so that a contender never finds the epoch without one.
                         self.epochs.write_renewal(self.epoch, name)
-                        self.epochs.delete_renewals(self.epoch, filter(None, [last_name]))
-                        last_name = name
+                        if len(old_names) >= _OLD_RENEWALS_MAX:
+                            self.epochs.delete_renewals(self.epoch, old_names)
+                            old_names = []
+                        old_names.append(name)
                     number += 1
                 except AlreadyExists:
                     # An earlier attempt stored this renewal. Only a new name gets a new timestamp.

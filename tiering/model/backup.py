@@ -103,6 +103,9 @@ class ChunkTotals:
 CLOCK_AHEAD_MAX = timedelta(hours=24)
 """How far two clocks may differ. A backup that is dated further in the future has an unknown age."""
 
+IDLE_UPLOAD_SECONDS_MAX = 40.0
+"""The longest that an archiver keeps heartbeats back. The alerts on its lag allow a minute."""
+
 WAL_ENDS = "wal_ends"
 """The fact with the LSN up to which a restore to a backup's end time needs WAL. It can be later than `ends`."""
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing_extensions import override
 
 from tiering.access.plan import EXCHANGES, sessions_for
-from tiering.backup import open_catalogue, open_vault, sources_of
+from tiering.backup import IdleCheckFilter, open_catalogue, open_vault, sources_of
 from tiering.backup.api import backed_up_stores
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
@@ -69,8 +69,9 @@ TIMEOUT_SECONDS = 5.0
 MINUTE_POLLS = 4
 ARCHIVE_POLLS = 8
 DATA_POLLS = 20
+IDLE_ARCHIVE_POLLS = 60
 DRILL_POLLS = 240
-"""Collectors that cost more and change slowly run at every nth poll: every 1, 2, 5 and 60 minutes."""
+"""Collectors that cost more and change slowly run at every nth poll: every 1, 2, 5, 15 and 60 minutes."""
 
 Collector = Callable[[], Sample]
 Check = tuple[str, Collector, int]
@@ -93,10 +94,11 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
         if settings.redis_url is not None:
             collectors["redis"] = stack.enter_context(closing(RedisCollector(settings.redis_url, TIMEOUT_SECONDS)))
         stores = stack.enter_context(open_stores(settings, policies))
-        collectors["s3"] = BucketCollector(stores.objects, "s3")
+        reuse_seconds = (MINUTE_POLLS - 0.5) * every_seconds
+        collectors["s3"] = BucketCollector(stores.objects, "s3", reuse_seconds)
         directories = [Path.cwd(), settings.journal_dir, settings.scratch_dir or Path(tempfile.gettempdir())]
         if has_backups and (settings.backup_dir or settings.backup_s3_url):
-            collectors["backups"] = BucketCollector(open_backup_location(settings), "backups")
+            collectors["backups"] = BucketCollector(open_backup_location(settings), "backups", reuse_seconds)
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         collectors["disks"] = partial(collect_disks, directories)
         targets = [PolledStore(name, collect, every_seconds) for name, collect in collectors.items()]
@@ -125,7 +127,8 @@ def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[
     if backed_up_stores(settings) and settings.backup_key:
         catalogue = open_catalogue(settings)
         checks.append(("the backups", partial(collect_backups, settings, catalogue), DATA_POLLS))
-        checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue), ARCHIVE_POLLS))
+        idle_filter = IdleCheckFilter(IDLE_ARCHIVE_POLLS * every_seconds)
+        checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue, idle_filter), ARCHIVE_POLLS))
         checks.append(("the replication slots", partial(collect_unreachable_slots, settings), DATA_POLLS))
     targets = _targets_of(checks, every_seconds)
     with ExitStack() as stack:

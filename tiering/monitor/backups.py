@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 from tiering.backup import (
     Catalogue,
+    IdleCheckFilter,
     ListedBackup,
     api,
     list_open_losses,
@@ -35,10 +36,11 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
     now = datetime.now(UTC)
     values = {}
     details = {}
+    all_listed = catalogue.list_backups()
     for strategy in api.read_strategy(settings).stores:
         age_max = backup_age_max(strategy)
         for source in sources_to_back_up(settings, strategy.store):
-            listing = catalogue.list_backups(strategy.store, source)
+            listing = [listed for listed in all_listed if (listed.store, listed.source) == (strategy.store, source)]
             usable = [listed for listed in listing if listed.exists and listed.state is not BackupState.FAILED]
             times = [parse_start_time(listed.backup_id) for listed in usable]
             if strategy.test_restore:
@@ -70,14 +72,14 @@ def collect_losses(settings: Settings, catalogue: Catalogue) -> Sample:
     return Sample(values, details=details)
 
 
-def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
+def collect_archive_gaps(settings: Settings, catalogue: Catalogue, idle_filter: IdleCheckFilter) -> Sample:
     """Count the problems of each source's archive, as the flow `log-gaps` finds them."""
     problems: dict[Series, list[str]] = {
         Series("archive_gaps", f"{store}/{source}"): []
         for store in api.read_strategy(settings).archived
         for source in sources_of(settings, store)
     }
-    for gap in api.check_archives(settings, catalogue, datetime.now(UTC), ARCHIVE_LAG_MAX):
+    for gap in api.check_archives(settings, catalogue, datetime.now(UTC), ARCHIVE_LAG_MAX, idle_filter):
         problems.setdefault(Series("archive_gaps", f"{gap.store}/{gap.source}"), []).append(gap.text)
     values = {series: float(len(texts)) for series, texts in problems.items()}
     details = {series: f"Found: {'; '.join(texts)}" for series, texts in problems.items() if texts}

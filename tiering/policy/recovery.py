@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 
 from tiering.compat.plan import released_components
-from tiering.model.backup import StoreName
+from tiering.model.backup import IDLE_UPLOAD_SECONDS_MAX, StoreName
 from tiering.model.recovery import Component, Incident, Objective, Objectives, Probe, Recovery
 from tiering.policy import backups
 from tiering.policy.probes import BUILT_IN_PROBES, CONFIG, FILES, LAKE, MONGO, read_components
@@ -17,6 +17,7 @@ from tiering.policy.usage import hot_store
 
 SECTION = "disaster_recovery"
 KEYS = ("tiers", "components", "incidents", "detection", "probe")
+_RPO_MARGIN_SECONDS = 20.0  # for a slow upload and its retries
 RECOVERIES = {
     Incident.COMPLETE_OUTAGE: Recovery.FULL,
     Incident.DATA_CORRUPTION: Recovery.FULL,
@@ -55,6 +56,15 @@ def find_objectives(text: str, file: str) -> Objectives | None:
         probes = (_adapt_probe(probe, unused_stores, documents) for probe in tier.probes)
         tiers.append(replace(tier, probes=tuple(filter(None, probes))))
     return replace(objectives, tiers=tuple(tiers))
+
+
+@lru_cache(maxsize=1)
+def read_idle_upload_seconds(text: str) -> float:
+    """Return how long the archivers may keep heartbeats back under a policy file's strictest RPO."""
+    objectives = find_objectives(text, "the policy file")
+    if objectives is None:
+        return IDLE_UPLOAD_SECONDS_MAX
+    return min(IDLE_UPLOAD_SECONDS_MAX, max(0.0, objectives.tiers[0].rpo.total_seconds() - _RPO_MARGIN_SECONDS))
 
 
 def _adapt_probe(probe: Probe, unused_stores: set[StoreName], documents: Sequence[str]) -> Probe | None:

@@ -73,7 +73,7 @@ def take_baseline(
 def store_if_changed(vault: Vault, baseline: PrimaryBaseline) -> bool:
     """Store a baseline if it differs from the newest one; return whether it was stored."""
     last = _first_readable(vault, _list_baselines(vault)[-1:])
-    if last and replace(last, taken_at=baseline.taken_at) == baseline:
+    if _is_same(baseline, last):
         return False
     body: dict[str, object] = {
         "site": baseline.site,
@@ -83,6 +83,10 @@ def store_if_changed(vault: Vault, baseline: PrimaryBaseline) -> bool:
     body["probe_rows"] = baseline.probe_rows
     vault.put(f"{PREFIX}{baseline.taken_at.astimezone(UTC):{NAME_FORMAT}}.json", json.dumps(body).encode())
     return True
+
+
+def _is_same(baseline: PrimaryBaseline, last: PrimaryBaseline | None) -> bool:
+    return last is not None and replace(last, taken_at=baseline.taken_at) == baseline
 
 
 def read_around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
@@ -130,7 +134,7 @@ def update_baseline(*, recount: bool = False) -> bool:
     known_rows = last.probe_rows if last else {}
     with open_stores(settings, parse_policies(text, str(settings.policies))) as stores:
         baseline = take_baseline(stores, site, datetime.now(UTC), None if recount else known_rows)
-    return store_if_changed(vault, baseline)
+    return not _is_same(baseline, last) and store_if_changed(vault, baseline)
 
 
 def site_of(settings: Settings, policies: str) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """The lease protocol: numbered epochs of write-once objects, which give mutual exclusion through a bucket.
 
     lease/<subject>/<epoch>/held              the holder
-    lease/<subject>/<epoch>/beat-<name>       a renewal; the previous one is deleted
+    lease/<subject>/<epoch>/beat-<name>       a renewal; earlier ones are deleted
     lease/<subject>/<epoch>/knock-<token>     a temporary object whose timestamp gives the bucket's current time
     lease/<subject>/<epoch>/closed            the epoch was closed by its holder or its successor
 

@@ -21,7 +21,7 @@ from itertools import pairwise, takewhile
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.mongo.ranges import merge_horizon, read_range
+from tiering.backup.mongo.ranges import MERGE_SECONDS, merge_horizon, read_range
 from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_dump_oplog
@@ -30,12 +30,14 @@ from tiering.backup.plan.wal import choose_merge_run
 from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_staging_write
+from tiering.backup.upload_pace import UploadPace
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
 from tiering.model.backup import LogRange, StoreName
 from tiering.stores.limits import LOG_RATIO_MAX
-from tiering.stores.mongo.oplog_readers import record_archiver_position
+from tiering.stores.mongo.oplog_readers import ARCHIVER_COLLECTION, record_archiver_position
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
+from tiering.stores.servers.heartbeat import COLLECTION as HEARTBEAT_COLLECTION
 
 REPLY_SECONDS = 600
 BATCH_SECONDS = 0.4
@@ -50,6 +52,7 @@ RECORD_BYTES = 64 << 10
 RETRY_SECONDS = 0.5
 TIMEOUT_SECONDS = 1.0
 _NOOP_BYTES_MAX = 300
+_IDLE_ENTRY_BYTES_MAX = 2000
 _READERS = 8
 LAST_ROUNDS = 6
 """When it is stopped, the archiver reads at most this many more batches to catch up with the server."""
@@ -115,6 +118,7 @@ def stream_oplog(
     on_archived: Callable[[OplogProgress], None] = lambda _: None,
     on_gap: Callable[[OplogGap], None] = lambda _: None,
     on_error: Callable[[TransientError], None] = lambda _: None,
+    pace: UploadPace | None = None,
 ) -> None:
     """Archive until `stop` is set, then store the entries already received and return.
 
@@ -128,7 +132,7 @@ def stream_oplog(
                 # The archiver has a lease of its own, so that backups and retention can run beside it.
                 catalogue.lease(StoreName.MONGODB, f"{source}.oplog", f"archiver {threading.get_native_id()}", clock()),
             ):
-                _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap).run(stop)
+                _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap, pace or UploadPace()).run(stop)
         except TransientError as exc:
             on_error(exc)
             stop.wait(RETRY_SECONDS)
@@ -207,7 +211,9 @@ class _OplogArchiver:
     clock: Clock
     on_archived: Callable[[OplogProgress], None]
     on_gap: Callable[[OplogGap], None]
+    pace: UploadPace = field(default_factory=UploadPace)
     stored: int = 0
+    merged_at: float = field(default_factory=time.monotonic)
     recent: RecentRanges = field(default_factory=lambda: RecentRanges(2 * MERGED_BYTES_MAX))
 
     def run(self, stop: threading.Event) -> None:
@@ -232,20 +238,22 @@ class _OplogArchiver:
                 self.on_gap(OplogGap(self.source, incarnation, "", str(ends), reason))
 
             stored_at = time.monotonic()
+            self.pace.record_activity(is_urgent=True, has_heartbeat=False)  # `pending` may have anything
             rounds = LAST_ROUNDS
             unrecorded_bytes = RECORD_BYTES
             while True:
                 # The flag is read first, so that at least one read follows the request to stop.
                 is_stopping = stop.is_set()
                 try:
-                    pending += cursor.read_entries(BATCH_SECONDS)
+                    entries = cursor.read_entries(min(BATCH_SECONDS, self.pace.interval_seconds or BATCH_SECONDS))
                 except TransientError:
                     # The server may never come back, so store the entries that it has sent.
                     if pending:
                         self._store_entries(incarnation, ends, pending)
                     raise
-                is_quiet = all(_is_noop(raw) for _, raw in pending)
-                if pending and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
+                pending += entries
+                self._record_activity(entries)
+                if pending and (is_stopping or self._is_due(pending, time.monotonic() - stored_at)):
                     ends = self._store_entries(incarnation, ends, pending)
                     unrecorded_bytes += sum(len(raw) for _, raw in pending)
                     pending = []
@@ -253,14 +261,36 @@ class _OplogArchiver:
                 if unrecorded_bytes >= RECORD_BYTES and not is_stopping:
                     record_archiver_position(self.server.client, *astuple(ends))
                     unrecorded_bytes = 0
-                if self.stored > SMALL_COUNT:
-                    since = merge_horizon(str(ends))
-                    merge_small_ranges(self.catalogue, self.source, incarnation, recent=self.recent, since=since)
-                    self.stored = 0
+                self._merge_if_due(incarnation, ends)
                 if is_stopping:
                     rounds -= 1
                     if cursor.has_all or not rounds:
                         return
+
+    def _record_activity(self, entries: list[RawEntry]) -> None:
+        for _, raw in entries:
+            namespace = parse_entry(raw).namespace if len(raw) < _IDLE_ENTRY_BYTES_MAX else ""
+            is_heartbeat = namespace.partition(".")[2] == HEARTBEAT_COLLECTION
+            is_idle = is_heartbeat or namespace == f"{RECOVERY_DATABASE}.{ARCHIVER_COLLECTION}" or _is_noop(raw)
+            self.pace.record_activity(is_urgent=not is_idle, has_heartbeat=is_heartbeat)
+            if not is_idle:
+                return
+
+    def _is_due(self, pending: list[RawEntry], waited_seconds: float) -> bool:
+        if sum(len(raw) for _, raw in pending) >= MERGED_BYTES_MAX:
+            return True
+        if waited_seconds < (self.pace.interval_seconds or 0) or self.pace.may_defer(waited_seconds):
+            return False
+        return waited_seconds > QUIET_SECONDS or not all(_is_noop(raw) for _, raw in pending)
+
+    def _merge_if_due(self, incarnation: str, ends: OplogPosition) -> None:
+        # An idle server's ranges would pass the merge horizon before there are SMALL_COUNT of them.
+        is_aging = time.monotonic() - self.merged_at > MERGE_SECONDS * 0.75
+        count = SMALL_COUNT // 4 if is_aging else SMALL_COUNT
+        if self.stored > count:
+            merge_small_ranges(self.catalogue, self.source, incarnation, count, self.recent, merge_horizon(str(ends)))
+            self.stored = 0
+            self.merged_at = time.monotonic()
 
     def _find_resume_point(self, incarnation: str) -> _ArchiveEnd | None:
         """Find where to resume: at the end of this incarnation's archive, or else of its newest backup."""

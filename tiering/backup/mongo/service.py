@@ -13,6 +13,7 @@ from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo.take import take_mongo_backup
 from tiering.backup.sources import choose_source
+from tiering.backup.upload_pace import UploadPace
 from tiering.model.backup import StoreName
 from tiering.process.service import Reporter, Service
 from tiering.settings import load_settings
@@ -39,6 +40,7 @@ class OplogArchiveService(Service):
         self._catalogue = open_catalogue(settings)
         self._backup_catalogue = open_catalogue(settings, for_transfer=True)
         self._archived: oplog.OplogProgress | None = None
+        self._pace = UploadPace(settings)
         self._gaps = 0
         self._is_check_due = full
         self._checking = threading.Lock()
@@ -65,10 +67,11 @@ class OplogArchiveService(Service):
                 self._is_check_due = False
                 threading.Thread(target=self._ensure_backup, args=[stop], name="full backup", daemon=True).start()
 
-        oplog.stream_oplog(
-            self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
-            on_archived=on_archived, on_gap=self._on_gap, on_error=self._on_error,
-        )  # fmt: skip
+        with self._pace.follow_other_archivers():
+            oplog.stream_oplog(
+                self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
+                on_archived=on_archived, on_gap=self._on_gap, on_error=self._on_error, pace=self._pace,
+            )  # fmt: skip
         self._backup_catalogue.vault.transfer.stop_waiting()
 
     @override

@@ -9,10 +9,12 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.take import take_postgres_backup
+from tiering.backup.postgres.wal.idle import IdleCheckFilter
 from tiering.backup.postgres.wal.members import advance_standby_slots
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.sources import choose_source
+from tiering.backup.upload_pace import UploadPace
 from tiering.errors import TieringError
 from tiering.model.backup import BackupKind, StoreName
 from tiering.process.service import Reporter, Service
@@ -47,11 +49,12 @@ class WalArchiveService(Service):
         # The archiver has to report an outage of the bucket at once, whereas a full backup waits it out.
         self._catalogue = open_catalogue(settings)
         self._backup_catalogue = open_catalogue(settings, for_transfer=True)
-        self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report=report)
+        self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report, UploadPace(settings))
         take_full = self._take_full if full else None
         self._watch = ArchiveWatch(
-            self._catalogue, self._url, self.source, report=report, take_full=take_full, recent=self._receiver.recent
-        )
+            self._catalogue, self._url, self.source, report=report, take_full=take_full, recent=self._receiver.recent,
+            idle_filter=IdleCheckFilter(slot=slot),
+        )  # fmt: skip
 
     @override
     def run(self, stop: threading.Event) -> None:
@@ -65,7 +68,8 @@ class WalArchiveService(Service):
                 target=self._declare_slot, args=(self._patroni, stop_threads), name="slot", daemon=True
             ).start()
         try:
-            self._receiver.run(stop)
+            with self._receiver.pace.follow_other_archivers():
+                self._receiver.run(stop)
         finally:
             stop_threads.set()
             self._backup_catalogue.vault.transfer.stop_waiting()

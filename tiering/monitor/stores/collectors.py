@@ -207,20 +207,27 @@ def _connected_replicas(masters: dict[str, dict[str, Any]]) -> Lags:
 class BucketCollector:
     """Measures the latency of a HeadBucket request, or of finding the marker of a backup directory."""
 
-    def __init__(self, bucket: Bucket | BackupDirectory, name: str) -> None:
+    def __init__(self, bucket: Bucket | BackupDirectory, name: str, reuse_seconds: float) -> None:
         self._bucket = bucket
         self._name = name
         self._has_client = False
+        self._reuse_seconds = reuse_seconds if isinstance(bucket, Bucket) else 0.0
+        self._sample = Sample()
+        self._due_at = 0.0
 
     def __call__(self) -> Sample:
-        """Send one request."""
+        """Send one request, unless one has succeeded within `reuse_seconds`: a bucket's requests cost money."""
+        if time.monotonic() < self._due_at:
+            return self._sample
         began = time.perf_counter()
         self._bucket.require_bucket()
         seconds = time.perf_counter() - began
         if not self._has_client:  # the first measurement includes creating the client
             self._has_client = True
             return Sample()
-        return Sample({Series("storage_latency", self._name): seconds})
+        self._sample = Sample({Series("storage_latency", self._name): seconds})
+        self._due_at = time.monotonic() + self._reuse_seconds
+        return self._sample
 
 
 def collect_disks(directories: Iterable[Path]) -> Sample:

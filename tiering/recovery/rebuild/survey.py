@@ -35,7 +35,7 @@ from tiering.embedded import (
     inherited_environment,
     is_port_free,
 )
-from tiering.model.backup import PLATFORM, StoreName
+from tiering.model.backup import IDLE_UPLOAD_SECONDS_MAX, PLATFORM, StoreName
 from tiering.policy.usage import MONGODB, used_stores
 from tiering.recovery.rebuild import configuration, dump
 from tiering.recovery.rebuild.plan import (
@@ -55,7 +55,7 @@ EMBEDDED = "embedded"
 DEFAULT_APP_DATA = Path("app-data")
 RECENT = timedelta(minutes=2)
 WATCH_SECONDS = 4.0
-"""How long a recently written archive is watched. A running installation archives a heartbeat every second."""
+"""A recently written archive is listed at this interval, until even an idle archiver would have added to it."""
 
 _OWN_SERVERS = "Restore onto your own servers with `tiering recover` (docs/runbooks/lost-region.md)."
 
@@ -234,7 +234,12 @@ def _require_no_archiver(machine: RebuildMachine) -> None:
         ranges = machine.catalogue.logs(StoreName.POSTGRESQL, "main")
         return max(((span.stored_at, span.ends) for span in ranges), default=None)
 
-    if (before := archive_end()) and datetime.now(UTC) - before[0] < RECENT:
+    before = archive_end()
+    if before is None or (age := datetime.now(UTC) - before[0]) >= RECENT:
+        return
+    due_seconds = max(0.0, IDLE_UPLOAD_SECONDS_MAX - max(0.0, age.total_seconds()))
+    deadline = time.monotonic() + due_seconds + WATCH_SECONDS
+    while time.monotonic() < deadline:
         time.sleep(WATCH_SECONDS)
         if archive_end() != before:
             hint = (

@@ -47,7 +47,7 @@ CREATE TABLE IF NOT EXISTS tiering.heartbeat (
     at     timestamptz NOT NULL,
     digest text        NOT NULL,
     PRIMARY KEY (chain, seq)
-);
+) WITH (autovacuum_analyze_threshold = 10000);  -- to the WAL archiver, each ANALYZE is a real commit
 CREATE INDEX IF NOT EXISTS heartbeat_at ON tiering.heartbeat (at);
 """
 

@@ -199,14 +199,14 @@ class WalKeeper:
         """
         ends = min(needed_until, begins + self._piece_bytes)
         try:
-            return _read_wal(self._url, self._server, begins, ends)[: self._piece_bytes]
+            return read_server_wal(self._url, self._server, begins, ends)[: self._piece_bytes]
         except NotFound as exc:
             if self._archived_until(catalogue, begins) >= ends:
                 return b""
             raise NotFound("back up", self._source, f"its WAL is lost: {exc.cause}", _LOST_HINT) from exc
 
 
-def _read_wal(url: SecretStr, server: ServerPosition, begins: int, ends: int) -> bytes:
+def read_server_wal(url: SecretStr, server: ServerPosition, begins: int, ends: int) -> bytes:
     """Read WAL up to at least `ends` on a new connection. An idle connection could time out during an upload."""
     blocks = []
     with closing(WalStream(url, "tiering fill")) as stream:

@@ -26,13 +26,16 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
+from tiering.backup.plan.idle_wal import IdleWriters, classify_wal, context_start
 from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.archive import IN_FLIGHT_BYTES_MAX, STORE, LogArchive, store_history
 from tiering.backup.postgres.wal.feedback import ServerFeedback
 from tiering.backup.postgres.wal.members import describe_left_slot
 from tiering.backup.recent_ranges import RecentRanges
+from tiering.backup.stores.postgres.idle import read_idle_writers
 from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, WalServer, read_segment_file, read_system_id
 from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
+from tiering.backup.upload_pace import UploadPace
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError, TieringError, TransientError
 from tiering.model.backup import lsn_text
 from tiering.process.service import Reporter
@@ -82,7 +85,7 @@ class WalReceiver:
 
     The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
     `application_name` identifies the receiver in synchronous_standby_names, and `report` receives gaps and
-    reconnections. An empty commit every `MARK_SECONDS` advances the latest recoverable time of an idle server.
+    reconnections. Without heartbeats, an empty commit every `MARK_SECONDS` advances the latest recoverable time.
     """
 
     catalogue: Catalogue
@@ -91,6 +94,7 @@ class WalReceiver:
     slot: str = SLOT
     application_name: str = APPLICATION_NAME
     report: Reporter = log.warning
+    pace: UploadPace = field(default_factory=UploadPace)
     progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
     recent: RecentRanges = field(default_factory=RecentRanges, init=False)
@@ -198,9 +202,10 @@ class WalReceiver:
         server = WalServer(stream.member_url)
         segment_bytes = server.segment_bytes()
         with (
-            _WalUploader(partial(self._store_range, timeline, stop), begins, segment_bytes) as uploader,
+            _WalUploader(partial(self._store_range, timeline, stop), begins, segment_bytes, self.pace) as uploader,
             closing(ServerFeedback(stream, self.slot, segment_bytes)) as feedback,
         ):
+            uploader.writers = _find_idle_writers(server)
             while True:
                 is_finished = stop.is_set() or (ends is not None and progress.received >= ends)
                 # While the bucket is slow or unreachable, the WAL stays on the server instead of filling memory.
@@ -217,7 +222,9 @@ class WalReceiver:
                     return
                 if time.monotonic() - marked_at > MARK_SECONDS:
                     marked_at = time.monotonic()
-                    self._write_empty_commit(server)
+                    if not self.pace.has_heartbeats:
+                        self._write_empty_commit(server)
+                        uploader.writers = _find_idle_writers(server)  # the table may be new or rewritten
 
     def _write_empty_commit(self, server: WalServer) -> None:
         try:
@@ -243,10 +250,20 @@ class WalReceiver:
                 raise PermanentError("stream WAL", self.source, str(exc), hint) from exc
 
 
+def _find_idle_writers(server: WalServer) -> IdleWriters:
+    with suppress(TieringError), server.open_connection("inspect") as connection:
+        return read_idle_writers(connection)
+    return IdleWriters()
+
+
 class _WalUploader:
     """Batches received WAL, uploads the batches in parallel, and tracks the contiguous range that is stored."""
 
-    def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int) -> None:
+    def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, pace: UploadPace) -> None:
+        self.writers = IdleWriters()
+        self._pace = pace
+        self._context = b""
+        self._classified = begins
         self._store = store
         self._segment_bytes = segment_bytes
         self._batch = bytearray()
@@ -281,13 +298,12 @@ class _WalUploader:
             self.received += len(data[:capacity])
             data = data[capacity:]
             if len(self._batch) >= BATCH_BYTES or self.received % self._segment_bytes == 0:
+                self._classify_batch()
                 self._submit()
 
     def collect_stored(self, flush: bool, is_synchronous: bool) -> int:
         """Submit the batch if it is due, and return the LSN up to which all is stored. Re-raises upload errors."""
-        # Commits wait for a synchronous receiver, so its batch is sent as soon as no upload is running.
-        is_due = time.monotonic() - self._since >= BATCH_SECONDS or (is_synchronous and not self._waiting)
-        if self._batch and (flush or is_due):
+        if self._batch and (flush or self._is_due(is_synchronous)):
             self._submit()
 
         # Uploads finish in any order, but only the oldest one advances the LSN. Confirming a later one would let the
@@ -303,8 +319,32 @@ class _WalUploader:
             self._stored = ends
         return self._stored
 
+    def _is_due(self, is_synchronous: bool) -> bool:
+        waited_seconds = time.monotonic() - self._since
+        if is_synchronous:
+            # Commits wait for a synchronous receiver, so its batch is sent as soon as no upload is running.
+            self._pace.record_activity(is_urgent=True, has_heartbeat=False)
+            return not self._waiting or waited_seconds >= BATCH_SECONDS
+        if waited_seconds < (self._pace.interval_seconds or BATCH_SECONDS):
+            return False
+        self._classify_batch()
+        return not self._pace.may_defer(waited_seconds)
+
+    def _classify_batch(self) -> None:
+        if self._classified == self.received:
+            return
+        data = self._context + self._batch
+        begins = max(self.received - len(data), context_start(self._classified))
+        activity = classify_wal(data[begins - self.received :], begins, self._classified, self.writers)
+        self._pace.record_activity(is_urgent=activity.is_urgent, has_heartbeat=activity.heartbeat_at is not None)
+        self._classified = self.received
+
     def _submit(self) -> None:
         data = bytes(self._batch)
+        # The end of the previous segment is no context, because a switch leaves it without page headers.
+        context_bytes = min(self.received - context_start(self.received), self.received % self._segment_bytes)
+        self._context = (self._context + data[-context_bytes:])[-context_bytes:] if context_bytes else b""
+        self._classified = self.received
         self._batch.clear()
         self._waiting.append((self.received, self._pool.submit(self._store, self.received - len(data), data)))
         self.count += 1

@@ -29,6 +29,7 @@ from tiering.backup.plan.wal import (
     usable_bases,
 )
 from tiering.backup.postgres.wal.archive import STORE
+from tiering.backup.postgres.wal.idle import IdleCheckFilter, is_upload_deferred
 from tiering.backup.postgres.wal.merge import merge_small_ranges
 from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import WalServer
@@ -99,6 +100,8 @@ def check_wal_archive(
         report = evaluate_archive(entries, ranges, path, position.system_id, window_start)
         archived_end = _archived_end(ranges, position.timeline)
         lag_bytes = max(0, position.flushed - archived_end)
+        if lag_bytes and is_upload_deferred(url, archived_end):
+            lag_bytes = 0
         is_incomplete = lag_bytes or (report.gaps and report.needs_full)
         if not is_incomplete or time.monotonic() > deadline or stop.wait(pause_seconds):
             break
@@ -129,6 +132,7 @@ class ArchiveWatch:
     take_full: Callable[[], object] | None = None
     patience_seconds: float = PATIENCE_SECONDS
     recent: RecentRanges | None = None
+    idle_filter: IdleCheckFilter = field(default_factory=IdleCheckFilter)
     _reported: set[str] = field(default_factory=set, init=False)
     _merged_until: tuple[int, str] | None = field(default=None, init=False)
     _relist_at: float = field(default=-math.inf, init=False)
@@ -137,7 +141,7 @@ class ArchiveWatch:
         """Check until `stop` is set. A failed check is reported and retried."""
         while not stop.is_set():
             try:
-                self.check(stop)
+                self.idle_filter.run(self.url, lambda: self.check(stop).problems)
             except TieringError as exc:
                 self.report(f"{self.source}: the WAL archive could not be checked: {exc}")
             stop.wait(EVERY_SECONDS)

@@ -1,0 +1,80 @@
+"""Only heartbeats pass for idle in a real server's WAL, wherever its pages and the archiver's batches end."""
+
+from contextlib import closing
+from datetime import UTC, datetime
+
+import psycopg2
+import pytest
+
+from tests.backup.transfer.test_archive_requests import world as world
+from tests.support.setups.postgres_backup import query
+from tiering.backup.postgres.wal.idle import is_upload_deferred
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.model.recovery import Beat
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.servers.heartbeat import PostgresBeats
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def beat(world):
+    """Return a function that writes a heartbeat, and returns the LSN after it."""
+    with closing(Postgres(world.url, "test")) as database:
+
+        def write():
+            now = datetime.now(UTC)
+            PostgresBeats("test", database).append([Beat(now.isoformat(), 1, now, "0" * 64)])
+            return WalServer(world.url).flush_lsn()
+
+        yield write
+
+
+@pytest.mark.parametrize("compression", ["off", "pglz"])
+def test_heartbeats_and_checkpoints_may_wait(world, beat, compression):
+    world.execute(f"ALTER SYSTEM SET wal_compression = {compression}")
+    world.execute("SELECT pg_reload_conf()")
+    since = beat()
+    world.execute("CHECKPOINT")
+    for _ in range(30):
+        ends = beat()
+        assert is_upload_deferred(world.url, since)
+        since = ends
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "INSERT INTO entries VALUES (1)",
+        "BEGIN; SAVEPOINT s; INSERT INTO entries VALUES (2); COMMIT",
+        "CREATE TABLE other ()",
+        "SELECT pg_create_restore_point('release')",
+        "SELECT pg_switch_wal()",
+    ],
+)
+def test_anything_else_may_not(world, beat, statement):
+    since = beat()
+    beat()
+    world.execute(statement)
+    beat()
+    assert not is_upload_deferred(world.url, since)
+
+
+def test_neither_may_the_commit_of_rows_that_were_archived_earlier(world, beat):
+    with closing(psycopg2.connect(world.url.get_secret_value())) as connection:
+        connection.cursor().execute("INSERT INTO entries VALUES (3)")
+        since = beat()
+        beat()
+        assert is_upload_deferred(world.url, since)
+        connection.commit()
+    assert not is_upload_deferred(world.url, since)
+
+
+@pytest.mark.parametrize(("database", "may_wait"), [("prefect", True), ("shop", False)])
+def test_of_other_databases_only_the_embedded_prefect_may_wait(world, beat, database, may_wait):
+    world.execute(f"CREATE DATABASE {database}")
+    query(world.stack.postgres.url(database), "CREATE TABLE runs (id int)")
+    since = beat()
+    query(world.stack.postgres.url(database), "INSERT INTO runs VALUES (1)")
+    beat()
+    assert is_upload_deferred(world.url, since) == may_wait
