@@ -62,13 +62,17 @@ BREAKS: list[tuple[str, str, Callable[[dict[str, Any]], Any]]] = [
     ("redis.incremental", "unknown key", broken("redis", incremental="every 4h")),
     ("redis.log", "unknown key", broken("redis", log="continuous")),
     ("lake.full", "missing", lambda d: d["backup_strategy"]["lake"].pop("full")),
-    ("postgresql.full", "is not in UTC.*daily 02:00 UTC", broken("postgresql", full="daily 02:00")),
-    ("postgresql.full", "daily 18:00 UTC. for .* Beijing", broken("postgresql", full="daily 02:00 CST")),
+    ("postgresql.full", "has no time zone.*daily 02:00 UTC", broken("postgresql", full="daily 02:00")),
+    ("postgresql.full", "not a time zone", broken("postgresql", full="daily 02:00 CST")),
     ("postgresql.full", "not a schedule", broken("postgresql", full="daily 24:00 UTC")),
     ("postgresql.full", "not a schedule", broken("postgresql", full=120)),
     ("postgresql.incremental", "do not divide a day", broken("postgresql", incremental="every 5h")),
     ("postgresql.incremental", "do not divide an hour", broken("postgresql", incremental="every 7min")),
     ("postgresql.incremental", "both start at 04:00 UTC", broken("postgresql", full="daily 04:00 UTC")),
+    ("postgresql.incremental", "both start at 04:00 UTC", broken("postgresql", full="monthly 9 12:00 Asia/Shanghai")),
+    ("postgresql.full", "skip the shorter months", broken("postgresql", full="monthly 31 02:00 UTC")),
+    ("postgresql.full", "not a valid day of the week", broken("postgresql", full="weekly son 02:00 UTC")),
+    ("lake.retention.full", "before the next one", broken("lake", full="monthly 1 02:00 UTC")),
     ("postgresql.log", "unknown value", broken("postgresql", log="hourly")),
     ("configuration.full", "needs a time of day", broken("configuration", full="on change")),
     ("lake.retention", "missing", lambda d: d["backup_strategy"]["lake"].pop("retention")),
@@ -152,3 +156,29 @@ def test_backups_can_be_minutes_apart(schedule: str, minutes: int, crons: list[s
     deployments = derive_deployments(text, "policy", parse_policies(text, "policy"))
     [deployment] = (deployment for deployment in deployments if deployment.name == "lake-full")
     assert [schedule.cron for schedule in deployment.schedules] == crons
+
+
+@pytest.mark.parametrize(
+    ("schedule", "cron", "zone", "pause_days", "next_at"),
+    [
+        ("daily 2:00 Asia/Shanghai", "0 2 * * *", "Asia/Shanghai", 1, "2026-11-23T18:00Z"),
+        ("weekly sun 02:00 UTC", "0 2 * * 0", "UTC", 7, "2026-11-29T02:00Z"),
+        ("[monthly 1 02:00 Europe/Paris]", "0 2 1 * *", "Europe/Paris", 31, "2026-12-01T01:00Z"),
+        ("yearly jul 31 02:00 UTC", "0 2 31 7 *", "UTC", 366, "2027-07-31T02:00Z"),
+        ("'0 2 25 * 7'", "0 2 25 * 7", "UTC", 7, "2026-11-25T02:00Z"),
+    ],
+)
+def test_a_schedule_means_the_same_in_every_section(
+    schedule: str, cron: str, zone: str, pause_days: int, next_at: str
+) -> None:
+    text = f"""
+        logs: {{retention: 5y}}
+        schedules: {{sweep/all: {schedule}}}
+        backup_strategy: {{lake: {{full: {schedule}, test_restore: {schedule}, retention: 3y}}}}"""
+    deployments = derive_deployments(text, "policy", parse_policies(text, "policy"))
+    schedules = {deployment.full_name: deployment.schedules for deployment in deployments}
+    for name in ("sweep/all", "backup/lake-full", "test-restore/lake"):
+        assert [(found.cron, found.timezone) for found in schedules[name]] == [(cron, zone)]
+    [lake] = backups.parse_strategy(text, "policy").stores
+    assert backups.longest_backup_gap(lake).days == pause_days
+    assert backups.list_due_backups(lake, [], NOON, timedelta())[0].next_at == datetime.fromisoformat(next_at)

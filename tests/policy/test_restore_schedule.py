@@ -35,7 +35,7 @@ def test_every_backup_needs_no_deployment():
     assert deployments["backup/postgresql-full"].parameters["proof"]
 
 
-@pytest.mark.parametrize("schedule", ["off", "null", "weekly", "weekly sat 06:00", "daily 06:00", "[every 1h]"])
+@pytest.mark.parametrize("schedule", ["off", "null", "weekly", "weekly sat 06:00", "daily 06:00", "[]"])
 def test_another_value_is_refused(schedule):
     with pytest.raises(PolicyError, match="test_restore"):
         deployments_of(schedule)

@@ -403,7 +403,9 @@ class Catalogue:
         return [_parse_range_run(store, source, run) for run in runs]
 
     @contextmanager
-    def lease(self, store: StoreName, source: str, owner: str, now: datetime) -> Iterator[BackupLease]:
+    def lease(
+        self, store: StoreName, source: str, owner: str, now: datetime, renewals_max: int = 1
+    ) -> Iterator[BackupLease]:
         """Hold the exclusive lease on a source, which a thread renews until exit.
 
         Raises:
@@ -415,8 +417,9 @@ class Catalogue:
         records = self.vault.without_waits()
         outage_max = timedelta(seconds=self.vault.transfer.outage_seconds)
         with hold_lease(
-            records, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry, outage_max=outage_max
-        ) as lease:
+            records, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry, outage_max=outage_max,
+            renewals_max=renewals_max,
+        ) as lease:  # fmt: skip
             # The bucket has answered the lease requests, so from now on an outage is waited out.
             self.vault.transfer.record_answer()
             if key in self._held:

@@ -31,7 +31,6 @@ WAIT_MAX = timedelta(hours=24)
 _WAIT_POLL_SECONDS_MAX = 15.0
 _RENEWALS_PER_EXPIRY = 4
 _RENEWAL_INTERVAL_MIN = timedelta(milliseconds=100)
-_OLD_RENEWALS_MAX = 20  # a deletion takes three requests, and the oplog archiver renews for ever
 _POLLS_PER_EXPIRY = 60
 _HINT = "Wait for the holder to finish. If it has died, the lease expires within minutes."
 _TAKEN_OVER = "the lease expired, and another process took it over"
@@ -98,7 +97,7 @@ class BackupLease:
                     self.epochs.close(self.epoch, self.token)
             self._is_open = False
 
-    def renew(self, stop: threading.Event, interval: timedelta) -> None:
+    def renew(self, stop: threading.Event, interval: timedelta, renewals_max: int = 1) -> None:
         """Renew the lease until `stop` is set, deleting the previous renewal records. Runs in its own thread."""
         # Renewals continue while a backup hangs, so the watchdog must not count them as progress.
         ignore_this_thread()
@@ -111,7 +110,7 @@ class BackupLease:
                     if self._is_open:
                         # The new renewal is written first, so that a contender never finds the epoch without one.
                         self.epochs.write_renewal(self.epoch, name)
-                        if len(old_names) >= _OLD_RENEWALS_MAX:
+                        if len(old_names) >= renewals_max:
                             self.epochs.delete_renewals(self.epoch, old_names)
                             old_names = []
                         old_names.append(name)
@@ -136,8 +135,11 @@ def hold_lease(
     *,
     awaits_expiry: bool = False,
     outage_max: timedelta = timedelta(),
+    renewals_max: int = 1,
 ) -> Iterator[BackupLease]:
     """Acquire the lease on `subject`, renew it in a thread, and release it on exit.
+
+    Old renewal records are deleted `renewals_max` at a time, because a deletion takes three requests.
 
     With `awaits_expiry`, a lease that is held is refused only once its holder has renewed it, and so is known to be
     alive. That wait lasts at most `expires_after`.
@@ -156,7 +158,7 @@ def hold_lease(
 
     stop = threading.Event()
     interval = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
-    thread = threading.Thread(target=lease.renew, args=(stop, interval), daemon=True)
+    thread = threading.Thread(target=lease.renew, args=(stop, interval, renewals_max), daemon=True)
     thread.start()
     try:
         yield lease

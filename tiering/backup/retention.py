@@ -22,13 +22,22 @@ from tiering.backup.listing import read_listing
 from tiering.backup.losses import list_open_losses
 from tiering.backup.past.merges import list_outdated_merges
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
+from tiering.backup.plan.generations import LEDGER_SOURCES, choose_long_term
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import read_histories
 from tiering.backup.primary import find_primary, record_primary
 from tiering.backup.record_index import write_index
 from tiering.errors import CorruptCopy, KeyMissing, LeaseHeld, NotFound
-from tiering.model.backup import CLOCK_AHEAD_MAX, BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
+from tiering.model.backup import (
+    CLOCK_AHEAD_MAX,
+    Backup,
+    BackupStrategy,
+    CatalogueEntry,
+    StoreName,
+    StoreStrategy,
+    lsn_text,
+)
 from tiering.stores.epochs import past_epoch_names
 
 log = logging.getLogger(__name__)
@@ -63,6 +72,7 @@ class _RetentionRun:
     progress: Callable[[int], None]
     expire_unreadable: bool
     lease: BackupLease | None = None
+    ledger_rules: StoreStrategy | None = None
 
     def require_lease(self) -> None:
         """Stop a run that has stalled and lost its lease: a new backup may use what its plan has found unneeded."""
@@ -90,7 +100,7 @@ def expire_backups(
         NoProgress: a backup held its source for longer than `Catalogue.lease_wait_max`.
     """
     started_at = time.monotonic()
-    run = _RetentionRun(catalogue, now, progress, expire_unreadable)
+    run = _RetentionRun(catalogue, now, progress, expire_unreadable, ledger_rules=strategy.of(StoreName.POSTGRESQL))
     results = []
     leased_sources = []
     for rules in strategy.stores:
@@ -162,10 +172,25 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
         strategy, source, entries, logs, run.now, _read_forks(run, strategy.store, source),
         expire_unreadable=run.expire_unreadable, primary=find_primary(run.catalogue, strategy.store, source),
         last_expiry=clock.last_expiry(run.now), good_backup_ids={loss.good_backup_id for loss in losses},
+        ledger_backups=_list_ledger_backups(run, strategy.store, source),
     )  # fmt: skip
     kept_entries = [verdict.entry for verdict in plan.backups if verdict.is_kept]
     leftovers = _find_leftovers(run, strategy.store, source)
     return RetentionResult(plan, (*leftovers, *_unreferenced_chunks(run, strategy.store, source, kept_entries)))
+
+
+def _list_ledger_backups(run: _RetentionRun, store: StoreName, source: str) -> list[Backup]:
+    """List the ledger's long-term backups, whose times another source must reach."""
+    rules = run.ledger_rules
+    if not rules or not rules.long_term or (store is rules.store and source in LEDGER_SOURCES):
+        return []
+    backups = []
+    for ledger_source in LEDGER_SOURCES:
+        entries = run.catalogue.all_entries(rules.store, ledger_source)
+        backups += [backup for backup, _ in choose_long_term(entries, rules.long_term, run.now)]
+        # Any of these may turn out to be one, when its key is found.
+        backups += [entry.backup for entry in entries if entry.is_key_missing]
+    return backups
 
 
 def _record_run(run: _RetentionRun, strategy: StoreStrategy, plan: RetentionPlan) -> None:

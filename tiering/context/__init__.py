@@ -63,15 +63,14 @@ def lint_policies(file: Path, *checks: Check) -> list[LintFinding]:
 
 def backup_retention_days(file: Path) -> int:
     """Return the longest retention of a backup, or 0 if the policy file defines no backups."""
-    from tiering.policy.backups import parse_strategy
+    from tiering.policy.backups import longest_lifetime, parse_strategy
     from tiering.settings import read_policies
 
     try:
-        stores = parse_strategy(read_policies(file), str(file)).stores
+        strategy = parse_strategy(read_policies(file), str(file))
     except errors.PolicyError:
         return 0
-    retentions = [span for store in stores for span in (*store.retention.values(), store.log_window) if span]
-    return math.ceil(max(retentions, default=timedelta()) / timedelta(days=1))
+    return math.ceil(longest_lifetime(strategy) / timedelta(days=1))
 
 
 @functools.lru_cache(maxsize=4)

@@ -28,7 +28,7 @@ from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.dropped_tables import is_dropped
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables
-from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
+from tiering.lifecycle.sweep.restore_window import find_needed_by_backups, restorable_until
 from tiering.lifecycle.tables.lost_units import find_lost_units
 from tiering.model import Dataset, Form, State, Tier
 from tiering.model.text import format_time, plural
@@ -348,11 +348,13 @@ class _DatasetCheck:
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
         # These moves have recorded their trash, but create it only when they retire their source.
         unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
-        needed_by_dumps = find_needed_by_dumps(stores, [item for item in items if item.trashed_at < cutoff])
+        needed_by_backups = find_needed_by_backups(
+            stores, [item for item in items if item.trashed_at < cutoff], self.now
+        )
         holds = read_holds(stores, self.dataset)
         for item in items:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
-            is_kept = item in needed_by_dumps or kept_until > subtract_span(self.now, stores.policies.grace)
+            is_kept = item in needed_by_backups or kept_until > subtract_span(self.now, stores.policies.grace)
             is_due = item.trashed_at < cutoff and not is_kept and not holds.reason_for_copy(item.begin)
             if is_due and not self._is_object_locked(item):
                 text = f"superseded at {format_time(item.trashed_at)} and not swept yet, {item.size_bytes} bytes"

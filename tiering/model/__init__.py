@@ -412,6 +412,7 @@ class Policies:
     Attributes:
         restore_window: how far back the owner may restore the ledger's database with other tools.
         backup_window: how long the backups of `backup_strategy` need a superseded object to stay in the lake.
+        long_term_window: the longest retention of a weekly, monthly or yearly backup of PostgreSQL.
     """
 
     classes: tuple[Policy, ...]
@@ -427,6 +428,7 @@ class Policies:
     backup_window: timedelta = timedelta()
     budget: SpaceBudget = SpaceBudget()
     run_budget_bytes: int | None = None
+    long_term_window: timedelta = timedelta()
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

@@ -36,6 +36,14 @@ class BackupKind(StrEnum):
     AOF = "aof"
 
 
+class BackupPeriod(StrEnum):
+    """A calendar period in UTC, of which retention can keep one full backup for longer than the others."""
+
+    WEEKLY = "weekly"
+    MONTHLY = "monthly"
+    YEARLY = "yearly"
+
+
 class BackupMethod(StrEnum):
     """How PostgreSQL is backed up. AUTO is physical where the server allows that."""
 
@@ -102,6 +110,9 @@ class ChunkTotals:
 
 CLOCK_AHEAD_MAX = timedelta(hours=24)
 """How far two clocks may differ. A backup that is dated further in the future has an unknown age."""
+
+UPLOAD_SECONDS = {StoreName.POSTGRESQL: 0.2, StoreName.MONGODB: 0.4}
+"""How long an archiver collects commits for one upload, by default."""
 
 IDLE_UPLOAD_SECONDS_MAX = 40.0
 """The longest that an archiver keeps heartbeats back. The alerts on its lag allow a minute."""
@@ -243,24 +254,34 @@ class LogRange:
 
 
 @dataclass(frozen=True, slots=True)
+class ZonedCron:
+    """A cron expression and its time zone."""
+
+    expression: str
+    timezone: str = "UTC"
+
+
+@dataclass(frozen=True, slots=True)
 class BackupSchedule:
     """The schedule for one kind of backup of a store.
 
     Attributes:
         times: daily times in UTC, ascending.
         on_change: also take a backup whenever something has changed.
+        crons: the times that are not the same every day in UTC.
     """
 
     kind: BackupKind
     times: tuple[time, ...]
     on_change: bool = False
+    crons: tuple[ZonedCron, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreSchedule:
-    """When a store's newest backups get a test restore: a cron expression in UTC, and the time between its runs."""
+    """When a store's newest backups get a test restore, and the longest time between two of them."""
 
-    cron: str
+    crons: tuple[ZonedCron, ...]
     interval: timedelta
 
 
@@ -287,6 +308,7 @@ class StoreStrategy:
         schedules: one per kind, in the order of the policy file.
         log_window: the PITR window; None without continuous archiving.
         test_restore: None if every backup gets one at once.
+        long_term: how long the backup of each week, month or year is kept.
     """
 
     store: StoreName
@@ -296,6 +318,7 @@ class StoreStrategy:
     method: BackupMethod = BackupMethod.AUTO
     pgbackrest: PgBackRestRules | None = field(default=None, kw_only=True)
     test_restore: RestoreSchedule | None = field(default=None, kw_only=True)
+    long_term: Mapping[BackupPeriod, timedelta] = field(default_factory=dict, kw_only=True)
 
     @property
     def is_followed(self) -> bool:

@@ -3,6 +3,7 @@ from .doctor import examine_installation as examine_installation
 from .health import check_health as check_health
 from .liveness import wait_for_monitor as wait_for_monitor
 from .orchestration import check_deployed_server as check_deployed_server
+from .running_cost import collect_running_cost as collect_running_cost
 from .schedules import read_pause_causes as read_pause_causes
 from .silencing import describe_alerts as describe_alerts
 from .silencing import silence_alert as silence_alert

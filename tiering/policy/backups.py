@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 
 from tiering.model.backup import (
     BackupKind,
     BackupMethod,
+    BackupPeriod,
     BackupSchedule,
     BackupStrategy,
     PgBackRestRules,
     RestoreSchedule,
     StoreName,
     StoreStrategy,
+    ZonedCron,
 )
+from tiering.policy.occurrences import daily_times, find_next_and_previous, find_pauses, sample_starts
 from tiering.policy.reader import PolicyKey, read_sections
-from tiering.policy.schedules import cron_every_minutes, read_interval_minutes
+from tiering.policy.schedules import FORMS_HINT, read_schedule
 
 SECTION = "backup_strategy"
 LOG = "log"
@@ -41,11 +44,8 @@ KINDS = {
 """The kinds of backup that each store supports."""
 
 LOG_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
-_DAILY = re.compile(r"daily (?:at )?([01]\d|2[0-3]):([0-5]\d)(?: ([A-Za-z]+))?")
-_WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_WEEKLY = re.compile(rf"weekly ({'|'.join(_WEEKDAYS)}) ([01]\d|2[0-3]):([0-5]\d) UTC")
 _STANZA = re.compile(r"\w[\w.-]*")
-_SCHEDULE_HINT = "Write `daily 02:00 UTC`, `every 4h` or `every 15min` (from midnight UTC), or a list of these."
+_LONGEST_DAY = timedelta(hours=25)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +80,44 @@ def read_strategy(body: object, at: PolicyKey) -> BackupStrategy:
     stores = at.read_mapping(body, list(StoreName))
     if not stores:
         raise at.error("empty: nothing would be backed up", "If that is intended, remove the section.")
-    return BackupStrategy(
+    strategy = BackupStrategy(
         tuple(_read_store_strategy(StoreName(name), value, at / name) for name, value in stores.items())
     )
+    database = strategy.of(StoreName.POSTGRESQL)
+    if database and database.long_term and not strategy.of(StoreName.LAKE):
+        cause = "missing: an erasure deletes the lake objects that weekly, monthly and yearly backups name"
+        raise (at / StoreName.LAKE).error(cause, "Add `lake: {full: daily 04:00 UTC, retention: 7d}`.")
+    return strategy
+
+
+def longest_lifetime(strategy: BackupStrategy) -> timedelta:
+    """Return for how long some backup can have a row after its deletion, while backups run as scheduled."""
+    lifetimes = [timedelta()]
+    for rules in strategy.stores:
+        lifetimes += [_full_lifetime(rules), *rules.retention.values(), *rules.long_term.values()]
+    if (database := strategy.of(StoreName.POSTGRESQL)) and database.long_term:
+        # The other stores keep their last PROVEN backup from before each long-term backup.
+        lifetimes.append(max(database.long_term.values()) + max(map(_longest_proven_pause, strategy.stores)))
+    return max(lifetimes)
+
+
+def _longest_proven_pause(rules: StoreStrategy) -> timedelta:
+    return longest_pause(rules.schedules[0]) + (rules.test_restore.interval if rules.test_restore else timedelta())
+
+
+def _full_lifetime(rules: StoreStrategy) -> timedelta:
+    """A rare full backup outlives its retention: as one of the last two, or as the base of later backups and WAL."""
+    pause = longest_pause(rules.schedules[0])
+    if pause <= _LONGEST_DAY:
+        return rules.retention[BackupKind.FULL]
+    needed_for = max(pause, rules.log_window or pause, rules.retention.get(BackupKind.INCREMENTAL, pause))
+    return max(rules.retention[BackupKind.FULL], pause + needed_for)
+
+
+def read_long_term_window(document: Mapping[str, object], at: PolicyKey) -> timedelta:
+    """Return the longest retention of PostgreSQL's weekly, monthly and yearly backups; zero if it has none."""
+    database = read_strategy(document[SECTION], at / SECTION).of(StoreName.POSTGRESQL) if SECTION in document else None
+    return max(database.long_term.values(), default=timedelta()) if database else timedelta()
 
 
 def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedelta:
@@ -97,7 +132,7 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
     lake = strategy.of(StoreName.LAKE)
     if database is None:
         return timedelta()
-    oldest_backup = database.retention[BackupKind.FULL]
+    oldest_backup = _full_lifetime(database)
     if database.method is BackupMethod.LOGICAL or lake is None or lake.retention[BackupKind.FULL] < oldest_backup:
         return oldest_backup
     return max(database.log_window or timedelta(), longest_backup_gap(lake))
@@ -109,7 +144,7 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
     fields = at.read_mapping(body, [*keys, METHOD, *PGBACKREST_KEYS] if store is StoreName.POSTGRESQL else keys)
     method = _read_method(fields, at)
     if BackupKind.FULL not in fields:
-        raise (at / BackupKind.FULL).error("missing: every store needs full backups", _SCHEDULE_HINT)
+        raise (at / BackupKind.FULL).error("missing: every store needs full backups", FORMS_HINT)
     if fields.get(LOG, CONTINUOUS) != CONTINUOUS:
         raise (at / LOG).error(f"unknown value {fields[LOG]!r}", f"Write {CONTINUOUS}, or omit the key.")
     schedules = tuple(_read_schedule(kind, fields[kind], at / kind) for kind in kinds if kind in fields)
@@ -120,30 +155,27 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
     test_restore = _read_test_restore(fields.get(TEST_RESTORE, EVERY_BACKUP), at / TEST_RESTORE)
     if test_restore and method is not BackupMethod.PGBACKREST and test_restore.interval > longest_pause(schedules[0]):
         _check_proven_retention(test_restore.interval, retention, at / RETENTION)
+    long_term = {period: retention[period] for period in BackupPeriod if period in retention}
+    if long_term and method is BackupMethod.PGBACKREST:
+        hint = "Remove the key, and give pgBackRest another repository with a longer retention."
+        raise (at / RETENTION / next(iter(long_term))).error("only pgBackRest expires its backups", hint)
     return StoreStrategy(
         store,
         schedules,
-        {BackupKind(k): retention[k] for k in retention if k != LOG},
+        {BackupKind(k): retention[k] for k in used_kinds if k != LOG},
         retention.get(LOG),
         method,
         pgbackrest=_read_pgbackrest(fields, method, at),
         test_restore=test_restore,
+        long_term=long_term,
     )
 
 
-def _read_test_restore(text: object, at: PolicyKey) -> RestoreSchedule | None:
-    words = " ".join(str(text).split())
-    if words == EVERY_BACKUP:
+def _read_test_restore(body: object, at: PolicyKey) -> RestoreSchedule | None:
+    if " ".join(str(body).split()) == EVERY_BACKUP:
         return None
-    if match := _WEEKLY.fullmatch(words):
-        return RestoreSchedule(f"{int(match[3])} {int(match[2])} * * {_WEEKDAYS.index(match[1])}", timedelta(days=7))
-    if _DAILY.fullmatch(words):
-        [start] = _read_times(words, at)
-        return RestoreSchedule(f"{start.minute} {start.hour} * * *", timedelta(days=1))
-    if minutes := read_interval_minutes(words, at):
-        return RestoreSchedule(cron_every_minutes(minutes), timedelta(minutes=minutes))
-    hint = f"Write `{EVERY_BACKUP}`, `every 12h`, `daily 06:00 UTC` or `weekly sat 06:00 UTC`."
-    raise at.error(f"{text!r} is not a schedule", hint)
+    crons = _read_crons(body if isinstance(body, list) and body else [body], at)
+    return RestoreSchedule(crons, longest_pause(_build_schedule(BackupKind.FULL, crons)))
 
 
 def _check_proven_retention(interval: timedelta, retention: dict[str, timedelta], at: PolicyKey) -> None:
@@ -192,23 +224,22 @@ def _read_pgbackrest(fields: Mapping[str, object], method: BackupMethod, at: Pol
 
 def _read_schedule(kind: BackupKind, body: object, at: PolicyKey) -> BackupSchedule:
     texts = body if isinstance(body, list) else [body]
-    times = {start for text in texts if text != ON_CHANGE for start in _read_times(text, at)}
-    if not times:
-        raise at.error("also needs a time of day, to catch changes that were not detected", _SCHEDULE_HINT)
-    return BackupSchedule(kind, tuple(sorted(times)), ON_CHANGE in texts)
+    crons = _read_crons([text for text in texts if text != ON_CHANGE], at)
+    if not crons:
+        raise at.error("also needs a time of day, to catch changes that were not detected", FORMS_HINT)
+    return _build_schedule(kind, crons, on_change=ON_CHANGE in texts)
 
 
-def _read_times(text: object, at: PolicyKey) -> set[time]:
-    words = " ".join(text.split()) if isinstance(text, str) else ""
-    if match := _DAILY.fullmatch(words):
-        if match[3] != "UTC":
-            beijing = f"{(int(match[1]) - 8) % 24:02}:{match[2]}"
-            hint = f"Write `daily {match[1]}:{match[2]} UTC`, or `daily {beijing} UTC` for that hour in Beijing."
-            raise at.error(f"{text!r} is not in UTC", hint)
-        return {time(int(match[1]), int(match[2]))}
-    if minutes := read_interval_minutes(words, at):
-        return set(times_every(minutes))
-    raise at.error(f"{text!r} is not a schedule", _SCHEDULE_HINT)
+def _read_crons(values: Sequence[object], at: PolicyKey) -> tuple[ZonedCron, ...]:
+    schedules = [read_schedule(value, at) for value in values]
+    if any(schedule.parameters for schedule in schedules):
+        raise at.error("takes no parameters", "Set them in the section `schedules`.")
+    return tuple(dict.fromkeys(ZonedCron(schedule.cron, schedule.timezone) for schedule in schedules))
+
+
+def _build_schedule(kind: BackupKind, crons: Sequence[ZonedCron], *, on_change: bool = False) -> BackupSchedule:
+    times = sorted({start for cron in crons for start in daily_times(cron)})
+    return BackupSchedule(kind, tuple(times), on_change, tuple(cron for cron in crons if not daily_times(cron)))
 
 
 def times_every(minutes: int) -> tuple[time, ...]:
@@ -216,10 +247,11 @@ def times_every(minutes: int) -> tuple[time, ...]:
     return tuple(time(*divmod(minute, 60)) for minute in range(0, 24 * 60, minutes))
 
 
-def _check_clashes(schedules: Iterable[BackupSchedule], at: PolicyKey) -> None:
-    kind_by_time: dict[time, BackupKind] = {}
+def _check_clashes(schedules: Sequence[BackupSchedule], at: PolicyKey) -> None:
+    is_daily = not any(schedule.crons for schedule in schedules)
+    kind_by_time: dict[datetime, BackupKind] = {}
     for schedule in schedules:
-        for start in schedule.times:
+        for start in sorted(sample_starts(schedule, is_daily=is_daily)):
             if start in kind_by_time:
                 cause = (
                     f"{schedule.kind} and {kind_by_time[start]} both start at {start:%H:%M} UTC; one would be refused"
@@ -233,11 +265,15 @@ def _read_retention(body: object, kinds: list[str], at: PolicyKey) -> dict[str, 
     hint = f"Set a retention period for each of {', '.join(kinds)}."
     if body is None:
         raise at.error("missing", hint)
-    lengths = at.read_mapping(body, kinds) if isinstance(body, dict) else dict.fromkeys(kinds, body)
+    lengths = (
+        at.read_mapping(body, [*kinds, *map(str, BackupPeriod)])
+        if isinstance(body, dict)
+        else dict.fromkeys(kinds, body)
+    )
     for kind in kinds:
         if kind not in lengths:
             raise (at / kind).error("missing", hint)
-    return {kind: _read_period(lengths[kind], at / kind) for kind in kinds}
+    return {kind: _read_period(lengths[kind], at / kind) for kind in lengths}
 
 
 def _check_retention(schedules: Iterable[BackupSchedule], retention: dict[str, timedelta], at: PolicyKey) -> None:
@@ -266,24 +302,17 @@ def _read_period(value: object, at: PolicyKey) -> timedelta:
 
 def longest_pause(schedule: BackupSchedule) -> timedelta:
     """Return the longest interval between two scheduled backups."""
-    return max(_list_pauses([schedule]))
+    return max(find_pauses(schedule))
 
 
 def longest_backup_gap(strategy: StoreStrategy) -> timedelta:
     """Return the longest interval between two scheduled backups of any kind."""
-    return max(_list_pauses(strategy.schedules))
+    return max(find_pauses(*strategy.schedules), default=timedelta())
 
 
 def shortest_backup_gap(strategy: StoreStrategy) -> timedelta:
     """Return the shortest interval between two scheduled backups of any kind."""
-    return min(_list_pauses(strategy.schedules))
-
-
-def _list_pauses(schedules: Iterable[BackupSchedule]) -> list[timedelta]:
-    times = sorted({start for schedule in schedules for start in schedule.times})
-    moments = [timedelta(hours=start.hour, minutes=start.minute) for start in times]
-    next_moments = [*moments[1:], moments[0] + timedelta(days=1)]
-    return [after - before for before, after in zip(moments, next_moments, strict=True)]
+    return min(find_pauses(*strategy.schedules))
 
 
 def list_due_backups(
@@ -296,18 +325,9 @@ def list_due_backups(
     begun_backups = list(backups)
     statuses = []
     for schedule in strategy.schedules:
-        next_at, last_at = _next_and_previous_times(schedule, now)
-        _, due_at = _next_and_previous_times(schedule, now - grace)
+        next_at, last_at = find_next_and_previous(schedule, now)
+        _, due_at = find_next_and_previous(schedule, now - grace)
         accepted_kinds = tuple(BackupKind) if strategy.is_followed else (schedule.kind, BackupKind.FULL)
         is_overdue = not any(kind in accepted_kinds and at >= due_at for kind, at in begun_backups)
         statuses.append(BackupDue(strategy.store, schedule.kind, next_at, last_at, is_overdue))
     return tuple(statuses)
-
-
-def _next_and_previous_times(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:
-    """Return the next and the previous scheduled time."""
-    today = now.astimezone(UTC).date()
-    moments = [
-        datetime.combine(today + timedelta(days=day), start, UTC) for day in (-1, 0, 1) for start in schedule.times
-    ]
-    return min(at for at in moments if at > now), max(at for at in moments if at <= now)

@@ -28,7 +28,7 @@ from tiering.compat.plan.released_schedules import CLASS_SCHEDULES
 from tiering.errors import PolicyError
 from tiering.hooks.registry import trading_names
 from tiering.model import Dataset, Policies, Span, StorageClass
-from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy
+from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy, ZonedCron
 from tiering.model.recovery import Objective
 from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
@@ -206,6 +206,11 @@ def _cron_schedule(cron: str, slug: str) -> tuple[Schedule, ...]:
     return (Schedule(cron, slug=slug),)
 
 
+def _zoned_schedules(crons: Sequence[ZonedCron], stem: str) -> tuple[Schedule, ...]:
+    pairs = zip(crons, _numbered_slugs(stem), strict=False)
+    return tuple(Schedule(cron.expression, cron.timezone, slug=slug) for cron, slug in pairs)
+
+
 def _to_kebab_case(name: str) -> str:
     return name.replace("_", "-")
 
@@ -324,14 +329,14 @@ def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
     if strategy.test_restore:
         name = _to_kebab_case(store)
         text = f"Verifies the newest backup of each kind of {store} by a test restore."
-        times = _cron_schedule(strategy.test_restore.cron, f"test-restore-{name}")
+        times = _zoned_schedules(strategy.test_restore.crons, f"test-restore-{name}")
         yield Deployment("verification.test_restore", name, text, tags, {"store": store, "source": None}, times, needs)
     for schedule in strategy.schedules:
         name = _to_kebab_case(f"{store}-{schedule.kind}")
         frequency, content = _BACKUPS[name]
         values = {"store": store, "kind": str(schedule.kind), "source": None, "proof": proof, "if_changed": False}
-        crons = zip(_cron_expressions(schedule), _numbered_slugs(f"backup-{name}-{frequency}"), strict=False)
-        times = tuple(Schedule(cron, slug=slug) for cron, slug in crons)
+        crons = [*map(ZonedCron, _cron_expressions(schedule)), *schedule.crons]
+        times = _zoned_schedules(crons, f"backup-{name}-{frequency}")
         if strategy.is_followed:  # one deployment finds backups of every kind, whenever they end
             text = f"Records the backups that pgBackRest has taken, and verifies the newest{check}."
             times = _cron_schedule("7-59/15 * * * *", f"backup-{store}-follow")
@@ -349,6 +354,8 @@ def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
 
 def _cron_expressions(schedule: BackupSchedule) -> Iterator[str]:
     """Write times of day as cron expressions: one for `every 15min`, or else one for each minute that they use."""
+    if not schedule.times:
+        return
     interval_minutes = 24 * 60 // len(schedule.times)
     if 60 % interval_minutes == 0 and schedule.times == backups.times_every(interval_minutes):
         yield cron_every_minutes(interval_minutes)

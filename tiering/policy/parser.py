@@ -110,6 +110,7 @@ def parse_policies(text: str, file: str) -> Policies:
         regions=region_policy,
         file=file,
         restore_window=windows["restore_window"],
+        long_term_window=backups.read_long_term_window(document, at),
         backup_window=backups.read_backup_window(document, at),
         budget=read_budget(sweep, at / "sweep"),
         run_budget_bytes=read_run_budget(sweep, at / "sweep"),

@@ -9,6 +9,7 @@ import difflib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from tiering.policy.reader import PolicyKey, read_sections
@@ -16,12 +17,17 @@ from tiering.policy.reader import PolicyKey, read_sections
 SECTION = "schedules"
 KEYS = ("cron", "timezone", "parameters")
 
-_DAILY = re.compile(r"daily (?:at )?([01]?[0-9]|2[0-3]):([0-5][0-9])(?: (\S+))?")
+_CALENDAR = re.compile(
+    r"(?:daily|weekly (?P<weekday>[A-Za-z]{3})|(?:monthly|yearly (?P<month>[A-Za-z]{3})) (?P<day>[0-9]{1,2}))"
+    r" (?:at )?(?P<hour>[01]?[0-9]|2[0-3]):(?P<minute>[0-5][0-9])(?: (?P<zone>\S+))?"
+)
 _EVERY = re.compile(r"every ([0-9]{1,4}) ?(h|hours?|min|minutes?)")
 _PART = re.compile(r"(?:\*|(\w{1,3})(?:-(\w{1,3}))?)(?:/([0-9]{1,2}))?", re.ASCII)
-_FORMS_HINT = (
-    'Write a cron expression in quotes such as "30 2 * * *", `daily 02:30 UTC`, `every 4h`, a list of these, or off.'
+FORMS_HINT = (
+    "Write `every 4h`, `daily 02:30 UTC`, `weekly sun 02:30 UTC`, `monthly 1 02:30 UTC`, `yearly jan 1 02:30 UTC`, "
+    'a cron expression in quotes such as "30 2 * * *", or a list of these.'
 )
+_DAYS_IN_EVERY_MONTH = 28
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _MONTH_DAYS = (31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
 _FIELDS = (
@@ -77,7 +83,7 @@ def cron_every_hours(hours: int, minute: int = 0) -> str:
 
 
 def cron_every_minutes(minutes: int) -> str:
-    """Write the cron expression for an interval from `read_interval_minutes`."""
+    """Write the cron expression for an interval from `_read_interval_minutes`."""
     return f"{_step_field(minutes, 60)} * * * *" if minutes < 60 else cron_every_hours(minutes // 60)
 
 
@@ -85,16 +91,17 @@ def _read_schedule_list(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
     if value is False or value == "off":  # YAML reads an unquoted `off` as false
         return ()
     if not isinstance(value, list):
-        return (_read_schedule(value, at),)
+        return (read_schedule(value, at),)
     schedules: list[Schedule] = []
     for index, item in enumerate(value):
-        if (schedule := _read_schedule(item, at / index)) in schedules:
+        if (schedule := read_schedule(item, at / index)) in schedules:
             raise (at / index).error("the list has this schedule twice", "Keep one of them.")
         schedules.append(schedule)
     return tuple(schedules)
 
 
-def _read_schedule(value: object, at: PolicyKey) -> Schedule:
+def read_schedule(value: object, at: PolicyKey) -> Schedule:
+    """Read one schedule, in any of the forms that every section of the policy file accepts."""
     if isinstance(value, dict):
         fields = at.read_mapping(value, KEYS)
         if not isinstance(cron := fields.get("cron"), str):
@@ -104,20 +111,38 @@ def _read_schedule(value: object, at: PolicyKey) -> Schedule:
             _read_cron(cron.split(), at / "cron"), zone, _read_parameters(fields.get("parameters"), at / "parameters")
         )
     words = value.split() if isinstance(value, str) else []
-    if match := _DAILY.fullmatch(" ".join(words)):
-        if not match[3]:
-            raise at.error(f"{value!r} has no time zone", f"Write `{match[0]} UTC`, or name a zone: Asia/Shanghai.")
-        return Schedule(f"{int(match[2])} {int(match[1])} * * *", _read_zone(match[3], at))
-    if minutes := read_interval_minutes(" ".join(words), at):
+    if match := _CALENDAR.fullmatch(" ".join(words)):
+        return _read_calendar(match, at)
+    if minutes := _read_interval_minutes(" ".join(words), at):
         return Schedule(cron_every_minutes(minutes))
     if len(words) not in (len(_FIELDS), len(_FIELDS) + 1) or words[0].isalpha():
-        raise at.error(f"{value!r} is not a schedule", _FORMS_HINT)
+        raise at.error(f"{value!r} is not a schedule", FORMS_HINT)
     if len(words) > len(_FIELDS) and words[-1][0].isalpha():
         return Schedule(_read_cron(words[:-1], at), _read_zone(words[-1], at))
     return Schedule(_read_cron(words, at))
 
 
-def read_interval_minutes(text: str, at: PolicyKey) -> int | None:
+def _read_calendar(match: re.Match[str], at: PolicyKey) -> Schedule:
+    if not match["zone"]:
+        raise at.error(f"{match[0]!r} has no time zone", f"Write `{match[0]} UTC`, or name a zone: Asia/Shanghai.")
+    if not match["month"] and int(match["day"] or 1) > _DAYS_IN_EVERY_MONTH:
+        raise at.error(f"{match[0]!r} would skip the shorter months", f"Choose a day up to {_DAYS_IN_EVERY_MONTH}.")
+    words = [match[name] or "*" for name in ("minute", "hour", "day", "month", "weekday")]
+    fields = zip(words, expand_cron(_read_cron(words, at)), strict=True)
+    cron = " ".join(word if word == "*" else str(min(values)) for word, values in fields)
+    return Schedule(cron, _read_zone(match["zone"], at))
+
+
+@lru_cache(maxsize=64)
+def expand_cron(cron: str) -> tuple[frozenset[int], ...]:
+    """Return the values that each field of a valid cron expression matches."""
+    fields = []
+    for word, (_, values, names) in zip(cron.lower().split(), _FIELDS, strict=True):
+        fields.append(frozenset(value for part in word.split(",") for value in _expand_cron_part(part, values, names)))
+    return tuple(fields)
+
+
+def _read_interval_minutes(text: str, at: PolicyKey) -> int | None:
     """Read `every 4h` or `every 15min`; return None for text of another form."""
     if (match := _EVERY.fullmatch(text)) is None:
         return None
@@ -140,14 +165,12 @@ def _read_cron(words: list[str], at: PolicyKey) -> str:
     if len(words) != len(_FIELDS):
         hint = f"A cron expression has five: {', '.join(noun for noun, _, _ in _FIELDS)}."
         raise at.error(f"{text!r} has {len(words)} fields", hint)
-    field_values = []
     for word, (noun, values, names) in zip(words, _FIELDS, strict=True):
         parts = [_expand_cron_part(part, values, names) for part in word.lower().split(",")]
         if not all(parts) or (len(parts) > 1 and "*" in word.split(",")):
             hint = f"Write *, a number from {values[0]} to {values[-1]}, an ascending range a-b, a step */n, or a list."
             raise at.error(f"{word!r} in {text!r} is not a valid {noun}", hint)
-        field_values.append({value for part in parts for value in part})
-    days, months = field_values[2:4]
+    days, months = expand_cron(text)[2:4]
     if min(days) > max(_MONTH_DAYS[month - 1] for month in months):
         raise at.error(f"{text!r} names a day that does not exist", "Correct the day or the month.")
     return text

@@ -32,7 +32,7 @@ from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_staging_write
 from tiering.backup.upload_pace import UploadPace
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
-from tiering.model.backup import LogRange, StoreName
+from tiering.model.backup import UPLOAD_SECONDS, LogRange, StoreName
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.oplog_readers import ARCHIVER_COLLECTION, record_archiver_position
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
@@ -40,7 +40,7 @@ from tiering.stores.mongo.server.entries import OplogPosition, join_entries, mer
 from tiering.stores.servers.heartbeat import COLLECTION as HEARTBEAT_COLLECTION
 
 REPLY_SECONDS = 600
-BATCH_SECONDS = 0.4
+BATCH_SECONDS = UPLOAD_SECONDS[StoreName.MONGODB]
 QUIET_SECONDS = 5.0
 MERGED_BYTES_MAX = 8 << 20
 SMALL_COUNT = 120
@@ -53,6 +53,7 @@ RETRY_SECONDS = 0.5
 TIMEOUT_SECONDS = 1.0
 _NOOP_BYTES_MAX = 300
 _IDLE_ENTRY_BYTES_MAX = 2000
+_RENEWALS_MAX = 20
 _READERS = 8
 LAST_ROUNDS = 6
 """When it is stopped, the archiver reads at most this many more batches to catch up with the server."""
@@ -125,12 +126,13 @@ def stream_oplog(
     `on_gap` is called when entries are missing from the archive; it should alert and take a full backup. `on_error`
     is called when the server, the bucket or the lease is unavailable, and archiving is then retried.
     """
+    owner = f"archiver {threading.get_native_id()}"
     while not stop.is_set():
         try:
             with (
                 MongoServer(url, source, TIMEOUT_SECONDS, REPLY_SECONDS) as server,
                 # The archiver has a lease of its own, so that backups and retention can run beside it.
-                catalogue.lease(StoreName.MONGODB, f"{source}.oplog", f"archiver {threading.get_native_id()}", clock()),
+                catalogue.lease(StoreName.MONGODB, f"{source}.oplog", owner, clock(), _RENEWALS_MAX),
             ):
                 _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap, pace or UploadPace()).run(stop)
         except TransientError as exc:

@@ -12,7 +12,7 @@ from tiering.model.backup import CLOCK_AHEAD_MAX, CatalogueEntry, LogRange
 from tiering.model.text import format_time
 
 SILENCE_MAX = timedelta(days=3)
-"""A policy backs up every store at least daily, so a longer time without a backup may be a jump of the clock."""
+"""With daily backups, a longer time without one may be a jump of the clock."""
 
 REGULAR_SILENCE_MAX = timedelta(days=35)
 """Manual backups may be weekly or monthly. A silence up to this long is not a jump of the clock if it repeats."""
@@ -24,16 +24,19 @@ def detect_clock_jump(
     now: datetime,
     max_retention: timedelta,
     since: datetime,
+    scheduled_gap: timedelta = timedelta(),
 ) -> str:
     """Return why the clock may be ahead, or "".
 
     `max_retention` is the longest retention period. A *silence* is a period of over `SILENCE_MAX` in which nothing
-    was stored. Silences that ended before `since` are ignored, because expiry creates them too.
+    was stored. Silences that ended before `since` are ignored, because expiry creates them too. The limits grow
+    with `scheduled_gap`, the longest time between two scheduled backups, if that exceeds a day.
     """
     if not entries:
         return ""
     times = sorted(stored_times(entries, logs))
-    if now - times[-1] > CLOCK_AHEAD_MAX:
+    allowance = max(timedelta(), scheduled_gap - timedelta(days=1))
+    if now - times[-1] > CLOCK_AHEAD_MAX + allowance:
         return f"the newest backup is from {format_time(times[-1])}: either none was taken since, or the clock is wrong"
 
     newest = max((entry.backup for entry in entries), key=lambda backup: backup.ended_at)
@@ -42,7 +45,7 @@ def detect_clock_jump(
         return f"the clock is wrong: the database's was at {database_time} when {newest.backup_id} ended"
 
     # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
-    for before, after in reversed(_irregular_gaps(times)):
+    for before, after in reversed(_irregular_gaps(times, SILENCE_MAX + allowance)):
         resumes_at = after + min(after - before, max_retention)
         if since < after and now < resumes_at:
             silence = f"nothing was stored from {format_time(before)} to {format_time(after)}"
@@ -50,12 +53,12 @@ def detect_clock_jump(
     return ""
 
 
-def _irregular_gaps(times: Sequence[datetime]) -> list[tuple[datetime, datetime]]:
+def _irregular_gaps(times: Sequence[datetime], silence_max: timedelta) -> list[tuple[datetime, datetime]]:
     """List the silences, except the regular ones, which last at most 1.5 times as long as the previous silence."""
     silences = []
     previous = timedelta()
     for before, after in pairwise(times):
-        if (length := after - before) > SILENCE_MAX:
+        if (length := after - before) > silence_max:
             if length > min(1.5 * previous, REGULAR_SILENCE_MAX):
                 silences.append((before, after))
             previous = length

@@ -7,6 +7,7 @@ The guarantees for each source are:
   each incarnation this keeps the newest usable and the newest PROVEN backup that ended before the window, and all WAL
   or oplog after them.
 - An older backup that is kept also keeps the WAL that it needs to become consistent.
+- Weekly, monthly and yearly backups are kept, with what other sources need to reach their times (`generations.py`).
 - The parent of a kept backup is kept, and so are the two newest PROVEN full backups, whatever their age.
 - Backups of another cluster replace none of the primary's, which keeps its own PROVEN backups and its last state.
 - The last backup and the last PROVEN one from before a source lost most of its content stay until that is accepted.
@@ -27,6 +28,7 @@ from datetime import datetime, timedelta
 
 from tiering.backup.plan.clock import detect_clock_jump
 from tiering.backup.plan.clusters import clusters_by_incarnation
+from tiering.backup.plan.generations import CompanionBackup, choose_companions, choose_long_term
 from tiering.backup.plan.timelines import NEVER
 from tiering.model.backup import (
     WAL_ENDS,
@@ -38,7 +40,10 @@ from tiering.model.backup import (
     StoreName,
     StoreStrategy,
     encode_position,
+    lsn_number,
+    lsn_text,
 )
+from tiering.policy.backups import longest_backup_gap
 
 PROVEN_MIN = 2
 """The number of PROVEN full backups that are kept regardless of age."""
@@ -108,23 +113,33 @@ def plan_retention(
     primary: str = "",
     last_expiry: datetime = NEVER,
     good_backup_ids: Collection[str] = (),
+    ledger_backups: Sequence[Backup] = (),
 ) -> RetentionPlan:
     """Decide which backups and ranges of one source expire.
 
     `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known. `primary` is
     the primary's cluster; without it, each cluster is taken to have replaced the previous one. Only the time after
     `last_expiry` is checked for a jump of the clock. `good_backup_ids` are the last backups before the open losses.
+    `ledger_backups` are the long-term backups of another source, whose times this one must reach.
     """
     own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
     bases = _WindowBases(strategy, own_entries, logs, now, forks or {}, foreign)
     reasons = _reasons_to_keep(strategy, own_entries, bases, now, good_backup_ids)
+    companions = choose_companions(own_entries, ledger_backups)
+    if foreign:  # a stray backup must not take the place of the primary's
+        of_primary = [entry for entry in own_entries if entry.backup.incarnation not in foreign]
+        companions += choose_companions(of_primary, ledger_backups)
+    for backup_id, reason in dict.fromkeys((kept.backup.backup_id, kept.reason) for kept in companions):
+        reasons[backup_id].append(reason)
     unreadable = [entry.backup for entry in own_entries if entry.is_key_missing]
     for backup in unreadable:
         reasons[backup.backup_id] = [] if expire_unreadable else [_KEY_MAY_BE_FOUND]
 
-    clock_problem = detect_clock_jump(own_entries, logs, now, max(strategy.retention.values()), last_expiry)
+    clock_problem = detect_clock_jump(
+        own_entries, logs, now, max(strategy.retention.values()), last_expiry, longest_backup_gap(strategy)
+    )
     if refusal := clock_problem or _reason_to_keep_all(own_entries, reasons):
         verdicts = tuple(
             RetentionVerdict(entry, True, tuple(reasons[entry.backup.backup_id]) or (refusal,)) for entry in own_entries
@@ -140,7 +155,7 @@ def plan_retention(
         else:
             backups.append(RetentionVerdict(entry, False, (_expiry_reason(strategy, entry),)))
     kept_backups = [verdict.entry.backup for verdict in backups if verdict.is_kept]
-    ranges = _plan_ranges(strategy, kept_backups, bases)
+    ranges = _plan_ranges(strategy, kept_backups, bases, companions)
     if unreadable and not expire_unreadable:
         ranges = _keep_for_unreadable(ranges, unreadable[-1], own_entries)
     return RetentionPlan(strategy.store, source, now, tuple(backups), ranges)
@@ -220,7 +235,7 @@ def _reasons_to_keep(
     for backup, reason in of_primary:
         if (backup, reason) not in proven:
             proven.append((backup, f"{reason} of the primary's cluster"))
-    for backup, reason in proven + bases.chosen:
+    for backup, reason in proven + bases.chosen + choose_long_term(entries, strategy.long_term, now):
         reasons[backup.backup_id].append(reason)
     for backup_id in _backups_before_losses(entries, good_backup_ids):
         reasons[backup_id].append(_PRECEDES_LOSS.format(strategy.store))
@@ -427,11 +442,18 @@ def replay_start(backup: Backup) -> str:
     return backup.begins if backup.store in _NEEDS_LOG_TO_START else backup.ends
 
 
-def _plan_ranges(strategy: StoreStrategy, kept: Sequence[Backup], bases: _WindowBases) -> tuple[LogVerdict, ...]:
+def _plan_ranges(
+    strategy: StoreStrategy, kept: Sequence[Backup], bases: _WindowBases, companions: Sequence[CompanionBackup]
+) -> tuple[LogVerdict, ...]:
     """Decide on every archived range, and return the decisions oldest first."""
     backup_ranges = [
         _consistency_range(backup) for backup in kept if strategy.store in _NEEDS_LOG_TO_START and backup.begins
     ]
+    for companion in companions:
+        backup = companion.backup
+        if companion.replays_until and backup.ends:
+            positions = (encode_position(backup.ends), encode_position(companion.replays_until))
+            backup_ranges.append((backup.backup_id, backup.incarnation, *positions))
     verdicts = []
     for incarnation, logs in bases.logs.items():
         floor = bases.first_needed_position(incarnation)
@@ -461,7 +483,10 @@ def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
     """Return a backup's ID and incarnation, and the encoded start and end of the WAL that the backup needs."""
     # A restore to the backup's end time also needs the commits between its last WAL record and that time.
     ends = str(backup.facts.get(WAL_ENDS, backup.ends))
-    return backup.backup_id, backup.incarnation, encode_position(backup.begins), encode_position(ends)
+    # Recovery reads a segment from its first page, which may be in an earlier range.
+    begins = lsn_number(backup.begins)
+    begins -= begins % int(str(backup.facts.get("wal_segment_bytes", 1)))
+    return backup.backup_id, backup.incarnation, encode_position(lsn_text(begins)), encode_position(ends)
 
 
 def _reason_to_keep_all(entries: Sequence[CatalogueEntry], reasons: Mapping[str, Sequence[str]]) -> str:

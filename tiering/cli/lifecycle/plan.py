@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tiering.lifecycle.plan import PlacementDecision, PlacementOutcome, PlanTotals
     from tiering.model import Dataset, Pin
     from tiering.model.space import SpaceCost
+    from tiering.monitor.plan import RunningCost
 
 UNITS_MAX = 60
 """How many units `explain` prints without --all or --json."""
@@ -65,6 +66,8 @@ def plan(
         tiering plan --apply plan.json
     """
     from tiering.lifecycle import explain_plans, plans_to_document, write_plan
+    from tiering.monitor import collect_running_cost
+    from tiering.settings import load_settings
 
     now = parse_time_option(at)
     if apply_file:
@@ -77,6 +80,7 @@ def plan(
         explained = explain_plans(stores, datasets, now, is_routine=not out_file)  # a saved plan must be exact
         version = stores.policies.version
         expiries = tenants.preview_expiries(stores, datasets, now)
+        running = collect_running_cost(load_settings(), stores)
     plans = explained.plans
     if out_file:
         write_plan(plans_to_document(plans, version), out_file)
@@ -92,8 +96,9 @@ def plan(
         "past_retention": explained.past_retention,
         "space": plans.space,
         "waiting": plans.waits,
+        "running_cost": running,
     }
-    tables = () if as_json else _plan_tables(plans)
+    tables = () if as_json else (*_plan_tables(plans), _running_cost_table(running, plans.totals.currency))
     tenants.emit_with_expiries(document | ({"file": out_file} if out_file else {}), expiries, as_json, *tables)
     for name, reasons in explained.notes.items():
         output.notes(f"{name}: {reason.code}: {reason.text}" for reason in reasons)
@@ -145,6 +150,14 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
         output.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], stay_rows),
         *_total_tables(plans.totals, plans.space, sorted({e.basis for e in plans.estimates})),
     ]
+
+
+def _running_cost_table(cost: RunningCost, currency: str) -> output.Table:
+    amounts = {f"backups ({format_bytes(cost.backup_bytes)})": cost.backups, "requests when idle": cost.requests_idle}
+    if cost.requests_busy > cost.requests_idle:
+        amounts["requests with constant commits"] = cost.requests_busy
+    rows = [(name, f"{amount:.4f}") for name, amount in amounts.items() if amount]
+    return output.Table("besides the tiers", ["estimate", f"{currency} a month"], rows)
 
 
 def _format_cost_change(amount: float) -> str:

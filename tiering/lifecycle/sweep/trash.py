@@ -14,7 +14,7 @@ from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import parse_trash_location
 from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.undo import has_deleted_rows
-from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, has_database_backups, restorable_until
+from tiering.lifecycle.sweep.restore_window import find_needed_by_backups, has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.successors import check_successors
 from tiering.lifecycle.tables import hot_to_warm
@@ -80,7 +80,7 @@ def _find_retained_items(
         if (until := restorable_until(policies, item, has_backups=has_backups)) > run.now:
             retained_items[item] = f"until {format_time(until)}, because a restored database may need it"
     unprotected = [item for item in items if item.location not in in_use and item not in retained_items]
-    retained_items |= find_needed_by_dumps(run.stores, unprotected)
+    retained_items |= find_needed_by_backups(run.stores, unprotected, run.now)
     for item in items:
         if item.keep_until and item.keep_until > run.clock:
             cause = "an unusual expiry" if item.move_id else "a restore or failover"

@@ -21,6 +21,8 @@ from tiering.model.space import SpaceUsage
 from tiering.monitor.coverage import CoverageCollector
 from tiering.monitor.data_map import collect_maps
 from tiering.monitor.plan.data_map import DatasetMap
+from tiering.monitor.plan.running_cost import RunningCost
+from tiering.monitor.running_cost import collect_running_cost
 from tiering.monitor.schedules import ScheduleFindings, inspect_schedules
 from tiering.settings import Settings
 from tiering.stores.ledger.statistics import last_runs
@@ -92,6 +94,7 @@ class PricedDataMap:
     maps: list[DatasetMap]
     prices: Prices
     space: dict[str, SpaceUsage] = field(default_factory=dict)
+    running: RunningCost = field(default_factory=RunningCost)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +133,7 @@ class PageSources:
         maps = collect_maps(stores)
         datasets = [data_map.dataset for data_map in maps if data_map.span and not data_map.problem]
         space = {dataset.name: usage for dataset in datasets if (usage := read_usage(stores, dataset, is_routine=True))}
-        return PricedDataMap(maps, stores.policies.prices, space)
+        return PricedDataMap(maps, stores.policies.prices, space, collect_running_cost(self._settings, stores))
 
     def _collect_schedules(self, now: datetime) -> ScheduleFindings:
         return inspect_schedules(self._stores(), self._settings.policies, now)

@@ -8,3 +8,4 @@ from .data_map import DatasetMap as DatasetMap
 from .doctor import DoctorVerdict as DoctorVerdict
 from .notices import Notification as Notification
 from .rules import write_rules as write_rules
+from .running_cost import RunningCost as RunningCost

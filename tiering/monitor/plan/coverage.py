@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import pairwise
 from typing import Any
 
 from tiering.model.backup import BackupState, CatalogueEntry, StoreStrategy
 from tiering.model.recovery import Objective, Window
 from tiering.monitor.plan.data_map import StripPiece
+from tiering.policy.backups import longest_backup_gap
 
 TICKS = 100
 """Backups that are closer together than this part of a timeline share one mark."""
@@ -18,10 +18,7 @@ TICKS = 100
 
 def backup_age_max(strategy: StoreStrategy) -> timedelta | None:
     """Return twice the longest interval between a store's scheduled backups; None if it has no schedule."""
-    times = sorted(timedelta(hours=at.hour, minutes=at.minute) for s in strategy.schedules for at in s.times)
-    if not times:
-        return None
-    return 2 * max(later - earlier for earlier, later in pairwise([*times, times[0] + timedelta(days=1)]))
+    return 2 * longest_backup_gap(strategy) or None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.model.backup import CLOCK_AHEAD_MAX, CatalogueEntry
+from tiering.model.backup import CLOCK_AHEAD_MAX, PGBACKREST_SUFFIX, CatalogueEntry
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 _COLUMNS = """backup_id, store, source, kind, parent_id, incarnation, began_at, ended_at, begins, ends, state,
@@ -54,6 +54,18 @@ def newest_backup_times(connection: Connection, *, proven: bool = False) -> dict
         (proven, CLOCK_AHEAD_MAX),
     )
     return {(store, source): began for store, source, began in rows}
+
+
+def sum_backup_bytes(connection: Connection) -> int:
+    """Estimate the size of the backups in the vault. Of those that share their chunks, the largest counts."""
+    rows = fetch(
+        connection,
+        """SELECT CASE WHEN store IN ('lake', 'application_data', 'configuration')
+                       THEN max(stored_bytes) ELSE sum(stored_bytes) END
+           FROM tiering.backup WHERE backup_id NOT LIKE %s GROUP BY store, source""",
+        (f"%{PGBACKREST_SUFFIX}",),
+    )
+    return sum(int(size_bytes) for (size_bytes,) in rows)
 
 
 def _entry_to_row(entry: CatalogueEntry) -> tuple[object, ...]:

@@ -148,3 +148,9 @@ def close_moves(connection: Connection) -> None:
 def has_open_erasure(connection: Connection) -> bool:
     """Return whether an erasure was begun and has not ended."""
     return bool(fetch_value(connection, "SELECT EXISTS (SELECT FROM tiering.erasure WHERE state = 'OPEN')"))
+
+
+def read_creation_times(connection: Connection, locations: Sequence[str]) -> dict[str, datetime]:
+    """Return when the first move to each location was planned. A copy that no known move has written is left out."""
+    statement = "SELECT target, min(planned_at) FROM tiering.move WHERE target = ANY(%s) GROUP BY target"
+    return dict(fetch(connection, statement, (list(locations),)))

@@ -37,7 +37,7 @@ from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, WalSe
 from tiering.backup.stores.postgres.wal_stream import ServerPosition, WalStream
 from tiering.backup.upload_pace import UploadPace
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError, TieringError, TransientError
-from tiering.model.backup import lsn_text
+from tiering.model.backup import UPLOAD_SECONDS, lsn_text
 from tiering.process.service import Reporter
 from tiering.stores.postgres.urls import member_urls
 
@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 SLOT = "tiering"
 APPLICATION_NAME = "tiering"
 BATCH_BYTES = 1 << 20
-BATCH_SECONDS = 0.2
+BATCH_SECONDS = UPLOAD_SECONDS[STORE]
 MARK_SECONDS = 30.0
 _UPLOAD_THREADS = 4
 _WAITING_MAX = IN_FLIGHT_BYTES_MAX // BATCH_BYTES

@@ -1,0 +1,62 @@
+"""Estimate what backups and routine S3 requests cost per month.
+
+The request rates are rounded from those of an idle installation. All are priced as PUTs, as S3 prices listings too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+
+from tiering.lifecycle.plan import GIB
+from tiering.model import Prices, StorageClass
+from tiering.model.backup import UPLOAD_SECONDS, BackupStrategy, StoreName
+from tiering.policy.backups import longest_pause
+
+_MONTH = timedelta(days=30)
+_LAKE_REQUESTS_PER_MINUTE = 3.5  # the monitor and the heartbeat
+_CHECKS_PER_MINUTE = {StoreName.POSTGRESQL: 1.5, StoreName.MONGODB: 7.0}  # of an archive, and its lease
+_OWNER_CHECK_SECONDS = 10.0
+_REQUESTS_PER_BACKUP = 40
+
+
+@dataclass(frozen=True, slots=True)
+class RunningCost:
+    """The monthly cost besides the storage of the tiers.
+
+    Attributes:
+        backup_bytes: the backups and archives in a bucket.
+        requests_idle, requests_busy: the cost of requests if the applications never commit, and if they always do.
+    """
+
+    backup_bytes: int = 0
+    backups: float = 0.0
+    requests_idle: float = 0.0
+    requests_busy: float = 0.0
+
+
+def estimate_running_cost(
+    strategy: BackupStrategy, server_counts: Mapping[StoreName, int], backup_bytes: int, prices: Prices,
+    *, idle_seconds: float, interval_seconds: float | None,
+) -> RunningCost:  # fmt: skip
+    """Price the backups in a bucket, and the requests of archivers that upload at these intervals."""
+    minutes = _MONTH / timedelta(minutes=1)
+    routine = _LAKE_REQUESTS_PER_MINUTE * minutes
+    for rules in strategy.stores:
+        backup_count = sum(_MONTH / longest_pause(schedule) for schedule in rules.schedules)
+        routine += server_counts[rules.store] * backup_count * _REQUESTS_PER_BACKUP
+    idle = 0.0
+    busy = 0.0
+    for store in strategy.streamed:
+        busy_seconds = interval_seconds or UPLOAD_SECONDS[store]
+        routine += server_counts[store] * _CHECKS_PER_MINUTE[store] * minutes
+        idle += server_counts[store] * _count_upload_requests(max(1.0, idle_seconds, busy_seconds))
+        busy += server_counts[store] * _count_upload_requests(busy_seconds)
+    storage = backup_bytes / GIB * dict(prices.gib_month).get(StorageClass.STANDARD, 0.0)
+    request_price = prices.put_thousand / 1000
+    return RunningCost(backup_bytes, storage, (routine + idle) * request_price, (routine + busy) * request_price)
+
+
+def _count_upload_requests(interval_seconds: float) -> float:
+    return _MONTH.total_seconds() * (1 / interval_seconds + 1 / max(interval_seconds, _OWNER_CHECK_SECONDS))

@@ -1,0 +1,65 @@
+"""Compute when the backups of a schedule start, and the pauses between them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, date, datetime, time, timedelta
+from functools import lru_cache
+from itertools import count, pairwise, product
+from zoneinfo import ZoneInfo
+
+from tiering.model.backup import BackupSchedule, ZonedCron
+from tiering.policy.schedules import expand_cron
+
+_SAMPLE_BEGINS = date(2023, 1, 1)
+_SAMPLE_DAYS = 3 * 366  # with a leap year
+_RAREST_PAUSE = timedelta(days=4 * 366)  # February 29
+
+
+def daily_times(cron: ZonedCron) -> set[time]:
+    """Return the times of a cron expression that is the same every day in UTC; none for any other."""
+    if cron.timezone != "UTC" or cron.expression.split()[2:] != ["*"] * 3:
+        return set()
+    return {start.time() for start in _cron_starts(cron, _SAMPLE_BEGINS)}
+
+
+def sample_starts(schedule: BackupSchedule, *, is_daily: bool) -> set[datetime]:
+    """Return the starts in a fixed period that shows every pause and clash. Two days do if all schedules are daily."""
+    days = (_SAMPLE_BEGINS + timedelta(days=number) for number in range(2 if is_daily else _SAMPLE_DAYS))
+    return {start for day in days for start in _starts_on(schedule, day)}
+
+
+@lru_cache(maxsize=64)
+def find_pauses(*schedules: BackupSchedule) -> frozenset[timedelta]:
+    """Return the lengths of the pauses between the backups of these schedules."""
+    is_daily = not any(schedule.crons for schedule in schedules)
+    starts = sorted({start for schedule in schedules for start in sample_starts(schedule, is_daily=is_daily)})
+    if len(starts) == 1:
+        return frozenset({_RAREST_PAUSE})
+    return frozenset(later - earlier for earlier, later in pairwise(starts))
+
+
+def find_next_and_previous(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:
+    """Return the first start after `now`, and the last one up to it."""
+    for power in count(1):
+        days = (now.date() + timedelta(days=number) for number in range(-(2**power), 2**power + 1))
+        starts = [start for day in days for start in _starts_on(schedule, day)]
+        if starts and min(starts) <= now < max(starts):
+            break
+    return min(at for at in starts if at > now), max(at for at in starts if at <= now)
+
+
+def _starts_on(schedule: BackupSchedule, day: date) -> Iterator[datetime]:
+    yield from (datetime.combine(day, start, UTC) for start in schedule.times)
+    for cron in schedule.crons:
+        yield from _cron_starts(cron, day)
+
+
+def _cron_starts(cron: ZonedCron, day: date) -> Iterator[datetime]:
+    minutes, hours, month_days, months, weekdays = expand_cron(cron.expression)
+    matches = (day.day in month_days, not weekdays.isdisjoint({day.isoweekday(), day.isoweekday() % 7}))
+    # If both the day of the month and the weekday are restricted, cron runs on either.
+    is_due = all(matches) if "*" in cron.expression.split()[2::2] else any(matches)
+    if is_due and day.month in months:
+        for hour, minute in product(hours, minutes):
+            yield datetime.combine(day, time(hour, minute), ZoneInfo(cron.timezone)).astimezone(UTC)
