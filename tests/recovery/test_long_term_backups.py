@@ -2,12 +2,17 @@
 
 import os
 import re
+import shutil
+from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
+from tests.runbooks.lost import new_directory
 from tests.support.setups.archived import archived
+from tests.support.setups.installation import Installation
 from tests.support.setups.postgres_backup import drop_spare_databases
+from tests.support.setups.short_backups import republish
 from tests.support.wait import wait_until
 from tiering.backup import api
 from tiering.model.backup import BackupKind, BackupState, StoreName
@@ -68,9 +73,12 @@ class SimulatedSite:
         self.site.sql("UPDATE tiering.trash SET trashed_at = least(trashed_at, %s)", (now,))
 
     def back_up(self, store, now):
-        backup = api.take_backup(self.settings, self.catalogue, store, BackupKind.FULL, "main", now)
+        # A recovery target is by PostgreSQL's clock, and selects the lake's backup by its start. Its age is simulated.
+        began_at = datetime.now(UTC) if store is StoreName.LAKE else now
+        backup = api.take_backup(self.settings, self.catalogue, store, BackupKind.FULL, "main", began_at)
+        if store is StoreName.LAKE:
+            republish(self.catalogue, replace(backup, ended_at=now))
         self.catalogue.mark_state(backup, BackupState.PROVEN, now, {})  # spares 50 test restores
-        return backup
 
     def expire(self, now):
         """Give new objects the simulated time, as the bucket's clock would, and apply the retention."""
@@ -88,12 +96,12 @@ class SimulatedSite:
         self.back_up(StoreName.LAKE, day + 3 * HOUR)
         return self.expire(day + 5 * HOUR)
 
-    def rows(self, dataset):
-        answer = self.site.ok("query", f"SELECT id, person FROM {dataset} ORDER BY id", "--json").json
-        return list(map(tuple, answer["rows"]))
+
+def rows_of(site, dataset):
+    return list(map(tuple, site.ok("query", f"SELECT id, person FROM {dataset} ORDER BY id", "--json").json["rows"]))
 
 
-def test_the_oldest_monthly_backup_has_the_rows_of_its_day_less_an_erased_person():
+def test_the_oldest_monthly_backup_has_the_rows_of_its_day_less_an_erased_person(tmp_path):
     with archived("mongo") as site, site.entered():
         world = SimulatedSite(site)
         with site.streaming(), site.streaming("mongodb"):
@@ -136,8 +144,21 @@ def test_the_oldest_monthly_backup_has_the_rows_of_its_day_less_an_erased_person
         after = datetime.fromisoformat(target) + timedelta(milliseconds=1)
         assert "has a gap" in site.tiering("recover", "--to", after, "--into", "postgresql=unused").err
 
+        site.ok("backup", "configuration", "--no-prove")
+        shutil.copytree(world.vault, tmp_path / "vault")
+        kit = f"TIERING_BACKUP_DIR={tmp_path / 'vault'}\nTIERING_BACKUP_KEY={site.setting('backup_key')}\n"
+        (tmp_path / "kit").write_text(kit + f"# {target}\n")  # DEBUG
+
+        # Beside the surviving lake, the reconcile also takes back later cold rows, which have no other copy.
         mongo = f"mongodb={site.setting('hot_mongo_url')}"
         recovered = site.recover(target, "--into", mongo, "--into", "lake=in-place")
-        print(recovered.out, recovered.err)
-        assert {dataset: world.rows(dataset) for dataset in DATASETS} == dict.fromkeys(DATASETS, twin)
-        assert recovered.code == 0
+        assert recovered.code == 0, recovered.err
+        for dataset in DATASETS:
+            assert [row for row in rows_of(site, dataset) if row <= twin[-1]] == twin
+
+    with new_directory() as directory:
+        rebuilt = Installation(directory / "new")
+        rebuilt.directory.mkdir()
+        (rebuilt.directory / ".env").write_text(kit)
+        rebuilt.ok("rebuild", "--to", target, "--no-start")
+        assert {dataset: rows_of(rebuilt, dataset) for dataset in DATASETS} == dict.fromkeys(DATASETS, twin)

@@ -61,7 +61,7 @@ def choose_companions(entries: Sequence[CatalogueEntry], ledger_backups: Sequenc
     usable = [entry.backup for entry in fulls if entry.state is not BackupState.FAILED]
     # The nearest backup may yet fail a check, so the nearest PROVEN one stays too.
     proven = [entry.backup for entry in fulls if entry.state is BackupState.PROVEN]
-    companions = []
+    companions: list[CompanionBackup] = []
     for ledger_backup in ledger_backups:
         for backups in filter(None, (usable, proven)):
             companions += _reach_backup(backups, ledger_backup)
@@ -83,7 +83,7 @@ def _reach_backup(backups: Sequence[Backup], ledger_backup: Backup) -> Iterator[
             until = later[0].ends if later else ""
             yield from (CompanionBackup(backup, reason, until) for backup in earlier[-1:] + later)
         case StoreName.LAKE | StoreName.APPLICATION_DATA | StoreName.CONFIGURATION as store:
-            earlier = [backup for backup in backups if backup.began_at <= min(at, ledger_backup.ended_at)]
+            earlier = [backup for backup in backups if backup.began_at <= at]
             # Only the next inventory has the objects that were written since the last one.
             later = list(backups[len(earlier) :][:1]) if store is StoreName.LAKE else []
             yield from (CompanionBackup(backup, reason) for backup in earlier[-1:] + later)

@@ -1,0 +1,33 @@
+"""The cost in `tiering plan` includes backups and requests."""
+
+import pytest
+
+from tests.support import damage
+from tests.support.setups.few_datasets import without_mongo
+from tests.support.setups.installation import NOW
+
+pytestmark = pytest.mark.slow
+
+POLICY = """
+prices: {gib_month: {STANDARD: 1073741824}, put_thousand: 0.005}  # 1 for each byte
+backup_strategy:
+  postgresql: {full: daily 02:00 UTC, log: continuous, retention: 7d}
+  lake: {full: daily 03:00 UTC, retention: 7d}
+"""
+
+
+def test_plan_prices_the_backups_and_the_archivers_interval(fresh_settings, tmp_path):
+    site = damage.install(without_mongo(fresh_settings), tmp_path, POLICY, cold_months=1)
+    site.ok("backup", "lake", "--no-prove")
+    bucket = site.setting("backup_bucket")
+    site.s3().put_object(Bucket=bucket, Key="log/postgresql/main/7/range", Body=bytes(20_000))
+    objects = site.s3().list_objects_v2(Bucket=bucket)["Contents"]
+
+    cost = site.ok("plan", "--at", NOW, "--json").json["running_cost"]
+
+    assert cost["backups"] == pytest.approx(sum(item["Size"] for item in objects), rel=0.2)
+    assert cost["requests_idle"] == pytest.approx(1.7, abs=0.1)
+    assert cost["requests_busy"] == pytest.approx(67, abs=1)
+    with (site.directory / ".env").open("a") as env:
+        env.write("TIERING_ARCHIVE_INTERVAL_SECONDS=5\n")
+    assert "4.97" in site.ok("plan", "--at", NOW).out
