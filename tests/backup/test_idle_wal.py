@@ -6,8 +6,9 @@ from datetime import UTC, datetime
 import psycopg2
 import pytest
 
-from tests.backup.transfer.test_archive_requests import world as world
-from tests.support.setups.postgres_backup import query
+from tests.runbooks.lost import new_directory
+from tests.support.directory_objects import DirectoryObjects
+from tests.support.setups.postgres_backup import drop_spare_databases, open_world, query
 from tiering.backup.postgres.wal.idle import is_upload_deferred
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.model.recovery import Beat
@@ -15,6 +16,13 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.heartbeat import PostgresBeats
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def world():
+    with new_directory() as directory, open_world(directory, DirectoryObjects(directory / "unused")) as opened:
+        drop_spare_databases(opened.stack)
+        yield opened
 
 
 @pytest.fixture

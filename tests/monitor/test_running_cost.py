@@ -9,7 +9,7 @@ from tests.support.setups.installation import NOW
 pytestmark = pytest.mark.slow
 
 POLICY = """
-prices: {gib_month: {STANDARD: 1073741824}, put_thousand: 0.005}  # 1 for each byte
+prices: {gib_month: {STANDARD: 1024}, put_thousand: 0.005}  # 1 for each MiB
 backup_strategy:
   postgresql: {full: daily 02:00 UTC, log: continuous, retention: 7d}
   lake: {full: daily 03:00 UTC, retention: 7d}
@@ -25,7 +25,7 @@ def test_plan_prices_the_backups_and_the_archivers_interval(fresh_settings, tmp_
 
     cost = site.ok("plan", "--at", NOW, "--json").json["running_cost"]
 
-    assert cost["backups"] == pytest.approx(sum(item["Size"] for item in objects), rel=0.2)
+    assert cost["backups"] * 2**20 == pytest.approx(sum(item["Size"] for item in objects), rel=0.2)
     assert cost["requests_idle"] == pytest.approx(1.7, abs=0.1)
     assert cost["requests_busy"] == pytest.approx(67, abs=1)
     with (site.directory / ".env").open("a") as env:

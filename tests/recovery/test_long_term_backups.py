@@ -147,7 +147,6 @@ def test_the_oldest_monthly_backup_has_the_rows_of_its_day_less_an_erased_person
         site.ok("backup", "configuration", "--no-prove")
         shutil.copytree(world.vault, tmp_path / "vault")
         kit = f"TIERING_BACKUP_DIR={tmp_path / 'vault'}\nTIERING_BACKUP_KEY={site.setting('backup_key')}\n"
-        (tmp_path / "kit").write_text(kit + f"# {target}\n")  # DEBUG
 
         # Beside the surviving lake, the reconcile also takes back later cold rows, which have no other copy.
         mongo = f"mongodb={site.setting('hot_mongo_url')}"
