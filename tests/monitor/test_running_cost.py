@@ -30,4 +30,4 @@ def test_plan_prices_the_backups_and_the_archivers_interval(fresh_settings, tmp_
     assert cost["requests_busy"] == pytest.approx(67, abs=1)
     with (site.directory / ".env").open("a") as env:
         env.write("TIERING_ARCHIVE_INTERVAL_SECONDS=5\n")
-    assert "4.97" in site.ok("plan", "--at", NOW).out
+    assert "4.9800" in site.ok("plan", "--at", NOW).out  # 777,600 requests for uploads and 218,400 others
