@@ -110,7 +110,7 @@ def test_reversed_open_and_close_are_refused_with_both_readings(tmp_path, chance
 def test_layouts_with_one_reading(tmp_path, line):
     (tmp_path / "bars").write_text(line + "\n")
     symbol = [] if line.startswith("A,") else ["symbol=A"]
-    (row,) = read(tmp_path / "bars", *symbol, "market=US", "timeframe=1m", "source=x")
+    (row,) = read(tmp_path / "bars", *symbol, "market=US", "timeframe=1m", "source=x", zone="UTC")
     assert [row[name] for name in NAMES[1:]] == [*map(Decimal, ("10.1", "10.4", "10.0", "10.3", "500"))]
     assert row["ts"] == datetime(2024, 3, 6, 9, 31, tzinfo=UTC)
 

@@ -146,17 +146,17 @@ def test_times_as_numbers_are_read_right_or_refused(chance):
 
 def test_times_as_numbers(times):
     def load(*numbers, **options):
-        found = times([f"20240306,{one}" for one in numbers], "1m", header="date,time", **options)
+        found = times([f"20240306,{one}" for one in numbers], "1m", header="date,time", zone="UTC", **options)
         return [one[11:] for one in found]
 
     assert load(931, 932) == load("93100.0", "93200.0") == load(93100000, 93200000) == ["09:31:00", "09:32:00"]
     assert load("95.900", "100.000") == ["09:59:00", "10:00:00"]
     assert load(*[100] * 300, 93100)[0] == "00:01:00"
     for day in ("20240306", "6 Mar 2024", "45357", "2024年3月6日"):
-        assert times([f"{day} 93100"], "1m") == ["2024-03-06 09:31:00"]
+        assert times([f"{day} 93100"], "1m", zone="UTC") == ["2024-03-06 09:31:00"]
     with pytest.raises(errors.SchemaMismatch, match=r"15:00:00 \(HHMM\) or 0:15:00 \(HHMMSS\).*--time-format hhmmss"):
         load(100, 200, 1500)
-    assert load(100, 1500, notation=notation(time_format="hhmmss")) == ["00:01:00", "00:15:00"]
+    assert load(100, 1500, notation=notation(UTC, time_format="hhmmss")) == ["00:01:00", "00:15:00"]
     with pytest.raises(errors.SchemaMismatch, match="line 3.*expected a time of day as HHMMSS"):
         load(34200, 34260)
 
@@ -171,13 +171,13 @@ def test_calendar_digits_are_not_taken_for_unix_times(times, first):
 def test_nanoseconds_are_not_cut_in_silence(times, tmp_path):
     for cell in ("2024-03-06 09:31:00.1234567", "1709717460123456700"):
         with pytest.raises(errors.SchemaMismatch, match="line 2.*would be rounded to microseconds.*--round"):
-            times([cell], "tick")
-        assert times([cell], "tick", notation=notation(is_rounded=True)) == ["2024-03-06 09:31:00.123457"]
+            times([cell], "tick", zone="UTC")
+        assert times([cell], "tick", notation=notation(UTC, is_rounded=True)) == ["2024-03-06 09:31:00.123457"]
 
 
 def test_separate_date_and_time_columns_of_parquet(tmp_path):
     pq.write_table(pa.table({"date": [datetime(2024, 3, 6)], "time": [time(9, 31)], "close": [1]}), tmp_path / "a.pq")
-    (row,) = read(tmp_path / "a.pq", "symbol=A", "market=US", "timeframe=1m", "source=x")
+    (row,) = read(tmp_path / "a.pq", "symbol=A", "market=US", "timeframe=1m", "source=x", zone="UTC")
     assert row["ts"] == datetime(2024, 3, 6, 9, 31, tzinfo=UTC)
 
 

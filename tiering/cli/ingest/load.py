@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -45,7 +48,9 @@ def load(
     maps: Annotated[
         Words, typer.Option("--map", metavar="<from=to>", help="Map a file's column; append *100 to multiply by 100.")
     ] = None,
-    ignored: Annotated[Words, typer.Option("--ignore", metavar="<column>", help="A column to skip.")] = None,
+    ignored: Annotated[
+        Words, typer.Option("--ignore", metavar="<column>", help="Columns to skip: a,b, or '*' for all unknown ones.")
+    ] = None,
     header: Annotated[
         str, typer.Option("--header", metavar="<names>", help="Names for the file's columns: date,open,close,-,volume.")
     ] = "",
@@ -59,12 +64,17 @@ def load(
     ] = "",
     zone: Annotated[
         str,
-        typer.Option(help="Zone of times without one, such as UTC+8. If omitted, market CN uses UTC+8."),
+        typer.Option(
+            help="Zone of times without one, such as UTC+8. Market CN implies that; other vendors' times need it."
+        ),
     ] = "UTC",
     date_order: Annotated[str, typer.Option("--date-order", help="How to read 01/02/2024: dmy, mdy or ymd.")] = "",
     first_year: Annotated[
         int | None, typer.Option("--first-year", min=100, max=9900, help="The earliest year, if years have two digits.")
     ] = None,
+    year_end: Annotated[
+        str, typer.Option("--year-end", help="The last day of the fiscal year, if a statement has only years: 12-31.")
+    ] = "",
     time_format: Annotated[
         str, typer.Option("--time-format", help="How to read a time such as 1500: hh, hhmm, hhmmss, hhmmssmmm or unix.")
     ] = "",
@@ -103,11 +113,14 @@ def load(
     is_dataset_given = is_option_given(context, "dataset")
     if on_conflict not in api.CONFLICTS:
         raise typer.BadParameter(f"one of {', '.join(api.CONFLICTS)}", param_hint="--on-conflict")
+    if year_end and not re.fullmatch(r"\d\d-\d\d", year_end):
+        raise typer.BadParameter("a month and a day, such as 12-31", param_hint="--year-end")
     paths, skipped_paths = find_files(file)
     if skipped_paths:
         output.note(f"skipped because of their file extension: {_abbreviate([path.name for path in skipped_paths])}")
     named_dataset = dataset if is_dataset_given else ""
-    if documents := collections_in(paths, named_dataset, source_kind):
+    is_vendor_news = dataset == "news" and not source_kind and all(map(api.is_vendor_news, paths))
+    if not is_vendor_news and (documents := collections_in(paths, named_dataset, source_kind)):
         if constants or maps or ignored or header or sheets or skipped_rows:
             cause = "not supported for exports of TradingAgents-CN"
             raise typer.BadParameter(cause, param_hint="--set, --map, --ignore, --header, --sheet, --skip-rows")
@@ -116,7 +129,13 @@ def load(
     names = [name.strip() for name in header.split(",")] if header else []
     pairs = _parse_pairs(constants, "--set"), _parse_pairs(maps, "--map")
     options = ColumnOptions(
-        *pairs, ignored or (), source_kind, header=names, sheets=sheets or (), skipped_rows=skipped_rows
+        *pairs,
+        ignored or (),
+        source_kind,
+        header=names,
+        sheets=sheets or (),
+        skipped_rows=skipped_rows,
+        year_end=year_end,
     )
     times = {"time_format": time_format, "repeated_hour": repeated_hour}
     given_zone = require_zone(zone) if is_zone_given else None
@@ -126,7 +145,7 @@ def load(
         dataset = dataset if is_dataset_given else _default_dataset(stores.policies, dataset)
         selected = select_datasets(stores.policies, dataset)
         target = api.describe_target(stores, dataset)
-        with output.progress("reading") as advance:
+        with _completing_hints(context, paths), output.progress("reading") as advance:
             by_file = api.validate_files(paths, target, options, notation, encoding=codec, progress=advance)
         all_tables = [table for tables in by_file for table in tables]
         _print_remarks(all_tables)
@@ -135,14 +154,8 @@ def load(
         if dry_run:
             counts, notes = api.dry_run_load(stores, all_tables, on_conflict)
             new_rows = api.rows_by_hour(all_tables) if counts.inserted else {}
-            _show_dry_run(
-                dataset,
-                all_tables,
-                counts,
-                notes,
-                find_past_retention(stores, selected, parse_time_option(None), new_rows),
-                as_json,
-            )
+            past_retention = find_past_retention(stores, selected, parse_time_option(None), new_rows)
+            _show_dry_run(dataset, all_tables, counts, notes, past_retention, as_json)
             return
         total, files = _load_files(stores, dataset, paths, by_file, on_conflict)
         past_retention = find_past_retention(stores, selected, parse_time_option(None))
@@ -151,6 +164,32 @@ def load(
         fields | {"files": files, "past_retention": past_retention}, as_json, output.record_table("loaded", fields)
     )
     output.notes(past_retention)
+
+
+@contextmanager
+def _completing_hints(context: typer.Context, paths: Sequence[Path]) -> Iterator[None]:
+    """Put the user's own command into a hint that adds options to it."""
+    from tiering.ingest.files.plan import SAME_COMMAND
+
+    try:
+        yield
+    except errors.SchemaMismatch as exc:
+        if len(paths) > 1:  # one file's symbol or unit is not that of the others
+            raise
+        hint = exc.hint.replace(SAME_COMMAND, shlex.join(["tiering", "load", str(paths[0]), *_given_options(context)]))
+        raise errors.SchemaMismatch(exc.operation, exc.subject, exc.cause, hint) from None
+
+
+def _given_options(context: typer.Context) -> list[str]:
+    words = []
+    for parameter in context.command.params:
+        option = parameter.opts[0]
+        if not parameter.name or not option.startswith("--") or not is_option_given(context, parameter.name):
+            continue
+        given = context.params[parameter.name]
+        for value in given if isinstance(given, list | tuple) else [given]:
+            words += [option] if value is True else [option, str(value)]
+    return words
 
 
 def _load_files(
@@ -242,7 +281,7 @@ def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
 
 def _remarks(table: ValidatedTable) -> list[str]:
     reader = table.reader
-    remarks = []
+    remarks = list(reader.sheet.remarks)
     if reader.layout.is_inferred:
         remarks.append(f"no header; the columns were read as {','.join(name or '-' for name in reader.layout.header)}")
     if left_out := reader.matched.left_out:

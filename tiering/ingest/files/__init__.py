@@ -1,7 +1,7 @@
 """Load CSV, Excel, JSON, Parquet and Feather files into the hot tier: `tiering load`.
 
-Start with api.py. formats.py opens a file, inference.py finds out how to parse it using the pure rules in plan/,
-reading.py parses it, validate.py checks every row, and feed.py and staging.py write to PostgreSQL.
+Start with api.py. formats.py opens a file, matching.py and inference.py find out how to parse it using the pure rules
+in plan/, reading.py parses it, validate.py checks every row, and feed.py and staging.py write to PostgreSQL.
 
 Dates, separators, zones and encodings often have two readings, and a wrong guess may go unnoticed for years. The whole
 file is therefore read before a row is written. If its values do not settle a question, it is refused with both readings

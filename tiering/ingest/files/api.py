@@ -25,14 +25,15 @@ from tiering.context.suite_files import load_suite
 from tiering.ingest.cache_invalidation import invalidate_on_exit
 from tiering.ingest.files.cache_keys import record_changed_rows
 from tiering.ingest.files.feed import Progress, ignore_progress, try_copy_in, try_copy_raw
-from tiering.ingest.files.formats import open_sheets
+from tiering.ingest.files.formats import open_decompressed, open_sheets
 from tiering.ingest.files.inference import infer_reader
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.documents import declared_columns, field_paths
+from tiering.ingest.files.plan.news import has_vendor_keys
 from tiering.ingest.files.plan.values import Notation, are_exact
 from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import LoadTarget, TableReader
-from tiering.ingest.files.sheet import abbreviate
+from tiering.ingest.files.sheet import abbreviate, map_file_errors
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import ValidationSummary, validate
 from tiering.lifecycle import log_past_retention
@@ -46,6 +47,7 @@ from tiering.stores.postgres.connection import identifier, map_errors
 
 CONFLICTS = ("refuse", "skip", "replace")
 FILES_SHOWN = 10
+SNIFFED_BYTES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +139,12 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
     return LoadTarget(dataset.name, dataset.time_column, columns)
 
 
+def is_vendor_news(path: Path) -> bool:
+    """Return whether a JSON file has a vendor's news, rather than an export of a collection."""
+    with map_file_errors(path), open_decompressed(path) as stream:
+        return has_vendor_keys(bytes(stream.read(SNIFFED_BYTES)).decode("utf-8", "replace"))
+
+
 def validate_file(
     path: Path,
     target: LoadTarget,
@@ -168,7 +176,7 @@ def validate_file(
             choices = " or ".join(f"--sheet {shlex.quote(other.member)}" for other in sheets[:FILES_SHOWN])
             hint = f"{exc.hint} To load one table at a time, use {choices}."
             raise type(exc)(exc.operation, subject, exc.cause, hint) from None
-        tables.append(ValidatedTable(replace(reader, sheet=replace(sheet, head=())), summary, stamp))
+        tables.append(ValidatedTable(replace(reader, sheet=replace(reader.sheet, head=())), summary, stamp))
     _require_unchanged_file(path, stamp)
     return tables
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import feather, parquet
 
+from tiering import errors
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.values import are_ticks
 from tiering.ingest.files.sheet import BATCH_BYTES, BATCH_ROWS, Batch, Sheet, map_file_errors
@@ -119,6 +120,15 @@ def _make_sheet(
                 row += batch.num_rows
 
     return Sheet(path.name, path, format_name, "", (tuple(names),), batches, is_grid=False, encoding=encoding)
+
+
+def sheet_texts(sheet: Sheet, name: str, array: Any, pg_type: str) -> Any:
+    """Like `as_text`, but raise SchemaMismatch, with the names of the sheet and the column."""
+    try:
+        return array if array.type == pa.string() else as_text(array, pg_type, sheet.encoding)
+    except ParseError as exc:
+        hint = f"{exc.remedy}; nothing was loaded."
+        raise errors.SchemaMismatch("load", sheet.name, f"column {name}: {exc}", hint) from None
 
 
 def as_text(array: Any, pg_type: str, encoding: str) -> Any:

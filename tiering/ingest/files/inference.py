@@ -5,11 +5,12 @@ Each step looks at the first rows, and reads the whole table only if the rest co
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, time, timedelta
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Any, TypeVar
 
 import numpy as np
@@ -17,18 +18,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering import errors
-from tiering.ingest.files.columnar import as_text
+from tiering.ingest.files.matching import match_sheet
 from tiering.ingest.files.plan import clocks, dates, numbers, timeframes, times, values
-from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, match_columns, names_for
-from tiering.ingest.files.plan.documents import refuse_bad_paths, undeclared_fields
-from tiering.ingest.files.plan.layout import SheetLayout, find_known_header, find_table
-from tiering.ingest.files.plan.names import ParseError, find_stock_code
-from tiering.ingest.files.plan.zones import parse_zone
-from tiering.ingest.files.reading import LINE, LoadTarget, TableReader, without_comments
+from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, normalise_header
+from tiering.ingest.files.plan.names import ParseError
+from tiering.ingest.files.plan.questions import Question, refuse_open_questions, suggest_zone
+from tiering.ingest.files.plan.zones import LOCAL_BY_DEFAULT, parse_zone
+from tiering.ingest.files.reading import LoadTarget, TableReader
 from tiering.ingest.files.scaling import with_units
-from tiering.ingest.files.sheet import HEAD_ROWS, Batch, Sheet, batches_of
-
-SAMPLE_ROWS = 2_000
+from tiering.ingest.files.sheet import Batch, Sheet
 
 Evidence = TypeVar("Evidence", dates.DateOrderEvidence, numbers.DecimalEvidence)
 
@@ -39,40 +37,27 @@ def infer_reader(sheet: Sheet, target: LoadTarget, options: ColumnOptions, notat
     Raises:
         SchemaMismatch: the columns do not match, or values are ambiguous. The error names the option to use.
     """
-    known_names = names_for([name for name, _, _ in target.table], options)
-    known_header = find_known_header(sheet.head, names_for([target.time_column], options), known_names)
-    layout = find_table(sheet.head, sheet.name, options.header, is_grid=sheet.is_grid, known_header=known_header)
-    if target.is_collection:
-        target, options = _with_undeclared_fields(sheet, layout, target, options)
     if sheet.zone and not notation.zone:
         notation = replace(notation, zone=parse_zone(sheet.zone))
-    if symbol := sheet.symbol or layout.symbol or find_stock_code(sheet.path.name):
-        options = replace(options, hints={"symbol": symbol})
-    sample = _read_sample(sheet, layout)
-    rows = _first_rows(sheet, sample[1]) if sample else ()
-    mapping = match_columns(layout.header, target.table, options, sheet.name, target.name, rows)
-    reader = TableReader(sheet, target, layout, mapping, notation)
-    if target.is_collection:
-        refuse_bad_paths([target.paths.get(item.column, item.column) for item in mapping.inputs], LINE, sheet.name)
-        for column in (item.column for item in mapping.inputs if item.column not in (*target.paths, "_id")):
-            _record_finding(reader, column, "stored as text, because the policy's `fields` give it no type")
-    if sample is None:
-        return reader
-    reader = _with_notation(reader, decimal=notation.decimal or _infer_decimal_separator(reader, sample))
+    questions: list[Question] = []
+    reader, sample = match_sheet(sheet, target, options, notation, questions)
+    try:
+        if sample:
+            reader = _infer_values(reader, sample, options, questions)
+    except errors.SchemaMismatch:
+        if not questions:  # otherwise a suggested answer may be the cause
+            raise
+    refuse_open_questions(sheet.name, questions)
+    return reader
+
+
+def _infer_values(reader: TableReader, sample: Batch, options: ColumnOptions, questions: list[Question]) -> TableReader:
+    reader = _with_notation(reader, decimal=reader.notation.decimal or _infer_decimal_separator(reader, sample))
     reader = _with_notation(reader, has_float32=_has_float32(reader, sample))
     reader = _with_notation(reader, bar_seconds=_infer_bar_seconds(reader, sample))
     reader = _with_date_format(reader, sample)
-    _record_zone(reader, sample)
-    return with_units(reader, *sample, checks_amounts=options.checks_amounts)
-
-
-def _with_undeclared_fields(
-    sheet: Sheet, layout: SheetLayout, target: LoadTarget, options: ColumnOptions
-) -> tuple[LoadTarget, ColumnOptions]:
-    """Add text columns to a collection's. The typed values of JSON and Parquet need `--map` to become text."""
-    header = [name for name in layout.header if sheet.is_grid or name in ("_id", *target.paths.values())]
-    names, options = undeclared_fields(header, target.paths, options)
-    return replace(target, table=[*target.table, *((name, "text", False) for name in names)]), options
+    questions.extend(_check_zone(reader, sample))
+    return with_units(reader, *sample, questions, checks_amounts=options.checks_amounts)
 
 
 def _with_notation(reader: TableReader, **changes: Any) -> TableReader:
@@ -90,26 +75,6 @@ def _map_parse_errors(reader: TableReader, prefix: str, remedy: str = "") -> Ite
     except ParseError as exc:
         hint = f"{exc.remedy or remedy}; nothing was loaded."
         raise errors.SchemaMismatch("load", reader.sheet.name, f"{prefix}{exc}", hint) from None
-
-
-def _read_sample(sheet: Sheet, layout: SheetLayout) -> Batch | None:
-    """Return the first rows, from the sheet's cached head if possible."""
-    width = len(layout.header)
-    head = enumerate(sheet.head[layout.skipped :], layout.skipped + 1)
-    for batches in (batches_of(head, width), sheet.batches(layout.skipped, width)):
-        for lines, batch in islice(without_comments(sheet.name, batches) if sheet.is_grid else batches, 1):
-            return lines[:SAMPLE_ROWS], batch[:SAMPLE_ROWS]
-    return None
-
-
-def _first_rows(sheet: Sheet, batch: Any) -> list[tuple[str, ...]]:
-    columns = []
-    for column in batch[:HEAD_ROWS].columns:
-        try:
-            columns.append(as_text(column, "text", sheet.encoding).fill_null("").to_pylist())
-        except ParseError:
-            columns.append([""] * len(column))  # an error only if the column is used
-    return list(zip(*columns, strict=True))
 
 
 def _collect_evidence(
@@ -132,7 +97,11 @@ def _representative_rows(batch: Any, positions: Sequence[int]) -> Any:
 
 def _infer_decimal_separator(reader: TableReader, sample: Batch) -> str:
     inputs = [field for field in reader.matched.inputs if field.positions and values.is_number(field.pg_type)]
+    inputs += reader.matched.indicators
     evidence = numbers.DecimalEvidence()
+    for item in reader.matched.further:  # earnings per share of 6.11 show what a revenue of 391,035 is
+        texts = reader.read_texts(item, sample[1]).drop_null().unique().to_pylist()
+        evidence.add(text for text in texts if re.fullmatch(r"-?\d+[.,]\d\d%?", text))
     with suppress(ParseError):  # the rest of the file may resolve it
         return _collect_evidence(evidence, reader, inputs, [sample]).choose(reader.sheet.separator)
     with _map_parse_errors(reader, "", "Use --decimal point or --decimal comma"):
@@ -245,21 +214,43 @@ def _needs_all_rows(evidence: dates.DateOrderEvidence, options: values.Notation)
     return any(is_open) or has_digits or bool(evidence.clock_numbers and not options.clock_digits)
 
 
-def _record_zone(reader: TableReader, sample: Batch) -> None:
-    """Record which zone is assumed for times without one, and that daily bars lose their time of day."""
+def _check_zone(reader: TableReader, sample: Batch) -> list[Question]:
+    """Record or ask for the zone of times without one. Also record that daily bars lose their time of day."""
     field = reader.matched.input_for(reader.target.time_column)
     if not field or not field.positions or field.pg_type != times.ZONED:
-        return
+        return []
     texts = reader.read_texts(field, sample[1])
+    names, groups = reader.read_names(*sample, values.ParseProblems())
+    is_crypto = "market" in names and pc.utf8_upper(names["market"]).unique().to_pylist() == ["CRYPTO"]
+    is_open = not (reader.notation.zone or is_crypto or _is_utc_by_default(reader, field))
     findings: dict[str, None] = {}
-    for bars, mask in reader.read_names(*sample, values.ParseProblems())[1]:
+    for bars, mask in groups:
         for text in (texts if mask is None else texts.filter(mask)).drop_null().unique().to_pylist():
             with suppress(ValueError, OverflowError):
                 parsed = times.parse(text, reader.notation)
                 if bars.has_days and parsed.local.time() != time():
                     findings["the time of day is dropped from daily and longer bars"] = None
                 elif not bars.has_days and parsed.zone is None and (parsed.has_time or bars.market):
+                    if is_open and bars.market not in LOCAL_BY_DEFAULT and parsed.local.time() != time():
+                        return [_ask_for_zone(reader, sample, text, bars.market)]
                     zone = times.zone_name(times.zone_of(bars.market, reader.notation))
-                    findings[f"time zone {zone} assumed"] = None
+                    advice = " (for another, use --zone)" if zone == "UTC" and not reader.notation.zone else ""
+                    findings[f"time zone {zone} assumed{advice}"] = None
     for finding in findings:
         _record_finding(reader, field.column, finding)
+    return []
+
+
+def _is_utc_by_default(reader: TableReader, field: ColumnInput) -> bool:
+    """Return whether the times are not a vendor's local ones: their name says UTC, or is the dataset's own."""
+    name = " ".join(reader.layout.header[position] for position in field.positions)
+    own_names = map(normalise_header, (field.column, reader.target.paths.get(field.column, field.column)))
+    is_market_data = any(column == "symbol" for column, _, _ in reader.target.table)
+    says_utc = re.search(r"(utc|gmt)(?!\s*[+-]?\d)", name, re.IGNORECASE) is not None
+    return says_utc or normalise_header(name) in own_names or not is_market_data
+
+
+def _ask_for_zone(reader: TableReader, sample: Batch, example: str, market: str) -> Question:
+    first_row = [column[0].as_py() or "" for column in sample[1].columns if column.type == pa.string()]
+    zone = suggest_zone(market, [*reader.layout.header, *first_row])
+    return Question(f"nothing shows the time zone of {example}", ["--zone", zone], "For times in UTC, use --zone UTC.")

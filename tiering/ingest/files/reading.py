@@ -5,6 +5,7 @@ A table is read twice, to validate it and to load it. Nothing here accesses a da
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
@@ -17,12 +18,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering import errors
-from tiering.ingest.files.columnar import as_text
+from tiering.ingest.files.columnar import sheet_texts
 from tiering.ingest.files.plan import clocks, times, values
-from tiering.ingest.files.plan.columns import ColumnInput, ColumnMapping, TableColumns
+from tiering.ingest.files.plan.columns import RAW, ColumnInput, ColumnMapping, TableColumns
 from tiering.ingest.files.plan.layout import SheetLayout, is_comment
-from tiering.ingest.files.plan.names import ParseError
-from tiering.ingest.files.sheet import Batch, Sheet
+from tiering.ingest.files.plan.names import without_exchange
+from tiering.ingest.files.sheet import LINES_MAX, Batch, Sheet
 from tiering.policy.suites import Expectation
 
 LINE = "line_number"
@@ -73,6 +74,7 @@ class TableReader:
         inferred: dataset column → a description of what was inferred about its values.
         passes: time column → the result of `_resolve_repeated_hours`, once a repeated hour has needed it.
         row_units: finds the units in a batch of raw rows, if they differ from row to row.
+        has_vendor_layout: statements, indicators or news that are not in the dataset's own columns.
     """
 
     sheet: Sheet
@@ -83,11 +85,39 @@ class TableReader:
     inferred: dict[str, str] = field(default_factory=dict)
     passes: dict[str, Mapping[int, bool]] = field(default_factory=dict)
     row_units: Callable[[Any, Any, values.ParseProblems], RowUnits] | None = None
+    has_vendor_layout: bool = False
 
     def batches(self, problems: values.ParseProblems) -> Iterator[pa.RecordBatch]:
         """Yield batches of text in PostgreSQL's input syntax, with line numbers. Errors go to `problems`."""
         for lines, batch in self.rows(problems):
-            yield self.read(lines, batch, problems)
+            parsed = self.read(lines, batch, problems)
+            if self.matched.indicators:
+                yield from self._split_indicators(parsed, batch, problems)
+            else:
+                yield parsed
+
+    def _split_indicators(self, parsed: Any, batch: Any, problems: values.ParseProblems) -> Iterator[pa.RecordBatch]:
+        """Yield the parsed rows once for each indicator, except where it has no value."""
+        columns = dict(zip(parsed.schema.names, parsed.columns, strict=True))
+        lines = columns[LINE]
+        for number, indicator in enumerate(self.matched.indicators):
+            columns[LINE] = pc.add(lines, number * LINES_MAX)
+            columns["indicator"] = pa.repeat(indicator.column, len(lines))
+            columns["value"] = self._read_numbers(indicator, problems, 1, self.read_texts(indicator, batch), lines)
+            problems.numbers = {}  # they are of the unfiltered rows
+            has_value = ~np.isnan(values.to_floats(columns["value"]))
+            if has_value.any():
+                yield pa.RecordBatch.from_pydict(columns).filter(has_value)
+
+    def _pack_further(self, batch: Any) -> Any:
+        """Return each row's further columns as a JSON object of texts, without the empty ones."""
+        names = [item.column for item in self.matched.further]
+        columns = [self.read_texts(item, batch).to_pylist() for item in self.matched.further]
+        objects = []
+        for cells in zip(*columns, strict=True):
+            members = {name: cell for name, cell in zip(names, cells, strict=True) if cell}
+            objects.append(json.dumps(members, ensure_ascii=False))
+        return pa.array(objects, pa.string())
 
     def rows(self, problems: values.ParseProblems | None = None) -> Iterator[Batch]:
         """Yield batches of raw rows, without blank rows and trailing comments."""
@@ -109,12 +139,7 @@ class TableReader:
         """Return the text of a dataset column in a batch of raw rows."""
         if not field.positions:
             return pa.repeat(pa.scalar(field.constant, pa.string()), batch.num_rows)
-        columns = [batch.column(position) for position in field.positions]
-        try:
-            texts = [c if c.type == pa.string() else as_text(c, field.pg_type, self.sheet.encoding) for c in columns]
-        except ParseError as exc:
-            hint = f"{exc.remedy}; nothing was loaded."
-            raise errors.SchemaMismatch("load", self.sheet.name, f"column {field.origin}: {exc}", hint) from None
+        texts = [sheet_texts(self.sheet, field.origin, batch.column(n), field.pg_type) for n in field.positions]
         return texts[0] if len(texts) == 1 else _join_date_and_time(*texts)
 
     def read_floats(self, field: ColumnInput, lines: Any, batch: Any) -> Any:
@@ -134,7 +159,11 @@ class TableReader:
         }
         empty = pa.nulls(len(lines), pa.string())
         groups = list(times.group_bars(arrays.get("market", empty), arrays.get("timeframe", empty), self.notation))
-        if is_bars and (symbol := self.matched.input_for("symbol")):
+        symbol = self.matched.input_for("symbol")
+        if symbol and self.has_vendor_layout:
+            codes = self.read_texts(symbol, batch)
+            arrays["symbol"] = values.parse_distinct(codes, lines, without_exchange, "symbol", "symbol", problems)
+        elif symbol and is_bars:
 
             def read(bars: times.BarGroup, texts: Any, lines: Any) -> Any:
                 return values.read_names(texts, lines, "symbol", bars.market, problems)
@@ -148,6 +177,8 @@ class TableReader:
         units = self.row_units(lines, batch, problems) if self.row_units else None
         if units:
             arrays["source"] = units.sources
+        if self.matched.further:
+            arrays[RAW] = self._pack_further(batch)
         for column_input in self.matched.inputs:
             texts = self.read_texts(column_input, batch)
             if column_input.column in self.target.required and texts.null_count:

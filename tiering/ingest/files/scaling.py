@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any
 
+import numpy as np
+
 from tiering import errors
-from tiering.ingest.files.plan import average_price, units, values
+from tiering.ingest.files.plan import average_price, statements, timeframes, units, values
 from tiering.ingest.files.plan.columns import ColumnInput
 from tiering.ingest.files.plan.names import ParseError
-from tiering.ingest.files.plan.sources import PRICES, TRADED
+from tiering.ingest.files.plan.questions import Question, placeholder
+from tiering.ingest.files.plan.sources import PRICES, TRADED, SourceFormat
 from tiering.ingest.files.platform_bars import has_row_units, with_row_units
 from tiering.ingest.files.reading import TableReader
 
+SHARE_PRICE_MIN = 3
+"""Amount ÷ volume of China's broad indices is above this in shares and yuan, and below it in lots and thousands."""
 
-def with_units(reader: TableReader, lines: Any, batch: Any, *, checks_amounts: bool) -> TableReader:
-    """Set the multipliers, given the first rows. Raises SchemaMismatch if a unit is unknown or ambiguous."""
+
+def with_units(
+    reader: TableReader, lines: Any, batch: Any, questions: list[Question], *, checks_amounts: bool
+) -> TableReader:
+    """Set the multipliers, given the first rows. An unclear unit adds a question or raises SchemaMismatch."""
     if has_row_units(reader):
         return with_row_units(reader)
     scales = _Scales(reader, lines, batch)
     scales.from_headers()
     scales.from_prices()
+    if question := scales.ask_about_figures() or scales.ask_about_convention():
+        questions.append(question)
+        return reader
     scales.from_conventions()
     if checks_amounts:
         scales.check_average_price()
@@ -47,10 +58,11 @@ class _Scales:
             field.column: field.factor for field in reader.matched.inputs if field.factor
         }
         names = reader.read_names(lines, batch, values.ParseProblems())[0]
-        markets, symbols = (
-            names[n].drop_null().unique().to_pylist() if n in names else [] for n in ("market", "symbol")
+        markets, symbols, lengths = (
+            names[n].drop_null().unique().to_pylist() if n in names else [] for n in ("market", "symbol", "timeframe")
         )
         self._symbols = symbols
+        self._are_daily = all(timeframes.seconds_of(length) == timeframes.DAY for length in lengths)
         self._is_chinese = markets == ["CN"]
         self._contract = next(filter(units.has_other_lots, symbols), "") if self._is_chinese else ""
         self._are_stocks = self._is_chinese and all(map(units.is_stock, symbols))
@@ -87,6 +99,8 @@ class _Scales:
         unknown = [column for column in TRADED if column not in self.factors]
         if not self._is_chinese or self._contract or not unknown:
             return
+        if self._reader.matched.source and all(map(units.is_index, self._symbols)):
+            return  # an index's level fits a pair of units only by chance
         pairs = {
             "volume": [(factor, 1) for factor in units.VOLUME_FACTORS],
             "amount": [(1, factor) for factor in units.AMOUNT_FACTORS],
@@ -98,6 +112,57 @@ class _Scales:
         for column, factor in zip(TRADED, factors or (), strict=False):
             if column in unknown:
                 self._set_factor(column, factor, "inferred from the prices")
+
+    def ask_about_figures(self) -> Question | None:
+        """Ask for the unit of a vendor's statement that does not show it. Web pages state it outside the table."""
+        reader = self._reader
+        unknown = [column for column in statements.FIGURES if column in self._numbers and column not in self.factors]
+        if not reader.has_vendor_layout or not unknown:
+            return None
+        cells = []
+        for column in unknown:
+            cells += reader.read_texts(self._numbers[column], self._batch).drop_null().to_pylist()
+        largest = max(np.abs(np.nan_to_num(self._scaled_floats(column))).max() for column in unknown)
+        title_unit = units.unit_in_title(reader.layout.title)
+        if not cells or (not title_unit and statements.is_in_single_units(reader.layout.header, cells, largest)):
+            return None
+        cause = f"the figure {cells[0]} could be in single units, thousands or millions"
+        if title_unit:
+            cause = f"the title says «{title_unit}», but not for which figures"
+        options = self._map_words(dict.fromkeys(unknown, placeholder("multiplier")))
+        return Question(cause, options, "The multiplier is 1 for single units, and 1000000 for millions.")
+
+    def ask_about_convention(self) -> Question | None:
+        """Ask for the units of Chinese bars that neither their prices nor their source's convention settle."""
+        source = self._reader.matched.source
+        if not source or not self._is_chinese or self._contract or self._convention_holds(source):
+            return None
+        multipliers = {"volume": units.LOT, "amount": source.amount}
+        unknown = self._numbers.keys() - self.factors.keys()
+        in_lots = {column: factor for column, factor in multipliers.items() if column in unknown and factor != 1}
+        if not in_lots:
+            return None
+        in_shares = dict.fromkeys(in_lots, 1)
+        cause = f"the units of {source.name} differ by frequency or instrument, and the prices do not show them"
+        lots, shares = (shlex.join(self._map_words(factors)) for factors in (in_lots, in_shares))
+        if self._suggests_shares(source):
+            return Question(cause, self._map_words(in_shares), f"That is for shares; for lots, use {lots}.")
+        options = self._map_words(dict.fromkeys(in_lots, placeholder("multiplier")))
+        return Question(cause, options, f"Use {shares} for shares, or {lots} for lots.")
+
+    def _convention_holds(self, source: SourceFormat) -> bool:
+        if source.units_hold_for == "daily":
+            return self._are_daily and self._are_stocks
+        if source.units_hold_for == "stocks":
+            return not any(map(units.is_index, self._symbols))
+        return source.units_hold_for == "all"
+
+    def _suggests_shares(self, source: SourceFormat) -> bool:
+        """Return whether an index's values look like shares and yuan, rather than lots and thousands."""
+        if source.amount == 1 or not self._numbers.keys() >= set(TRADED) or not all(map(units.is_index, self._symbols)):
+            return False
+        volume, amount = map(self._scaled_floats, TRADED)
+        return bool(np.nansum(amount) > SHARE_PRICE_MIN * np.nansum(volume))
 
     def from_conventions(self) -> None:
         """Apply the units of a known source, and refuse the columns whose unit is still in doubt."""
@@ -166,7 +231,13 @@ class _Scales:
         return average_price.find_mismatch(low, high, *map(self._scaled_floats, TRADED))
 
     def _map_option(self, column: str, factor: object) -> str:
-        return "--map " + shlex.quote(f"{self._header_name(self._numbers[column])}={column}*{factor}")
+        return shlex.join(self._map_words({column: factor}))
+
+    def _map_words(self, factors: Mapping[str, object]) -> list[str]:
+        words = []
+        for column, factor in factors.items():
+            words += ["--map", f"{self._header_name(self._numbers[column])}={column}*{factor}"]
+        return words
 
     def _set_factor(self, column: str, factor: int, reason: str) -> None:
         self.factors[column] = factor

@@ -20,6 +20,9 @@ from tiering.model.text import plural
 BATCH_ROWS = 20_000
 BATCH_BYTES = 4 << 20
 HEAD_ROWS = 200
+LINES_MAX = 1 << 40
+"""Staged rows are identified by their line. The rows made from one line add different multiples of this to it."""
+
 HINT = "Expected a table with a header, as CSV, JSON, Parquet, Feather or Excel; nothing was loaded."
 TRUNCATED_HINT = "Download or copy it again; nothing was loaded."
 
@@ -51,6 +54,7 @@ class Sheet:
         encoding: the encoding of columns that store text as bytes; empty for UTF-8.
         member: its name in a workbook, archive or JSON object, for `--sheet`.
         symbol, zone: what the file's metadata says, if anything.
+        remarks: how reshaping.py has changed the table.
     """
 
     name: str
@@ -66,6 +70,7 @@ class Sheet:
     member: str = ""
     symbol: str = ""
     zone: str = ""
+    remarks: tuple[str, ...] = ()
 
 
 def select_members(path: Path, members: Sequence[str], names: Sequence[str]) -> list[str]:
@@ -96,7 +101,7 @@ def bad_rows_error(
     subject: str, examples: Sequence[tuple[int, str]], total: int, remedy: str = ""
 ) -> errors.SchemaMismatch:
     """Create the error that lists the line and problem of the first of `total` bad rows."""
-    details = abbreviate([f"line {line}: {problem}" for line, problem in examples], total)
+    details = abbreviate([f"line {line % LINES_MAX}: {problem}" for line, problem in examples], total)
     hint = f"{remedy or 'Correct these lines'}; nothing was loaded."
     return errors.SchemaMismatch("load", subject, f"{plural(total, 'bad row')}: {details}", hint)
 

@@ -12,7 +12,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.ingest.files.feed import copy_in, ignore_progress, try_copy_in
 from tiering.ingest.files.plan.values import are_exact
 from tiering.ingest.files.reading import LINE, TableReader
-from tiering.ingest.files.sheet import abbreviate, bad_rows_error
+from tiering.ingest.files.sheet import LINES_MAX, abbreviate, bad_rows_error
 from tiering.lifecycle import create_units
 from tiering.lifecycle.planning import read_grid
 from tiering.lifecycle.schema import table_layout_of
@@ -193,16 +193,20 @@ def _deduplicate_rows(connection: Connection, subject: str, dataset: Dataset, ty
     if not (count := execute(connection, find_repeats.format(line=line, key=column_list(dataset.key)))):
         return ""
     select = sql.SQL(
-        """SELECT r.line, 'same key as line ' || r.first || ', with other values' AS problem FROM pg_temp.repeated r
+        """SELECT r.line, 'same key as line ' || mod(r.first, {2}) || ', with other values' AS problem
+           FROM pg_temp.repeated r
            JOIN pg_temp.loaded a ON a.{0} = r.first JOIN pg_temp.loaded b ON b.{0} = r.line WHERE {1}"""
     )
-    _refuse_problem_lines(connection, subject, select.format(line, _differs_condition(dataset, types, "a", "b")))
+    differs = _differs_condition(dataset, types, "a", "b")
+    _refuse_problem_lines(connection, subject, select.format(line, differs, sql.Literal(LINES_MAX)))
     execute(connection, "ALTER TABLE pg_temp.loaded RENAME TO loaded_twice")
     deduplicate = """CREATE TEMP TABLE loaded ON COMMIT DROP AS SELECT * FROM pg_temp.loaded_twice l
               WHERE NOT EXISTS (SELECT FROM pg_temp.repeated r WHERE r.line = l.{})"""
     execute_format(connection, deduplicate, line)
     examples = fetch(connection, "SELECT line, first FROM pg_temp.repeated ORDER BY 1 LIMIT %s", (PROBLEMS_SHOWN,))
-    details = abbreviate([f"line {repeat} repeats line {first}" for repeat, first in examples], count)
+    details = abbreviate(
+        [f"line {repeat % LINES_MAX} repeats line {first % LINES_MAX}" for repeat, first in examples], count
+    )
     return f"equal rows are loaded once: {details}"
 
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from tiering.ingest.files.plan import values
 from tiering.ingest.files.reading import LINE, TableReader
-from tiering.ingest.files.sheet import bad_rows_error
+from tiering.ingest.files.sheet import LINES_MAX, bad_rows_error
 from tiering.lifecycle.checkpoints import CompiledCheck, compile_expectation, unexpected_rows, union_masks
 from tiering.model import Column, Kind
 from tiering.model.text import plural
@@ -72,7 +72,7 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
 
 def _shorten_values(row: dict[str, Any]) -> dict[str, Any]:
     long_names = [name for name, value in row.items() if len(str(value)) > PREVIEW_CHARACTERS]
-    return row | {name: f"{row[name][:PREVIEW_CHARACTERS]}…" for name in long_names}
+    return row | {LINE: row[LINE] % LINES_MAX} | {name: f"{row[name][:PREVIEW_CHARACTERS]}…" for name in long_names}
 
 
 def _add_hour_counts(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
@@ -124,5 +124,5 @@ def _record_violations(
         mask = union_masks(masks)
         if mask is not None:
             count, lines = summary.violations.get(description, (0, []))
-            new_lines = batch.column(LINE).filter(mask).to_pylist()
+            new_lines = [line % LINES_MAX for line in batch.column(LINE).filter(mask).to_pylist()]
             summary.violations[description] = count + len(new_lines), (lines + new_lines)[:LINES_SHOWN]

@@ -10,5 +10,6 @@ from .columns import ColumnOptions as ColumnOptions
 from .names import ParseError as ParseError
 from .names import symbol_of as symbol_of
 from .names import timeframe_of as timeframe_of
+from .questions import SAME_COMMAND as SAME_COMMAND
 from .values import parse_notation as parse_notation
 from .zones import require_zone as require_zone

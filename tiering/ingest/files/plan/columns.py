@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from difflib import get_close_matches
 
 from tiering.errors import BadArgument, SchemaMismatch
+from tiering.ingest.files.plan.numbers import MISSING
 from tiering.ingest.files.plan.sources import (
     ALIASES,
     DATES,
     EXTRAS,
+    INDEX_NAMES,
     INDICATOR,
     KINDS,
     LAST_PRICES,
@@ -29,10 +32,17 @@ from tiering.ingest.files.plan.units import BRACKETS, parse_unit, trailing_unit
 from tiering.ingest.files.plan.values import is_number
 
 NO_NAME = "(no name)"
+OTHERS = "*"
+"""For `--ignore`: every column that the dataset does not have."""
+
+RAW = "raw"
+"""A JSON column of this name takes the file's further columns."""
 
 _CUT = re.compile(r"[_. :]")
 _NO_SYMBOLS = ("adj", "adjusted", "pre", "prev", "previous", "next", "interest", "int", "time", "date", "price")
 _OF_BARS = {alias for column in (*PRICES, "volume") for alias in (column, *ALIASES[column]) if len(alias) > 1}
+_ROW_NUMBERS = (*INDEX_NAMES, "序号")
+_NO_INDICATORS = {*_OF_BARS, *_ROW_NUMBERS, *DATES, *ALIASES["symbol"], "amount", *ALIASES["amount"], "adjclose"}
 
 TableColumns = Sequence[tuple[str, str, bool]]
 """The name, type and NOT NULL flag of each column of a table."""
@@ -51,6 +61,8 @@ class ColumnOptions:
         sheets: the worksheets or members to load (`--sheet`); if empty, all.
         skipped_rows: the lines to pass over before looking for the header (`--skip-rows`).
         checks_amounts: refuse bars whose amount and volume do not fit their prices.
+        year_end: the month and day on which a fiscal year ends (`--year-end`).
+        found: table column → the file columns that have a vendor's name for it.
     """
 
     constants: Mapping[str, str]
@@ -62,6 +74,8 @@ class ColumnOptions:
     sheets: Sequence[str] = ()
     skipped_rows: int = 0
     checks_amounts: bool = True
+    year_end: str = ""
+    found: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +105,18 @@ class ColumnMapping:
 
     Attributes:
         unfilled: the table columns that stay NULL although the file has unknown columns.
+        missing: the required columns that still need a constant.
+        further: the file columns that go to `RAW`.
+        indicators: the file columns of which each value becomes a row.
     """
 
     inputs: tuple[ColumnInput, ...]
     left_out: tuple[str, ...]
     source: SourceFormat | None
     unfilled: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+    further: tuple[ColumnInput, ...] = ()
+    indicators: tuple[ColumnInput, ...] = ()
 
     def input_for(self, column: str) -> ColumnInput | None:
         """Return the origin of a table column, or None if the file does not fill it."""
@@ -115,6 +135,38 @@ def names_for(columns: Collection[str], options: ColumnOptions) -> set[str]:
     names = [name for name, target in options.maps.items() if target.partition("*")[0] in columns]
     names += [alias for column in columns for alias in (column, *ALIASES.get(column, ()))]
     return set(map(normalise_header, names))
+
+
+def find_named(
+    header: Sequence[str], aliases: Mapping[str, Sequence[str]], options: ColumnOptions
+) -> dict[str, tuple[int, ...]]:
+    """Find each column that has no constant: by `--map`, its own name, or the first of its aliases that is unused."""
+    mapped = {
+        target.partition("*")[0]: _column_position(header, name, "--map") for name, target in options.maps.items()
+    }
+    taken = {*mapped.values(), *_ignored_positions(header, options)}
+    free: dict[str, int] = {}
+    for position, name in enumerate(header):
+        if position not in taken:
+            free.setdefault(normalise_header(name), position)
+    found: dict[str, tuple[int, ...]] = {}
+    for column, names in aliases.items():
+        present = [name for name in (normalise_header(column), *names) if name in free]
+        if column in mapped:
+            found[column] = (mapped[column],)
+        elif present and column not in options.constants:
+            found[column] = (free.pop(present[0]),)
+    return found
+
+
+def distinct_names(names: Sequence[str]) -> list[str]:
+    """Number the repetitions of a name: `Other`, `Other #2`."""
+    counts = Counter[str]()
+    distinct = []
+    for name in names:
+        counts[name] += 1
+        distinct.append(name if counts[name] == 1 else f"{name} #{counts[name]}")
+    return distinct
 
 
 def is_figure(cell: str) -> bool:
@@ -173,7 +225,7 @@ def match_columns(
     rows.
 
     Raises:
-        SchemaMismatch: columns are unknown, duplicated or missing.
+        SchemaMismatch: columns are unknown or duplicated, or one is missing that cannot be a constant.
         BadArgument: --map or --ignore names a column that does not exist.
     """
     types = {name: pg_type for name, pg_type, _ in table}
@@ -191,7 +243,7 @@ def match_columns(
     for column, pg_type in types.items():
         free = [n for n in free if not _is_used(n, inputs)]
         if column not in inputs and column not in options.constants:
-            if positions := _find_alias(column, names, free, source):
+            if positions := _find_positions(column, names, free, source, options):
                 inputs[column] = ColumnInput(
                     column, pg_type, positions, " + ".join(header[n] or NO_NAME for n in positions)
                 )
@@ -207,6 +259,13 @@ def match_columns(
     for column, (value, origin) in (_implied_constants(source, options, types, symbol) | explicit).items():
         if column in types and (column in explicit or column not in inputs):
             inputs[column] = ColumnInput(column, types[column], (), origin, constant=value)
+    indicators = _take_indicators(header, rows, free, types, inputs)
+    if indicators or OTHERS in options.ignored:
+        unrecognised = []
+    further = _take_further(header, free, types, inputs) if unrecognised and not is_bars else ()
+    if further or options.found:
+        unrecognised = [n for n in unrecognised if not further and normalise_header(names[n]) not in _ROW_NUMBERS]
+    kept = {item.positions[0] for item in (*indicators, *further)}
     missing = [name for name, _, required in table if required and name not in inputs]
     unfilled = tuple(name for name in types if name not in inputs)
     doubtful = _doubtful_columns(unrecognised, names, rows, inputs, unfilled) if is_bars else unrecognised
@@ -215,11 +274,53 @@ def match_columns(
     if misspelt := sorted(options.constants.keys() - types):
         hint = f"Correct --set. The columns of {dataset} are {', '.join(types)}."
         raise SchemaMismatch("load", subject, f"unknown column: {', '.join(misspelt)}", hint)
-    problems = {"unknown": unknown, "duplicate": duplicated, "missing": missing}
+    varying = [name for name in missing if _differs_by_row(name, types[name])]
+    problems = {"unknown": unknown, "duplicate": duplicated, "missing": missing if varying else []}
     _refuse_column_problems(subject, dataset, table, problems, skipped)
     ordered = tuple(_with_header_unit(inputs[name], header) for name in types if name in inputs)
-    unused_names = tuple(header[n] for n in (*left_out, *free) if header[n].strip())
-    return ColumnMapping(ordered, unused_names, source, unfilled if skipped else ())
+    unused_names = tuple(header[n] for n in (*left_out, *free) if header[n].strip() and n not in kept)
+    return ColumnMapping(
+        ordered, unused_names, source, unfilled if skipped else (), tuple(missing), further, indicators
+    )
+
+
+def _differs_by_row(column: str, pg_type: str) -> bool:
+    """Return whether a constant would be no sensible value of a column, as for a time or an ID."""
+    return pg_type not in ("text", "date") or column == "id" or column.endswith("_id")
+
+
+def _take_indicators(
+    header: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    free: Sequence[int],
+    types: Mapping[str, str],
+    inputs: dict[str, ColumnInput],
+) -> tuple[ColumnInput, ...]:
+    """Select the columns of a file with one per indicator, and add the two table columns that they fill to `inputs`."""
+    if not types.keys() - inputs.keys() >= {"indicator", "value"}:
+        return ()
+    indicators = []
+    for position in free:
+        cells = [row[position] for row in rows if row[position].strip().lower() not in (*MISSING, "inf", "-inf")]
+        if normalise_header(header[position]) not in _NO_INDICATORS and not _are_words(cells):
+            indicators.append(ColumnInput(header[position], types["value"], (position,), header[position]))
+    if indicators:
+        inputs["indicator"] = ColumnInput("indicator", types["indicator"], (), "header", constant="")
+        inputs["value"] = ColumnInput("value", types["value"], (), "a column per indicator", constant="0")
+    return tuple(indicators)
+
+
+def _take_further(
+    header: Sequence[str], free: Sequence[int], types: Mapping[str, str], inputs: dict[str, ColumnInput]
+) -> tuple[ColumnInput, ...]:
+    """Select the columns for `RAW`, and add it to `inputs`. Row numbers would make the next download a conflict."""
+    if types.get(RAW) not in ("json", "jsonb") or RAW in inputs:
+        return ()
+    names = distinct_names(header)
+    positions = [n for n in free if normalise_header(header[n]) not in _ROW_NUMBERS]
+    if positions:
+        inputs[RAW] = ColumnInput(RAW, types[RAW], (), "further columns", constant="{}")
+    return tuple(ColumnInput(names[n], "text", (n,), header[n]) for n in positions)
 
 
 def _doubtful_columns(
@@ -285,10 +386,25 @@ def _inputs_from_options(
         is_traded = column in TRADED and "close" in types  # in accounts, `amount_cr` is a credit
         unit = trailing_unit(header[position], is_traded=is_traded) if is_scaled else ""
         inputs[column] = ColumnInput(column, types[column], (position,), f"{name} (--map)", factor=factor, unit=unit)
-    left_out = [_column_position(header, name, "--ignore") for name in options.ignored if name != NO_NAME]
+    return inputs, _ignored_positions(header, options)
+
+
+def _ignored_positions(header: Sequence[str], options: ColumnOptions) -> list[int]:
+    positions = [
+        _column_position(header, name, "--ignore") for name in options.ignored if name not in (NO_NAME, OTHERS)
+    ]
     if options.header or NO_NAME in options.ignored:
-        left_out += [position for position, name in enumerate(header) if not name]
-    return inputs, left_out
+        positions += [position for position, name in enumerate(header) if not name]
+    return positions
+
+
+def split_ignored(header: Sequence[str], ignored: Collection[str]) -> list[str]:
+    """Split the lists among the values of `--ignore`. The name of a column may itself have commas."""
+    known = set(map(normalise_header, header))
+    names = []
+    for text in ignored:
+        names += [text] if normalise_header(text) in known else text.split(",")
+    return names
 
 
 def _column_position(header: Sequence[str], name: str, option: str) -> int:
@@ -302,6 +418,15 @@ def _column_position(header: Sequence[str], name: str, option: str) -> int:
 
 def _is_used(position: int, inputs: Mapping[str, ColumnInput]) -> bool:
     return any(position in item.positions for item in inputs.values())
+
+
+def _find_positions(
+    column: str, header: Sequence[str], free: Sequence[int], source: SourceFormat | None, options: ColumnOptions
+) -> tuple[int, ...]:
+    """Prefer a vendor's name to an alias, unless the alias adds a time of day to the same date."""
+    found = options.found.get(column, ())
+    aliased = _find_alias(column, header, free, source)
+    return aliased if set(found) <= set(aliased) else found
 
 
 def _find_alias(
@@ -319,7 +444,7 @@ def _find_alias(
         if day and hour:
             return positions[day], positions[hour]
         if not names:
-            names = [name for name in ("", "index", "indexlevel0", "unnamed:0") if name in positions]
+            names = [name for name in INDEX_NAMES if name in positions]
     return (positions[names[0]],) if names else ()
 
 
@@ -364,10 +489,11 @@ def _refuse_column_problems(
     subject: str, dataset: str, table: TableColumns, problems: Mapping[str, Sequence[str]], skipped: Sequence[str]
 ) -> None:
     remedies = {
-        "unknown": "Use --map NAME=COLUMN or --ignore NAME, or --skip-rows N if the header is further down",
+        "unknown": "Use --map NAME=COLUMN or --ignore NAME ('*' for all), or --skip-rows N if the header is lower",
         "duplicate": "Drop one with --ignore NAME",
-        "missing": "Supply a constant with --set COLUMN=VALUE, or --map NAME=COLUMN"
-        + (f" for one of {', '.join(skipped[:20])}" if skipped else ""),
+        "missing": "Use --map NAME=COLUMN"
+        + (f" for one of {', '.join(skipped[:20])}" if skipped else "")
+        + ", or add the column to the file. A time or an ID differs by row; only the others can be --set COLUMN=VALUE",
     }
     for problem, names in problems.items():
         if labels := [name or NO_NAME for name in dict.fromkeys(names)]:

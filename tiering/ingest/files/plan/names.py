@@ -76,6 +76,12 @@ def symbol_of(text: str, market: str) -> str:
     return name
 
 
+def without_exchange(text: str) -> str:
+    """Normalise a symbol of an unknown market, if its form shows that it is Chinese: `600999.SH`."""
+    name = normalise_name(text)
+    return _chinese_symbol(name) if _CODED.fullmatch(name) else name
+
+
 def _chinese_symbol(name: str) -> str:
     name = re.sub(r"\.0$", "", name)  # saved as a number by a spreadsheet or pandas
     match = _CODE.fullmatch(name)

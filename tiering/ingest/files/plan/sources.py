@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Literal
 
 DATES = (
     *("date", "tradedate", "tradingdate", "tradingday", "day", "日期", "交易日期", "交易日"),
@@ -17,6 +18,9 @@ DATES = (
 """Names of the time column, by preference. One of the first eight is combined with a column from `TIMES`."""
 
 TIMES = ("time", "tradetime", "hhmm", "hhmmss", "时间", "交易时间", "時間")
+
+INDEX_NAMES = ("", "index", "indexlevel0", "unnamed:0")
+"""What pandas calls an index without a name."""
 
 PRICES = ("open", "high", "low", "close")
 TRADED = ("volume", "amount")
@@ -92,6 +96,7 @@ class SourceFormat:
         signature: the set of columns that identifies this source.
         columns: aliases that apply only to this source.
         volume, amount: the multipliers to shares and yuan. They apply only in market CN.
+        units_hold_for: the bars for which these multipliers are certain. Others need the prices or the user.
         market: the only market that the source covers; empty if it covers several.
         positions: the column names of files without a header.
         begins: a regular expression for the first value of such a file.
@@ -102,6 +107,7 @@ class SourceFormat:
     columns: Mapping[str, str] = field(default_factory=dict)
     volume: int = 1
     amount: int = 1
+    units_hold_for: Literal["all", "daily", "stocks", "none"] = "all"
     market: str = ""
     positions: tuple[str, ...] = ()
     begins: str = ""
@@ -110,15 +116,18 @@ class SourceFormat:
 SOURCES = (
     SourceFormat("akshare", ("日期", "股票代码", "成交量", "振幅", "换手率"), volume=100, market="CN"),
     SourceFormat("akshare", ("日期", "成交量", "振幅", "涨跌额", "换手率"), volume=100),  # also used for HK and US
-    SourceFormat("tushare", ("tscode", "tradedate", "vol"), volume=100, amount=1_000, market="CN"),
+    # Tushare documents lots and thousands for weekly and monthly indices too, but its files have shares and yuan.
+    SourceFormat(
+        "tushare", ("tscode", "tradedate", "vol"), volume=100, amount=1_000, units_hold_for="daily", market="CN"
+    ),
     SourceFormat("baostock", ("code", "adjustflag"), market="CN"),
     SourceFormat("sina", ("outstandingshare", "turnover"), market="CN"),
-    SourceFormat("eastmoney", ("总手", "金额"), market="CN"),
-    SourceFormat("tdx", market="CN"),
-    SourceFormat("netease", ("日期", "前收盘", "成交金额"), market="CN"),
+    SourceFormat("eastmoney", ("总手", "金额"), units_hold_for="none", market="CN"),  # 总手 is shares in some programs
+    SourceFormat("tdx", units_hold_for="stocks", market="CN"),
+    SourceFormat("netease", ("日期", "前收盘", "成交金额"), units_hold_for="stocks", market="CN"),
     SourceFormat("wind", ("代码", "简称", "日期"), market="CN"),
-    SourceFormat("yahoo", ("adjclose",)),
-    SourceFormat("yahoo", ("dividends", "stocksplits")),
+    SourceFormat("yahoo", ("adjclose",), units_hold_for="stocks"),
+    SourceFormat("yahoo", ("dividends", "stocksplits"), units_hold_for="stocks"),
     SourceFormat("investing", ("date", "price", "change%"), {"price": "close"}),
     SourceFormat("investing", ("日期", "收盘", "交易量", "涨跌幅"), market=""),
     SourceFormat("polygon", ("windowstart", "transactions")),

@@ -35,7 +35,7 @@ _FACTORS = {word: 10**power for power, words in _MAGNITUDES.items() for word in 
 _LOTS = ("手", "lot", "lots")
 _UNSCALED = """
     股 份 张 張 元 圆 円 点 點 吨 克 千克 桶 人民币 人民幣 美元 港元 港币 港幣 日元 欧元 英镑 单位 單位 合约 单边 双边
-    复权 前复权 后复权 不复权 未复权 除权 原始 qfq hfq
+    复权 前复权 后复权 不复权 未复权 除权 原始 qfq hfq 或股东权益 净资产
     share shares unit units contract contracts point points pts no nos qty
     in of x adj adjusted unadjusted raw split bid ask mid last yuan rmb dollar dollars euro euros rs us hk
     $ ¥ € £ ₹ usd cny cnh hkd twd jpy krw sgd inr aud nzd cad eur gbp chf sek nok dkk pln try rub brl mxn zar
@@ -119,6 +119,11 @@ def unit_in_title(title: str) -> str:
 def is_stock(symbol: str) -> bool:
     """Return whether a symbol of market CN is the code of a stock, fund or index, but not of a convertible bond."""
     return re.fullmatch(r"(?!1[12])\d{6}(\.SH)?", symbol) is not None
+
+
+def is_index(symbol: str) -> bool:
+    """Return whether a symbol of market CN is that of an index, whose level is not a price that was paid."""
+    return re.fullmatch(r"000\d{3}\.SH|[38]99\d{3}", symbol) is not None
 
 
 def has_other_lots(symbol: str) -> bool:

@@ -1,0 +1,73 @@
+"""Recognise the news of AKShare, Tushare and yfinance by the names of their columns."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tiering.ingest.files.plan.columns import ColumnOptions, find_named, normalise_header
+from tiering.ingest.files.plan.names import find_stock_code
+from tiering.ingest.files.plan.sources import ALIASES
+
+TIME = "publish_time"
+_NAMES: Mapping[str, tuple[str, ...]] = {
+    TIME: (
+        *("发布时间", "pubtime", "providerpublishtime", "pubdate", "contentpubdate", "publisheddate", "publishedat"),
+        *("datetime", "timestamp", "时间", "date", "发布日期", "日期"),
+    ),
+    "symbol": ALIASES["symbol"],
+    "title": ("新闻标题", "标题", "contenttitle", "headline"),
+    "source": ("文章来源", "来源", "src", "publisher", "contentproviderdisplayname", "site"),
+    "content": ("新闻内容", "内容", "text"),
+    "summary": ("摘要", "contentsummary"),
+    "url": ("新闻链接", "链接", "link", "contentcanonicalurlurl"),
+}
+_DATE_AND_TIME = (("发布日期", "发布时间"), ("日期", "时间"), ("date", "time"))
+
+ARTICLE_PATHS = ("pubDate", "title", "summary", "provider.displayName", "canonicalUrl.url")
+"""What is taken from the object that yfinance has under `content`."""
+
+
+def find_columns(
+    header: Sequence[str], rows: Sequence[Sequence[str]], options: ColumnOptions
+) -> dict[str, tuple[int, ...]]:
+    """Find the fields of a vendor's news; none if the file or the options name the time as the dataset does."""
+    names = [*map(normalise_header, header)]
+    if normalise_header(TIME) in names or TIME in (*options.maps.values(), *options.constants):
+        return {}
+    found = find_named(header, _NAMES, options)
+    if TIME not in found:
+        return {}
+    for pair in _DATE_AND_TIME:
+        if names[found[TIME][0]] in pair and set(pair) <= set(names):
+            found[TIME] = tuple(map(names.index, pair))
+    for (position,) in find_named(header, {"symbol": ("关键词",)}, options).values():
+        if all(find_stock_code(row[position]) for row in rows):  # AKShare searches for any word
+            found.setdefault("symbol", (position,))
+    return found
+
+
+def has_vendor_keys(json_start: str) -> bool:
+    """Return whether the start of a JSON file has a vendor's key for the time, and none of a MongoDB export."""
+    keys = set(map(normalise_header, re.findall(r'"([^"]{1,40})"\s*:', json_start)))
+    escaped_names = [json.dumps(name).strip('"') for name in _NAMES[TIME]]  # as pandas writes Chinese
+    is_export = re.search(rf'"(_id|{TIME}|export_info|backup_id)"\s*:', json_start)
+    return not is_export and not keys.isdisjoint((*_NAMES[TIME], *escaped_names))
+
+
+def unpack_article(text: str) -> list[str | None]:
+    """Return the values at `ARTICLE_PATHS` of an object in JSON, or in Python's syntax, which pandas writes to CSV."""
+    try:
+        article = ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        article = None  # the row is then refused for its empty time
+    return [_text_at(article, path) for path in ARTICLE_PATHS]
+
+
+def _text_at(value: Any, path: str) -> str | None:
+    for key in path.split("."):
+        value = value.get(key) if isinstance(value, dict) else None
+    return None if value is None else str(value)
