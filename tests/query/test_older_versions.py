@@ -8,6 +8,7 @@ import pyarrow as pa
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW, SHIPPED
 from tiering.context import load_policies
+from tiering.query.document_versions import find_hidden_versions
 from tiering.query.engine import define_view, fill_superseded
 from tiering.query.kinds import DocumentScan
 from tiering.query.staging import fill_table
@@ -43,3 +44,19 @@ def test_the_lake_is_streamed_past_newer_versions(tmp_path):
     assert found == [row for row in rows if not is_hidden(*row.values())]
     assert "RIGHT_ANTI" not in plan  # both of these joins keep the lake's rows
     assert "DELIM_JOIN" not in plan
+
+
+def test_the_search_for_hidden_versions_does_not_hold_the_lakes_ids(tmp_path):
+    file = f"{tmp_path}/unit.parquet"
+    dataset = load_policies(SHIPPED).dataset("news")
+    key, _, time = document_columns(dataset)[:3]
+    scan = DocumentScan(dataset, (key, time), (), wants_exact=False)
+    rows = f"SELECT lpad(range::VARCHAR, 24, '0') AS _id, to_timestamp(range) AS {time.name} FROM range"
+    field_ids = f"{{_id: {key.field_id}, {time.name}: {time.field_id}}}"
+    with duckdb_connection(None, threads=1) as engine:
+        engine.execute(f"COPY ({rows}(1_000_000)) TO '{file}' (FIELD_IDS {field_ids})")
+        for place in ("late", "sealed", "warm"):
+            fill_table(engine, scan, place, (), print)
+        engine.execute(f'INSERT INTO "news late" BY NAME {rows}(0, 2_000_000, 100)')
+        engine.execute("SET temp_directory = ''; SET memory_limit = '40MB'")
+        assert find_hidden_versions(engine, scan, [file]).num_rows == 10_000

@@ -67,7 +67,8 @@ def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequ
     moved = f"SELECT _id, {time} AS instant FROM {_table(scan, 'sealed')} UNION ALL {_select_cold(scan, files)}"
     hot = f"SELECT _id FROM {_table(scan, 'late')}"
     with duck.map_errors("read", scan.dataset.name):
-        return engine.execute(f"FROM ({moved}) WHERE _id IN ({hot})").to_arrow_table()
+        # Without IS TRUE this is a semi join, for which DuckDB keeps the lake's `_id`s in memory, not the hot ones.
+        return engine.execute(f"FROM ({moved}) WHERE (_id IN ({hot})) IS TRUE").to_arrow_table()
 
 
 def _list_number_types(engine: duck.Connection, select: str) -> set[str]:
