@@ -22,6 +22,8 @@ ACCOUNTS = """
 ROWS = """INSERT INTO accounts (name) VALUES ('ann'), ('bob'); UPDATE settings SET is_on = true;
           INSERT INTO entries (account_id, amount) VALUES (1, 60), (1, 40), (2, 5);"""
 COUNTER = ("counter", "AFTER INSERT OR UPDATE OR DELETE", "entries", SUM)
+DYNAMIC_SUM = """EXECUTE 'UPDATE ' || 'accounts' || ' SET balance = balance + $1 WHERE id = $2'
+                 USING coalesce(new.amount, -old.amount), coalesce(new.account_id, old.account_id)"""
 DEFAULTS = trigger("defaults", "AFTER INSERT", "accounts", "INSERT INTO settings VALUES (new.id, false)")
 PLAIN = ACCOUNTS + ROWS
 CUSTOMERS = """CREATE TABLE customers (id int PRIMARY KEY, email text, updated_at timestamptz);
@@ -41,6 +43,8 @@ SCRIPTS = {
     "cleared": PLAIN.replace("CASCADE, amount", "SET NULL, amount"),
     "keyless": PLAIN + "CREATE TABLE tags (id int REFERENCES accounts ON DELETE CASCADE); INSERT INTO tags VALUES (1)",
     "retyped": PLAIN,
+    "dynamic": ACCOUNTS + trigger(*COUNTER[:3], DYNAMIC_SUM) + ROWS,
+    "swapped": PLAIN + "ALTER TABLE accounts ADD UNIQUE (name);" + trigger("idle", "AFTER INSERT", "accounts", "NULL"),
     "timed": """CREATE TABLE bills (id int PRIMARY KEY, name text, created_at timestamptz, due_at timestamptz);
                 INSERT INTO bills VALUES (1, 'a', '2020-01-01 0:0:1.5Z', '2020-01-31 23:59:59.999Z'),
                     (2, 'b', '2020-01-01 0:0:2.5Z', '2020-02-01 0:0:0.5Z'), (3, 'c', '2020-01-01 0:0:3.5Z', NULL),
@@ -148,6 +152,21 @@ def test_replaced_amounts_do_not_leave_the_balance_behind(apps):
 def test_a_balance_that_has_its_earlier_value_by_chance_is_not_trusted(apps):
     apps["evened"].own("DELETE FROM entries WHERE id = 3; INSERT INTO entries VALUES (4, 2, 5)")
     assert "trigger counter" in apps["evened"].refuse("entries", "--suppress", "all").err
+
+
+def test_a_balance_that_dynamic_sql_keeps_is_not_left_behind(apps):
+    app = apps["dynamic"]
+    app.own("DELETE FROM entries WHERE id = 1")
+    assert "runs other code" in app.refuse("entries", "--suppress", "all").err
+    assert app.repair("entries", "--fire", "counter").code == 0
+    app.assert_equals_twin()
+
+
+def test_a_unique_value_is_given_up_first_also_if_a_trigger_fires(apps):
+    app = apps["swapped"]
+    app.own("DELETE FROM accounts WHERE id = 1; UPDATE accounts SET name = 'ann'")
+    assert app.repair("accounts", "--replace", "--fire", "idle").code == 0
+    app.assert_equals_twin()
 
 
 def test_cleared_references_do_not_go_to_another_row_with_their_parents_key(apps):

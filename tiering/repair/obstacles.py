@@ -109,6 +109,11 @@ class TableInspection:
                     f"show the mistake, add `--fire {trigger.name}`. If not, as after a truncate or when an earlier "
                     f"repair has restored them, add `--suppress {trigger.name}`."
                 )
+            elif trigger.runs_other_code:
+                yield (
+                    f"The {trigger} runs other code, which may keep a total. If it has to see these rows, add "
+                    f"`--fire {trigger.name}`. If not, add `--suppress {trigger.name}`."
+                )
 
     def _restores_totals(self, trigger: plan.Trigger, table_name: str) -> bool:
         """Return whether all rows that would fire a trigger return together with their parents in a table."""

@@ -25,6 +25,7 @@ _UPDATES = re.compile(
        | \b (?:insert|merge) \s+ into \s+ {_TABLE_NAME} [^;]* \b update \s+ set \b""",
     re.IGNORECASE | re.VERBOSE,
 )
+_RUNS_OTHER_CODE = re.compile(r"\b(?:execute|call|perform(?!\s+pg_notify\b))\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +149,11 @@ class Trigger:
     def updated_tables(self) -> set[str]:
         """The tables that it updates, without their schemas, as far as its own source shows."""
         return {_fold_name(updated or merged) for updated, merged in _UPDATES.findall(self.source)}
+
+    @property
+    def runs_other_code(self) -> bool:
+        """Whether it runs dynamic SQL or calls a routine, so that its source does not show what it writes."""
+        return _RUNS_OTHER_CODE.search(self.source) is not None
 
     def reacts_to(self, state: RowState, shape: TableShape) -> bool:
         """Return whether writing a row in this state fires it."""

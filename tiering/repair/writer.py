@@ -6,6 +6,7 @@ The side copy is never read during a transaction, which holds locks on the owner
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, product
@@ -85,18 +86,13 @@ class TableWriter:
     def _write_at_once(self, components: Sequence[Sequence[RowSelection]]) -> None:
         """Write all in one transaction, so that nothing is written if the triggers make the repair wrong."""
         create_pacer(self.stores, next(iter(self.graph.selections.values()))).wait()
-        steps = []
-        for component in components:
-            for state in (RowState.MISSING, RowState.CHANGED):
-                batches = []
-                for selection in component:
-                    if state in selection.chosen_states:
-                        batches += [RowBatch(selection.shape, rows) for rows in selection.read_batches([state])]
-                if batches:
-                    steps.append(batches)
+        is_whole = not self._narrowed_tables
         try:
-            self._commit(steps, is_whole=not self._narrowed_tables)
+            self._commit(_read_steps(components, (RowState.MISSING, RowState.CHANGED)), is_whole=is_whole)
         except errors.RowsRefused as exc:
+            with suppress(errors.RowsRefused):  # a changed row may have taken a missing row's unique value
+                self._commit(_read_steps(components, (RowState.CHANGED, RowState.MISSING)), is_whole=is_whole)
+                return
             if self.needs_untier(exc.cause):
                 return  # the batches find out for which rows
             cause = (
@@ -215,3 +211,16 @@ class TableWriter:
             if rows := [row for row in batch.rows if row.number not in taken_numbers]:
                 remaining_batches.append(RowBatch(shape, rows))
         return remaining_batches
+
+
+def _read_steps(components: Sequence[Sequence[RowSelection]], states: Sequence[RowState]) -> list[list[RowBatch]]:
+    """Read all rows to write, as one step for each component and state."""
+    steps = []
+    for component, state in product(components, states):
+        batches = []
+        for selection in component:
+            if state in selection.chosen_states:
+                batches += [RowBatch(selection.shape, rows) for rows in selection.read_batches([state])]
+        if batches:
+            steps.append(batches)
+    return steps
