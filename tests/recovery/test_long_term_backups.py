@@ -15,6 +15,7 @@ from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.setups.short_backups import republish
 from tests.support.wait import wait_until
 from tiering.backup import api
+from tiering.backup.clock import ClockRecords
 from tiering.model.backup import BackupKind, BackupState, StoreName
 
 pytestmark = pytest.mark.slow
@@ -85,6 +86,8 @@ class SimulatedSite:
         for file in (*self.vault.glob("catalogue/**/*"), *self.vault.glob("log/**/*"), *self.vault.glob("chunks/**/*")):
             if file.exists() and file.stat().st_mtime > now.timestamp():
                 os.utime(file, (now.timestamp(), now.timestamp()))
+        for store in (PG, MONGO):  # the skipped days have no archive, which would look like a jump of the clock
+            ClockRecords(self.catalogue.vault, store, "main").record_expiry(now)
         results = api.apply_retention(self.settings, self.catalogue, now, "test", apply=True)
         assert [result.plan.refused or result.skipped for result in results] == [""] * 3
         return {result.plan.store: result.plan for result in results}
@@ -140,6 +143,7 @@ def test_the_oldest_monthly_backup_has_the_rows_of_its_day_less_an_erased_person
         assert days == [*map(month, range(14)), month(13, 15), month(14)]
         lifetime = date.fromisoformat(certificate["backups_until"]) - date.fromisoformat(certificate["closed_at"][:10])
         assert lifetime >= month(14) - month(0)
+        assert "not every store" not in kept[0].reasons[0]
         [target] = re.findall(r"--to (\S+)", kept[0].reasons[0])
         after = datetime.fromisoformat(target) + timedelta(milliseconds=1)
         assert "has a gap" in site.tiering("recover", "--to", after, "--into", "postgresql=unused").err

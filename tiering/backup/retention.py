@@ -22,7 +22,7 @@ from tiering.backup.listing import read_listing
 from tiering.backup.losses import list_open_losses
 from tiering.backup.past.merges import list_outdated_merges
 from tiering.backup.plan.clock import clamp_future_dates, stored_times
-from tiering.backup.plan.generations import LEDGER_SOURCES, choose_long_term
+from tiering.backup.plan.generations import LEDGER_SOURCES, TIMED_STORES, choose_long_term, find_reached_ids
 from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import read_histories
@@ -32,6 +32,7 @@ from tiering.errors import CorruptCopy, KeyMissing, LeaseHeld, NotFound
 from tiering.model.backup import (
     CLOCK_AHEAD_MAX,
     Backup,
+    BackupKind,
     BackupStrategy,
     CatalogueEntry,
     StoreName,
@@ -168,15 +169,31 @@ def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> Re
     clock = ClockRecords(run.catalogue.vault, strategy.store, source)
     entries, logs = clamp_future_dates(entries, logs, run.now, clock.future_dates())
     losses = list_open_losses(run.catalogue.vault, strategy.store, source)
+    is_ledger = strategy.store is StoreName.POSTGRESQL and source in LEDGER_SOURCES
     plan = plan_retention(
         strategy, source, entries, logs, run.now, _read_forks(run, strategy.store, source),
         expire_unreadable=run.expire_unreadable, primary=find_primary(run.catalogue, strategy.store, source),
         last_expiry=clock.last_expiry(run.now), good_backup_ids={loss.good_backup_id for loss in losses},
         ledger_backups=_list_ledger_backups(run, strategy.store, source),
+        reached_ids=_list_reached_ids(run, entries) if strategy.long_term and is_ledger else (),
     )  # fmt: skip
     kept_entries = [verdict.entry for verdict in plan.backups if verdict.is_kept]
     leftovers = _find_leftovers(run, strategy.store, source)
     return RetentionResult(plan, (*leftovers, *_unreferenced_chunks(run, strategy.store, source, kept_entries)))
+
+
+def _list_reached_ids(run: _RetentionRun, ledger_entries: Sequence[CatalogueEntry]) -> list[set[str]]:
+    """List, for each other source, the ledger's full backups whose times it can reach."""
+    fulls = [entry.backup for entry in ledger_entries if entry.backup.kind is BackupKind.FULL]
+    if not fulls:
+        return []
+    reached_ids = []
+    for store in TIMED_STORES:
+        for source in {listed.source for listed in run.catalogue.list_backups(store) if listed.exists}:
+            if store is not StoreName.POSTGRESQL or source not in LEDGER_SOURCES:
+                entries = run.catalogue.all_entries(store, source)
+                reached_ids.append(find_reached_ids(entries, run.catalogue.logs(store, source), fulls))
+    return reached_ids
 
 
 def _list_ledger_backups(run: _RetentionRun, store: StoreName, source: str) -> list[Backup]:
@@ -187,7 +204,8 @@ def _list_ledger_backups(run: _RetentionRun, store: StoreName, source: str) -> l
     backups = []
     for ledger_source in LEDGER_SOURCES:
         entries = run.catalogue.all_entries(rules.store, ledger_source)
-        backups += [backup for backup, _ in choose_long_term(entries, rules.long_term, run.now)]
+        chosen = choose_long_term(entries, rules.long_term, run.now, _list_reached_ids(run, entries))
+        backups += [backup for backup, _ in chosen]
         # Any of these may turn out to be one, when its key is found.
         backups += [entry.backup for entry in entries if entry.is_key_missing]
     return backups

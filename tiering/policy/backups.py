@@ -287,7 +287,8 @@ def _check_retention(schedules: Iterable[BackupSchedule], retention: dict[str, t
         raise (at / BackupKind.INCREMENTAL).error("incremental backups expire before the archived WAL", hint)
     for schedule in schedules:
         if retention[schedule.kind] < longest_pause(schedule):
-            raise (at / schedule.kind).error(f"{schedule.kind} backups would expire before the next one is taken")
+            hint = f"Keep them for at least {math.ceil(longest_pause(schedule) / timedelta(hours=1))}h."
+            raise (at / schedule.kind).error(f"{schedule.kind} backups would expire before the next one is taken", hint)
 
 
 def _read_period(value: object, at: PolicyKey) -> timedelta:

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tests.backup.plan.entries import NOON, entry, lsn
-from tiering.backup.plan.generations import choose_long_term
+from tiering.backup.plan.generations import choose_long_term, find_reached_ids
 from tiering.backup.plan.retention import plan_retention
 from tiering.errors import PolicyError
 from tiering.model.backup import BackupPeriod, BackupState, LogRange, StoredObject, StoreName
@@ -65,11 +65,31 @@ def test_a_hot_server_keeps_the_wal_around_a_backup_of_the_ledger():
     assert [verdict.log for verdict in plan.logs if verdict.is_kept] == logs[2:5] + logs[12:]
 
 
+@pytest.mark.parametrize(("first_backup_day", "first_wal_day"), [(2, 2), (-1, 2)])
+def test_the_first_backup_that_another_server_reaches_is_kept_too(first_backup_day, first_wal_day):
+    ledger = [entry(f"ledger-{day}", day, day, hours=24 * day + 1) for day in range(5)]
+    hot = [entry(f"hot-{day}", 100 * day + 100, 100 * day + 110, hours=24 * day) for day in range(first_backup_day, 6)]
+    begins = lsn(100 * first_wal_day + 100)
+    logs = [LogRange(StoreName.POSTGRESQL, "hot", "7", 1, begins, lsn(999), StoredObject("wal", 0, 0, ""), NOON)]
+    reached_ids = find_reached_ids(hot, logs, [item.backup for item in ledger])
+
+    chosen = choose_long_term(ledger, {BackupPeriod.YEARLY: 999 * DAY}, NOON, [reached_ids])
+
+    caveats = {backup.backup_id: "not every store" in reason for backup, reason in chosen}
+    assert caveats == {"ledger-0": True, "ledger-2": False}
+
+
 @pytest.mark.parametrize(("days", "is_refused"), [(20, False), (22, True)])
 def test_the_pauses_of_a_weekly_schedule_are_no_jump_of_the_clock(days, is_refused):
     rules = strategy_of("full: weekly mon 12:00 UTC, retention: 14d").stores[0]
     plan = plan_retention(rules, "main", [backup_on(day) for day in (7, 14)], [], NOON + days * DAY, last_expiry=NOON)
     assert bool(plan.refused) == is_refused
+
+
+def test_a_silent_archive_may_be_a_jump_of_the_clock_also_between_weekly_backups():
+    rules = strategy_of("full: weekly mon 12:00 UTC, log: continuous, retention: 14d").stores[0]
+    logs = [LogRange(StoreName.POSTGRESQL, "main", "7", 1, lsn(0), lsn(99), StoredObject("wal", 0, 0, ""), NOON)]
+    assert "the clock is wrong" in plan_retention(rules, "main", [backup_on(0)], logs, NOON + 6 * DAY).refused
 
 
 @pytest.mark.parametrize(

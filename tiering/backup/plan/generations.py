@@ -6,16 +6,28 @@ own end, so that is the time which the other stores must still reach.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from tiering.backup.plan.clusters import clusters_by_incarnation
 from tiering.backup.plan.timelines import format_target_time
 from tiering.backup.plan.wal import consistent_at
-from tiering.model.backup import Backup, BackupKind, BackupPeriod, BackupState, CatalogueEntry, StoreName
+from tiering.model.backup import (
+    Backup,
+    BackupKind,
+    BackupPeriod,
+    BackupState,
+    CatalogueEntry,
+    LogRange,
+    StoreName,
+    encode_position,
+)
 
 LEDGER_SOURCES = ("main", "warm")
+TIMED_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.APPLICATION_DATA)
+"""Those that need a backup from before the ledger's. A later one does for the lake."""
 _PERIOD_NAMES = {BackupPeriod.WEEKLY: "%G-W%V", BackupPeriod.MONTHLY: "%Y-%m", BackupPeriod.YEARLY: "%Y"}
 _OPLOG_MARGIN_SECONDS = 2  # a restore needs one entry after its target
 
@@ -34,25 +46,68 @@ class CompanionBackup:
 
 
 def choose_long_term(
-    entries: Sequence[CatalogueEntry], lengths: Mapping[BackupPeriod, timedelta], now: datetime
+    entries: Sequence[CatalogueEntry],
+    lengths: Mapping[BackupPeriod, timedelta],
+    now: datetime,
+    reached_ids: Sequence[Collection[str]] = (),
 ) -> list[tuple[Backup, str]]:
-    """Return one source's backup of each period, with the reason: the first PROVEN full one, or else the first."""
+    """Return one source's backup of each period, with the reason: the first PROVEN full one, or else the first.
+
+    `reached_ids` has, for each other source, the backups whose times it can reach. The first of those stays too.
+    The sources count apart, so that adding one takes no backup from another.
+    """
     fulls = [entry for entry in entries if entry.backup.kind is BackupKind.FULL]
     fulls.sort(key=lambda entry: (entry.state is not BackupState.PROVEN, entry.backup.sort_key))
     # Each cluster has its own, so that a staging server's backup cannot take the place of the primary's.
     clusters = clusters_by_incarnation([entry.backup for entry in entries])
     chosen = []
     for period, length in lengths.items():
-        firsts: dict[tuple[str | None, str], Backup] = {}
+        candidates: dict[tuple[str | None, str], list[Backup]] = defaultdict(list)
         for entry in fulls:
             if entry.state is not BackupState.FAILED:
                 name = entry.backup.began_at.astimezone(UTC).strftime(_PERIOD_NAMES[period])
-                firsts.setdefault((clusters.get(entry.backup.incarnation), name), entry.backup)
-        for (_, name), backup in firsts.items():
-            if now - backup.ended_at <= length:
-                target = format_target_time(_restored_time(backup))
-                chosen.append((backup, f"the {period} backup of {name}, for --to {target}"))
+                candidates[clusters.get(entry.backup.incarnation), name].append(entry.backup)
+        for (_, name), backups in candidates.items():
+            for backup in _choose_firsts(backups, reached_ids):
+                if now - backup.ended_at <= length:
+                    reason = f"the {period} backup of {name}, for --to {format_target_time(_restored_time(backup))}"
+                    if any(backup.backup_id not in ids for ids in reached_ids):
+                        reason += " (not every store reaches that time)"
+                    chosen.append((backup, reason))
     return chosen
+
+
+def _choose_firsts(backups: Sequence[Backup], reached_ids: Sequence[Collection[str]]) -> list[Backup]:
+    firsts = [backups[0]]
+    for ids in reached_ids:
+        first = next((backup for backup in backups if backup.backup_id in ids), backups[0])
+        if first not in firsts:
+            firsts.append(first)
+    return firsts
+
+
+def find_reached_ids(
+    entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], ledger_backups: Sequence[Backup]
+) -> set[str]:
+    """Return the ledger's backups to whose times another source can be restored."""
+    entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
+    spans = sorted((encode_position(log.begins), encode_position(log.ends), log.incarnation) for log in logs)
+
+    def can_replay(companion: CompanionBackup) -> bool:
+        if not (spans and companion.replays_until and companion.backup.ends):
+            return True
+        position = encode_position(companion.backup.ends)
+        for begins, ends, incarnation in spans:
+            if incarnation == companion.backup.incarnation and begins <= position < ends:
+                position = ends
+        return position >= encode_position(companion.replays_until)
+
+    reached_ids = set()
+    for ledger_backup in ledger_backups:
+        for companion in choose_companions(entries, [ledger_backup]):
+            if _restored_time(companion.backup) <= _restored_time(ledger_backup) and can_replay(companion):
+                reached_ids.add(ledger_backup.backup_id)
+    return reached_ids
 
 
 def choose_companions(entries: Sequence[CatalogueEntry], ledger_backups: Sequence[Backup]) -> list[CompanionBackup]:

@@ -114,19 +114,21 @@ def plan_retention(
     last_expiry: datetime = NEVER,
     good_backup_ids: Collection[str] = (),
     ledger_backups: Sequence[Backup] = (),
+    reached_ids: Sequence[Collection[str]] = (),
 ) -> RetentionPlan:
     """Decide which backups and ranges of one source expire.
 
     `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known. `primary` is
     the primary's cluster; without it, each cluster is taken to have replaced the previous one. Only the time after
     `last_expiry` is checked for a jump of the clock. `good_backup_ids` are the last backups before the open losses.
-    `ledger_backups` are the long-term backups of another source, whose times this one must reach.
+    `ledger_backups` are the long-term backups of another source, whose times this one must reach. The ledger's
+    own source gets `reached_ids` instead, for `choose_long_term`.
     """
     own_entries = sorted(entries, key=lambda entry: entry.backup.sort_key)
     clusters = clusters_by_incarnation([entry.backup for entry in own_entries])
     foreign = {incarnation for incarnation, cluster in clusters.items() if primary not in ("", cluster)}
     bases = _WindowBases(strategy, own_entries, logs, now, forks or {}, foreign)
-    reasons = _reasons_to_keep(strategy, own_entries, bases, now, good_backup_ids)
+    reasons = _reasons_to_keep(strategy, own_entries, bases, now, good_backup_ids, reached_ids)
     companions = choose_companions(own_entries, ledger_backups)
     if foreign:  # a stray backup must not take the place of the primary's
         of_primary = [entry for entry in own_entries if entry.backup.incarnation not in foreign]
@@ -137,8 +139,10 @@ def plan_retention(
     for backup in unreadable:
         reasons[backup.backup_id] = [] if expire_unreadable else [_KEY_MAY_BE_FOUND]
 
+    # An archive is written all the time, however rare the backups are.
+    scheduled_gap = timedelta() if strategy.log_window and logs else longest_backup_gap(strategy)
     clock_problem = detect_clock_jump(
-        own_entries, logs, now, max(strategy.retention.values()), last_expiry, longest_backup_gap(strategy)
+        own_entries, logs, now, max(strategy.retention.values()), last_expiry, scheduled_gap
     )
     if refusal := clock_problem or _reason_to_keep_all(own_entries, reasons):
         verdicts = tuple(
@@ -218,6 +222,7 @@ def _reasons_to_keep(
     bases: _WindowBases,
     now: datetime,
     good_backup_ids: Collection[str],
+    reached_ids: Sequence[Collection[str]],
 ) -> dict[str, list[str]]:
     """Return, for every backup, the reasons to keep it."""
     reasons: dict[str, list[str]] = {entry.backup.backup_id: [] for entry in entries}
@@ -235,7 +240,7 @@ def _reasons_to_keep(
     for backup, reason in of_primary:
         if (backup, reason) not in proven:
             proven.append((backup, f"{reason} of the primary's cluster"))
-    for backup, reason in proven + bases.chosen + choose_long_term(entries, strategy.long_term, now):
+    for backup, reason in proven + bases.chosen + choose_long_term(entries, strategy.long_term, now, reached_ids):
         reasons[backup.backup_id].append(reason)
     for backup_id in _backups_before_losses(entries, good_backup_ids):
         reasons[backup_id].append(_PRECEDES_LOSS.format(strategy.store))

@@ -238,6 +238,7 @@ def _require_no_archiver(machine: RebuildMachine) -> None:
     if before is None or (age := datetime.now(UTC) - before[0]) >= RECENT:
         return
     due_seconds = max(0.0, IDLE_UPLOAD_SECONDS_MAX - max(0.0, age.total_seconds()))
+    machine.report("backups", f"watching for {due_seconds + WATCH_SECONDS:.0f} s that no server still archives here")
     deadline = time.monotonic() + due_seconds + WATCH_SECONDS
     while time.monotonic() < deadline:
         time.sleep(WATCH_SECONDS)
