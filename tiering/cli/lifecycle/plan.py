@@ -98,7 +98,7 @@ def plan(
         "waiting": plans.waits,
         "running_cost": running,
     }
-    tables = () if as_json else (*_plan_tables(plans), _running_cost_table(running, plans.totals.currency))
+    tables = () if as_json else (*_plan_tables(plans), *_running_cost_tables(running, plans.totals.currency))
     tenants.emit_with_expiries(document | ({"file": out_file} if out_file else {}), expiries, as_json, *tables)
     for name, reasons in explained.notes.items():
         output.notes(f"{name}: {reason.code}: {reason.text}" for reason in reasons)
@@ -152,12 +152,12 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
     ]
 
 
-def _running_cost_table(cost: RunningCost, currency: str) -> output.Table:
+def _running_cost_tables(cost: RunningCost, currency: str) -> list[output.Table]:
     amounts = {f"backups ({format_bytes(cost.backup_bytes)})": cost.backups, "requests when idle": cost.requests_idle}
     if cost.requests_busy > cost.requests_idle:
         amounts["requests with constant commits"] = cost.requests_busy
     rows = [(name, f"{amount:.4f}") for name, amount in amounts.items() if amount]
-    return output.Table("besides the tiers", ["estimate", f"{currency} a month"], rows)
+    return [output.Table("besides the tiers", ["estimate", f"{currency} a month"], rows)] if rows else []
 
 
 def _format_cost_change(amount: float) -> str:
