@@ -68,11 +68,11 @@ def dr_drill(
 def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) -> State[None]:
     """Restore and verify all sources in parallel, compare them, at the latest point probe them, and stop them."""
     restored = [
-        tasks.drill.restore_to_scratch.submit(point, source, wait_for=previous, return_state=False)
+        tasks.drill.restore_to_scratch.submit(point, source, wait_for=previous)  # type: ignore[call-overload]
         for source in plan.sources
     ]
     verified = [
-        tasks.drill.verify_restore.submit(point, source, wait_for=after_stages(restore), return_state=False)
+        tasks.drill.verify_restore.submit(point, source, wait_for=after_stages(restore))  # type: ignore[call-overload]
         for source, restore in zip(plan.sources, restored, strict=True)
     ]
     # This waits for every source, and raises a task's exception before the stores are compared.

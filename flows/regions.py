@@ -126,7 +126,8 @@ def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPla
             )
         else:
             promoted = [
-                tasks.regions.promote.submit(quote(store), wait_for=previous, return_state=False) for store in stores
+                tasks.regions.promote.submit(quote(store), wait_for=previous)  # type: ignore[call-overload]
+                for store in stores
             ]
             results_of(promoted)
             previous = after_stages(*promoted)
