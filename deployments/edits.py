@@ -35,7 +35,7 @@ Checksums = Mapping[str, str]
 CHECKSUMS = "generated"
 """The key of a file's checksums. Prefect ignores it."""
 KEYS = ("description", "tags", "parameters", "work_pool", "concurrency_limit", "schedules")
-NOT_CARRIED = ("deployments", "definitions", CHECKSUMS)
+NOT_CARRIED = ("deployments", "definitions", "prefect-version", CHECKSUMS)
 """The top-level keys that do not pass from the user's file to the result. `definitions` only holds anchors."""
 
 
