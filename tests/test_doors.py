@@ -19,6 +19,8 @@ PLANTED = [
     ("tiering.cli.planted", "tiering.backup.plan.wal"),
     ("tasks.planted", "tiering.recovery.probes"),
     ("tiering.monitor.planted", "tiering.tradingagents.gateway.api"),
+    ("tiering.hooks.planted", "tiering.tradingagents.hooks"),
+    ("tiering.policy.planted", "tiering.hooks.loader"),
     ("deployments.planted", "tiering.tradingagents.gateway.api"),
     ("deployments.runtime.planted", "tiering.cli.main"),
     ("deployments.runtime.engine", "deployments.runtime.forks"),

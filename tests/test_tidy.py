@@ -45,7 +45,6 @@ THIRD_PARTY = {
     **dict.fromkeys(TEST_CODE, (TEST_CODE, "it is not installed with the product")),
     "prefect_dask": (("tasks", *TEST_CODE), "choose the task runner in tasks/runner.py"),
 }
-PURE_HOOKS = ("trading_names", "dataset_traits")
 VALUES = ("tiering.model", "tiering.errors")
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
@@ -198,8 +197,6 @@ def imports(source: Source) -> Iterator[Finding]:
 
 def _is_pure(name: str) -> bool:
     parts = name.split(".")
-    if name.startswith("tiering.hooks."):
-        return parts[-1] in PURE_HOOKS
     return parts[0] == "tiering" and ("plan" in parts[2:] and parts[1] != "cli" or parts[1] == "policy")
 
 
@@ -361,7 +358,7 @@ PLANTED = [
     (imports, "tasks/a.py", "from prefect.artifacts import create_markdown_artifact"),
     (pure, "tiering/backup/plan/a.py", "from datetime import datetime\nx = datetime.now()"),
     (pure, "tiering/backup/plan/a.py", "from tiering.backup.catalogue import Catalogue"),
-    (pure, "tiering/policy/a.py", "from tiering.hooks.registry import reconcile_platform"),
+    (pure, "tiering/policy/a.py", "from tiering.hooks.loader import load_platform"),
     (pure, "tiering/erasure/plan.py", "import time"),
     (pure, "tiering/policy/a.py", "from random import random"),
     (pure, "tiering/policy/a.py", "x = open('f')"),

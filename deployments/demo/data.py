@@ -11,7 +11,6 @@ from psycopg2 import sql
 from deployments.demo.expectations import sample_data_of
 from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
-from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install_dataset, install_tables, prepare_units, run_fsck
 from tiering.model import Form, Receipt, Tier, Unit
@@ -22,6 +21,7 @@ from tiering.stores.ledger.trash import server_time
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, identifier
+from tiering.tradingagents.seed import SeedResult
 
 HOUR = "%Y-%m-%dT%H"
 

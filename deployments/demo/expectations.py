@@ -11,10 +11,9 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from deployments.demo.report import DemoFailed
-from tiering.hooks.interface import SampleData
-from tiering.hooks.registry import make_sample_data
 from tiering.model import Dataset, Policies, StorageClass, Tier, Unit
 from tiering.policy.spans import subtract_span
+from tiering.tradingagents import seed
 
 SEED = 2026
 SYMBOLS = 20
@@ -69,9 +68,9 @@ class DemoExpectations:
     charts: Counter[StorageClass]
 
 
-def sample_data_of(data_class: str) -> SampleData:
+def sample_data_of(data_class: str) -> seed.TradingSampleData:
     """Return the history that a class gets; except for market data, one unit per age range is enough."""
-    return make_sample_data(SYMBOLS, DAYS if data_class == "market_data" else 1, SEED)
+    return seed.TradingSampleData(seed.SeedScale(SYMBOLS, DAYS if data_class == "market_data" else 1, seed=SEED))
 
 
 def compute_expectations(policies: Policies, now: datetime) -> DemoExpectations:

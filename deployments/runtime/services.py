@@ -57,9 +57,9 @@ def make_service(name: str, log: Reporter) -> Service:
 
             return MirrorService(log, waits=True)
         case "gateway":
-            from tiering.hooks.registry import make_gateway_service
+            from tiering.tradingagents.gateway import Gateway
 
-            return make_gateway_service(log)
+            return Gateway(log)
         case "lake-service":
             from tiering.lake_service import LakeService
 

@@ -16,7 +16,7 @@ from tiering.settings import Settings
 NEVER = {"prefect", "great_expectations", "pandas", "pyarrow", "pyiceberg", "duckdb", "sqlalchemy", "numpy", "numba"}
 NEVER |= {"alembic"}
 DRIVERS = {"psycopg2", "pymongo", "botocore", "boto3", "redis", "asyncpg"}
-LIGHT = {"cli", "model", "policy", "embedded", "compat", "config", "context", "process", "hooks"}
+LIGHT = {"cli", "model", "policy", "embedded", "compat", "config", "context", "process"}
 """Of the other packages, only the pure `plan` may be imported."""
 
 LISTS_IMPORTS = """

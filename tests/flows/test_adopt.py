@@ -15,7 +15,7 @@ from tests.support.setups.flow_runs import artifact, environment, failed_tasks
 from tests.support.setups.platform_database import LATE
 from tiering.settings import Settings
 from tiering.tradingagents.adoption.plan.routes import is_volatile
-from tiering.tradingagents.originals.store import lock_originals
+from tiering.tradingagents.originals.lock import lock_originals
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from tiering.deletion.children import delete_children, require_whole_family
 from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
 from tiering.deletion.unit import delete_from_unit, deletion_effects_of
-from tiering.hooks.registry import require_deletable_rows
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import invalidate_cache, kind_of, read_holds
 from tiering.lifecycle.compliance import require_current_holds
@@ -124,7 +124,7 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
         cause = f"{_describe_units(held_units)} under legal hold: {holds.reason_for(held_units[0])}"
         hint = "Nothing was deleted. Leave those rows out of the condition, or lift the hold: `tiering hold lift`."
         raise errors.HeldError("delete from", name, cause, hint)
-    require_deletable_rows(stores, selection.dataset, selection.keys, now)
+    load_platform().require_deletable_rows(stores, selection.dataset, selection.keys, now)
     cold = _cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):
         locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}

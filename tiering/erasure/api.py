@@ -38,7 +38,7 @@ from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.verification import ErasureProof, TraceSearch
 from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.erasure.verification import verify_erasures as verify_erasures
-from tiering.hooks.registry import wait_for_adoption
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.compliance import read_erased_objects, read_registry, require_current_holds, synchronize_records
 from tiering.lifecycle.lake import require_datasets_readable
 from tiering.lifecycle.plan import ErasedSubject, ErasureRegistry, ErasureRequest, hash_aliases, keyed_hash
@@ -121,7 +121,7 @@ def erase_people(
             erasures[person] = certificate.open_erasure(stores, _with_aliases(request, person))
 
         # A round of `tiering adopt` that began before the requests were recorded can still copy the people's documents.
-        wait_for_adoption(stores, wait_seconds)
+        load_platform().wait_for_adoption(stores, wait_seconds)
         end_kept_side_copies(stores.warm)
         remove_abandoned(stores.scratch_dir)  # a killed keeper holds no lock, but has left its copy
         certificates = _erase_and_certify(stores, plans, locator, erasures, old_registry, now, actor, wait_seconds)

@@ -1,9 +1,11 @@
-"""The points at which the engine calls the code for TradingAgents-CN. registry.py lists all of them.
+"""What the engine needs from the code for TradingAgents-CN ("the platform").
 
 `tiering.tradingagents` is built on the engine, but the engine must also consult it: a deletion or a recovery could
-destroy the only copy of a document that the gateway has trimmed. The registry is the one module of the library that
-imports a package above itself. interface.py has the types that cross this boundary.
+destroy the only copy of a document that the gateway has trimmed. interface.py declares the protocol, and loader.py
+finds its implementation by name. There is no default: without the implementation, the operation stops.
 
-A hook is a function with a plain import statement. Plug-in discovery and registration on import were rejected: a
-plug-in that is not loaded skips its safety check in silence, whereas a failed import stops the operation.
+Rejected alternatives:
+
+- Registration at start-up: every program would have to do it, including an application that only imports the client.
+- A package entry point: it is written at installation, so a checkout would lack it after `git pull`.
 """

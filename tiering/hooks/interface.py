@@ -1,60 +1,87 @@
-"""The types that hooks return."""
+"""Every call from the engine to the trading platform."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
-from tiering.model import Dataset, Unit
-
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from pydantic import SecretStr
+
+    from tiering.model import Dataset, Unit
+    from tiering.model.reconcile import Loss
+    from tiering.model.watched import Sample
+    from tiering.settings import Settings
+    from tiering.stores.mongo.server.connection import MongoServer
     from tiering.stores.opening import Stores
 
 
-@dataclass(frozen=True, slots=True)
-class DatasetTraits:
-    """The properties of a dataset that no policy can set. The defaults are those of an ordinary dataset.
+class Platform(Protocol):
+    """What the engine needs from the platform. The methods are abstract, so that no check can default to nothing."""
 
-    Attributes:
-        expires: whether its policy must have a retention. Otherwise it must have none.
-        compacts_small_files: whether compaction combines its small lake files.
-        unique_texts, blob_column: the options of `write_parquet` for its lake files.
-    """
+    @abstractmethod
+    def require_deletable_rows(
+        self, stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime
+    ) -> None:
+        """Before a deletion: raise HeldError if one of the rows is the only copy of a trimmed document."""
 
-    expires: bool = True
-    compacts_small_files: bool = True
-    unique_texts: tuple[str, ...] = ()
-    blob_column: str = ""
+    @abstractmethod
+    def wait_for_adoption(self, stores: Stores, wait_seconds: float) -> None:
+        """During an erasure: wait for a round of `tiering adopt` that began earlier, and may still copy the person.
 
+        Raises:
+            LeaseHeld: the round did not end in time.
+        """
 
-@dataclass(frozen=True, slots=True)
-class SeedResult:
-    """What seeding added to one dataset."""
+    @abstractmethod
+    def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> AbstractContextManager[None]:
+        """Around a dump without an oplog, which would lack what a trim removes meanwhile.
 
-    dataset: str
-    units: int
-    units_left_alone: int
-    rows: int
+        Raises:
+            CommitConflict: a trim did not end in time, or one may have run during the dump.
+        """
 
+    @abstractmethod
+    def is_gateway_database(self, database: str) -> bool:
+        """Return whether the gateway records its trims in this MongoDB database."""
 
-class SampleData(Protocol):
-    """Deterministic data for the shipped datasets. Its contents can be computed without a store."""
+    @abstractmethod
+    def count_trimmed(self, server: MongoServer, databases: Collection[str]) -> Counter[str]:
+        """Count the trimmed documents by database. `databases` are those that the login may read."""
 
-    def load(self, stores: Stores, now: datetime, data_class: str) -> list[SeedResult]:
-        """Write the data of one class into the hot tier."""
+    @abstractmethod
+    def verify_restored_mongo(self, url: SecretStr, backup_id: str, now: datetime) -> None:
+        """After a backup's test restore: raise VerificationError unless the server's stubs have their originals."""
 
-    def has_history(self, dataset: Dataset) -> bool:
-        """Return whether it has units for a tiered dataset."""
+    @abstractmethod
+    def postgres_recovery_warnings(self, at: datetime) -> list[str]:
+        """For the plan of a recovery: warn of the trimmed documents whose only copy was saved after its target."""
 
-    def units(self, dataset: Dataset, now: datetime) -> list[Unit]:
-        """List a dataset's units, oldest first."""
+    @abstractmethod
+    def before_postgres_recovery(self, settings: Settings, stack_dir: Path | None, at: datetime) -> None:
+        """Recall the trimmed documents that a recovery to `at` would lose. A failure is logged, and does not stop it.
 
-    def user_names(self) -> set[str]:
-        """Return all users. Each has rows in the state tables."""
+        `stack_dir` is the embedded stack whose PostgreSQL may be started for this.
+        """
 
-    def users_in_unit(self, dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
-        """Return the users who have rows in a unit."""
+    @abstractmethod
+    def reconcile(
+        self, stores: Stores, now: datetime, *, dry_run: bool, unrepaired_datasets: Collection[str] = ()
+    ) -> list[Loss]:
+        """After a reconciliation: record the stubs that the ledger lacks, and return the lost trimmed documents."""
 
-    def files_per_unit(self, dataset: Dataset) -> int:
-        """Return the number of files in each unit of a files dataset."""
+    @abstractmethod
+    def followed_until(self, stores: Stores) -> datetime | None:
+        """Return when the last complete round of `tiering adopt follow` began; None unless the platform is followed."""
+
+    @abstractmethod
+    def open_gateway_collector(
+        self, settings: Settings, stores: Stores
+    ) -> AbstractContextManager[Callable[[], Sample]]:
+        """Open the monitor's collector of the gateway's metrics. It needs TIERING_PLATFORM_URL."""

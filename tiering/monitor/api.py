@@ -22,7 +22,7 @@ from tiering.backup.api import backed_up_stores
 from tiering.config.prefect_api import ui_address
 from tiering.context import load_policies
 from tiering.errors import TieringError
-from tiering.hooks.registry import open_gateway_collector, trading_names
+from tiering.hooks.loader import load_platform
 from tiering.model.backup import StoreName
 from tiering.model.watched import Sample, Series
 from tiering.monitor.backups import collect_archive_gaps, collect_backups
@@ -53,6 +53,7 @@ from tiering.monitor.stores.collectors import (
     collect_postgres,
 )
 from tiering.monitor.web import MonitorServer
+from tiering.policy import trading_names
 from tiering.process.service import Reporter, Service
 from tiering.recovery import Notice, last_passed_at, signers_of
 from tiering.regions import open_lag_collector
@@ -113,7 +114,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
             checks.append(("the drill reports", partial(_collect_drill_age, settings), DRILL_POLLS))
         targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
-            collect_gateway = stack.enter_context(open_gateway_collector(settings, stores))
+            collect_gateway = stack.enter_context(load_platform().open_gateway_collector(settings, stores))
             targets.append(PolledStore("gateway", collect_gateway, every_seconds))
         if collect_lag := open_lag_collector(settings, stack):
             targets.append(PolledStore("regions", collect_lag, MINUTE_POLLS * every_seconds))

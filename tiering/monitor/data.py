@@ -6,7 +6,7 @@ from collections.abc import Collection
 from datetime import datetime, timedelta
 
 from tiering.access.plan import EXCHANGES, sessions_for
-from tiering.hooks.registry import platform_followed_until, trading_names
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.integrity import record_divergences
 from tiering.lifecycle.schema import find_family_obstacles
 from tiering.model.backup import StoreName
@@ -15,6 +15,7 @@ from tiering.model.watched import Sample, Series
 from tiering.monitor.hot_tiers import HotTier, hot_tier_of
 from tiering.monitor.plan.alerts import BAR_AGE_MAX
 from tiering.monitor.plan.freshness import FreshnessTracker, NewestRow
+from tiering.policy import trading_names
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.expiries import count_kept_units
 from tiering.stores.ledger.installation import is_ledger_installed
@@ -46,7 +47,7 @@ def collect_data(
             kept_counts = {d.name: 0 for d in stores.policies.datasets if d.is_tiered} | count_kept_units(connection)
             values |= {Series("unusually_expired_units", name): float(count) for name, count in kept_counts.items()}
         can_follow = partitions.relation_exists(connection, "tiering.adopted")
-    if until := can_follow and platform_followed_until(stores):
+    if until := can_follow and load_platform().followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     tracker = tracker or FreshnessTracker()
     for dataset in stores.policies.datasets:

@@ -11,7 +11,6 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from typing_extensions import override
 
-from tiering.hooks.registry import trading_names
 from tiering.lifecycle import list_leaf_tables, read_row_estimate, survey_files
 from tiering.lifecycle.documents import list_hot_units
 from tiering.lifecycle.planning import survey_hot_table
@@ -21,6 +20,7 @@ from tiering.model.kinds import select_by_kind
 from tiering.model.table_time import off_clock, time_of
 from tiering.monitor.plan.data_map import UnitTotal
 from tiering.monitor.plan.freshness import NewestRow
+from tiering.policy import trading_names
 from tiering.stores.ledger.survey import estimate_row_counts, tables_with_pages
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, time_survey

@@ -26,13 +26,12 @@ from dataclasses import dataclass, field, replace
 
 from tiering.compat.plan.released_schedules import CLASS_SCHEDULES
 from tiering.errors import PolicyError
-from tiering.hooks.registry import trading_names
 from tiering.model import Dataset, Policies, Span, StorageClass
 from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy, ZonedCron
 from tiering.model.recovery import Objective
 from tiering.model.scaling import Scaled
 from tiering.model.scrub import BUDGET_GIB
-from tiering.policy import backups, gateway, recovery, schedules
+from tiering.policy import backups, gateway, recovery, schedules, trading_names
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey, read_sections, suggest_name

@@ -15,7 +15,6 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import yaml
 
-from tiering.hooks.registry import dataset_traits, trading_names
 from tiering.model import (
     ColdRows,
     Dataset,
@@ -30,7 +29,7 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
+from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, trading_names, usage
 from tiering.policy.budgets import BUDGET_KEYS, RUN_BUDGET_KEY, read_budget, read_run_budget
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
@@ -42,6 +41,7 @@ from tiering.policy.sources import check_sources, read_collection, read_table
 from tiering.policy.spans import is_never_longer, unit_problem
 from tiering.policy.suites import read_suite_key
 from tiering.policy.tenants import read_tenant_retention
+from tiering.policy.traits import dataset_traits
 
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")

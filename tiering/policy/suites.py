@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tiering.errors import PolicyError
-from tiering.hooks.registry import trading_names
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_axis
+from tiering.policy import trading_names
 from tiering.policy.reader import PolicyKey
 
 SHIPPED_SUITES = ("default", *trading_names.TRADING_SUITES)

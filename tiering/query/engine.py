@@ -15,9 +15,9 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.hooks.registry import trading_names
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import time_axis
+from tiering.policy import trading_names
 from tiering.policy.spans import EARLIEST
 from tiering.query import memory
 from tiering.query.plan.aggregates import AggregateSummary

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tiering.hooks.registry import trading_names
 from tiering.lifecycle.definitions import require_definition
 from tiering.model import Column, Dataset, Policy, Span
+from tiering.policy import trading_names
 from tiering.policy.kinds import row_datasets
 from tiering.policy.sources import OWN_SCHEMAS
 from tiering.query.kinds import scan_class_of

@@ -14,12 +14,12 @@ from datetime import datetime
 import pyarrow as pa
 
 from tiering import errors
-from tiering.hooks.registry import trading_names
 from tiering.lifecycle.lake import require_all_readable
 from tiering.lifecycle.schema import read_layout, require_not_replaced
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Tier
 from tiering.model.columns import without_schema
 from tiering.model.table_time import time_axis
+from tiering.policy import trading_names
 from tiering.query.api import open_stored_view
 from tiering.query.document_versions import hide_other_spellings
 from tiering.query.engine import (

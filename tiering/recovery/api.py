@@ -19,7 +19,7 @@ from tiering import errors
 from tiering.backup import Catalogue, RestoredStore, StoreBackups, Vault, open_vault
 from tiering.backup.api import PITR_STORES, backups_of
 from tiering.context import load_policies
-from tiering.hooks.registry import postgres_recovery_warnings
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.compliance import read_backed_up
 from tiering.lifecycle.plan import ErasureRequest, HoldChange, holds_in_force
 from tiering.model.backup import PLATFORM, StoreName
@@ -238,7 +238,7 @@ def plan_recovery(
     """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
     plan = recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
     if any(step.store is StoreName.POSTGRESQL for step in plan.steps):
-        return replace(plan, warnings=(*plan.warnings, *postgres_recovery_warnings(plan.at)))
+        return replace(plan, warnings=(*plan.warnings, *load_platform().postgres_recovery_warnings(plan.at)))
     return plan
 
 

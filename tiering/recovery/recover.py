@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from tiering import errors
 from tiering.backup import IN_PLACE, RestoreRequest, StoreBackups, hold_lease
 from tiering.backup.api import backups_for_destination
-from tiering.hooks.registry import before_postgres_recovery
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle import invalidate_cache
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
@@ -215,9 +215,10 @@ class RecoveryRun:
         # Both steps precede the first restore. A sweep must not act on half-restored stores, and the hook needs the
         # data that PostgreSQL is about to lose.
         if self._live:
+            platform = load_platform()
             self._live.pause_lifecycle(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
             if not plan.is_side_copy and any(step.store is StoreName.POSTGRESQL for step in plan.steps):
-                before_postgres_recovery(self._live.settings, self._live.stack, plan.at)
+                platform.before_postgres_recovery(self._live.settings, self._live.stack, plan.at)
 
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""

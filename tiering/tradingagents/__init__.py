@@ -1,4 +1,4 @@
-"""What only TradingAgents-CN ("the platform") needs. The engine calls it through `tiering.hooks`.
+"""What only TradingAgents-CN ("the platform") needs. The engine calls only hooks.py.
 
 The platform keeps its data in MongoDB, and runs unchanged. Read the parts in this order:
 
@@ -8,6 +8,6 @@ The platform keeps its data in MongoDB, and runs unchanged. Read the parts in th
 - stubs/ checks that every stub still has its originals, which are the only copy of a trimmed document.
 - seed/ generates sample data for the shipped datasets: `tiering seed`.
 
-plan/trading_names.py lists the datasets and columns that the engine treats specially. Cache keys, trading calendars and
-warming are part of the client, `tiering.access`.
+`tiering.policy.trading_names` lists the datasets and columns that the engine treats specially. Cache keys, trading
+calendars and warming are part of the client, `tiering.access`.
 """

@@ -20,7 +20,6 @@ from tiering.backup import api
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.service import OplogArchiveService
-from tiering.backup.mongo.standalone import GATEWAY
 from tiering.cli.commands import run
 from tiering.context import open_current_stores
 from tiering.lifecycle.plan import MARKS_COLLECTION
@@ -29,7 +28,8 @@ from tiering.recovery.api import backed_up_sources
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS, drop_user_databases
-from tiering.tradingagents.originals.store import lock_originals
+from tiering.tradingagents.originals.lock import lock_originals
+from tiering.tradingagents.stubs import STATE_DATABASE
 
 
 def now():
@@ -197,7 +197,7 @@ def test_backup_that_breaks_a_unique_index_fails_its_test_restore(database, back
 @pytest.mark.slow
 def test_nothing_is_trimmed_during_a_backup(database, backups, configured, fresh_settings, url):
     database.client.a.bars.insert_one({})
-    database.client[GATEWAY].stubs.insert_one({})
+    database.client[STATE_DATABASE].stubs.insert_one({})
     order = []
 
     def try_to_trim(_, namespace):
@@ -206,7 +206,7 @@ def test_nothing_is_trimmed_during_a_backup(database, backups, configured, fresh
             pass
 
     backups.take(fresh_settings, url, BackupKind.FULL, now(), try_to_trim)
-    assert order == [f"{GATEWAY}.stubs", "a.bars"]
+    assert order == [f"{STATE_DATABASE}.stubs", "a.bars"]
 
 
 @pytest.mark.slow

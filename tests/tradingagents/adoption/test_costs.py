@@ -23,9 +23,10 @@ from tiering.stores.ledger.compliance import server_time
 from tiering.stores.postgres.connection import fetch
 from tiering.tradingagents.adoption import api
 from tiering.tradingagents.adoption.stores.mongo import platform_at
+from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.retention import expire_superseded
 from tiering.tradingagents.originals.slices import SliceLimits
-from tiering.tradingagents.originals.store import Originals, lock_originals
+from tiering.tradingagents.originals.store import Originals
 
 pytestmark = pytest.mark.slow
 

@@ -38,7 +38,7 @@ from tiering.backup.stores.mongo.expiry import RESUME_TTL
 from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
 from tiering.embedded import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
-from tiering.hooks.registry import verify_restored_mongo
+from tiering.hooks.loader import load_platform
 from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import TimeStyle, format_time, plural
@@ -111,6 +111,7 @@ class MongoBackups(StoreBackups):
 
         Every document is read back, indexes are built, the heartbeat chain must be unbroken, and stubs must resolve.
         """
+        platform = load_platform()  # inside the check, its error would mark a good backup as FAILED
         with (
             self.catalogue.record_check(backup, BackupState.PROVEN, now) as details,
             self.scratch_server(self.scratch_dir) as url,
@@ -122,7 +123,7 @@ class MongoBackups(StoreBackups):
                     source=backup.source, backup_id=backup.backup_id, progress=progress,
                 )  # fmt: skip
             details.update(compare_with_source(self.catalogue.vault, backup, result.backup_counts, "document"))
-            verify_restored_mongo(url, backup.backup_id, now)
+            platform.verify_restored_mongo(url, backup.backup_id, now)
             details.update(
                 at=result.at, documents=result.documents, entries=result.entries, beats=_check_heartbeats(url)
             )

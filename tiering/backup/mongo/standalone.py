@@ -6,8 +6,7 @@ are only times.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import suppress
 from datetime import datetime
 
 from pydantic import SecretStr
@@ -26,15 +25,15 @@ from tiering.backup.mongo.take import (
 )
 from tiering.backup.source_inventory import save_source_inventory
 from tiering.backup.stores.mongo import layout
-from tiering.backup.stores.mongo.source_reading import GATEWAY, read_collections
-from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
+from tiering.backup.stores.mongo.source_reading import read_collections
+from tiering.errors import AccessDenied, CommitConflict
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle.plan import MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
 from tiering.model.text import abbreviate
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
-from tiering.stores.postgres.connection import Postgres
 
 TIMELINE = "standalone"
 CONSISTENCY = (
@@ -44,9 +43,6 @@ CONSISTENCY = (
 
 _APPLICATION_ORDER = (True, False, False)
 """The `_dump_order` of a collection that is not ours."""
-
-LOCK_ATTEMPTS = 300
-"""Each attempt waits for two seconds."""
 
 
 def is_standalone(backup: Backup) -> bool:
@@ -69,7 +65,7 @@ def take_backup(
     with catalogue.lease(StoreName.MONGODB, source, backup_id, now):
         incarnation = _read_incarnation(server)
         began_at = server.clock()
-        with _lock_out_trims(server, ledger_url):
+        with load_platform().lock_out_trims(server, ledger_url):
             before = read_collections(server, has_oplog=False)
             inventory, dumps = _dump_collections(catalogue, server, prefix, progress)
             after = read_after_dump(server, before, dumps, has_oplog=False)
@@ -136,7 +132,7 @@ def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:
 
     High-water marks and the gateway's records come first: they must not claim more than the later collections have.
     """
-    is_record = shape.database == GATEWAY or shape.name == MARKS_COLLECTION
+    is_record = load_platform().is_gateway_database(shape.database) or shape.name == MARKS_COLLECTION
     return not is_record, shape.name.startswith("trash_"), shape.name.startswith("warm_")
 
 
@@ -150,22 +146,3 @@ def _read_incarnation(server: MongoServer) -> OplogHistoryId | None:
     if incarnation and incarnation.is_side_copy:
         raise side_copy_error(StoreName.MONGODB, server.name)
     return incarnation
-
-
-@contextmanager
-def _lock_out_trims(server: MongoServer, ledger_url: SecretStr) -> Iterator[None]:
-    """Hold the lock of `adopt` and trims, if the server has a gateway. The dump would lack what a trim removes."""
-    if GATEWAY not in server.databases():
-        yield
-        # No lock was held, so a gateway that has appeared meanwhile may have trimmed documents.
-        if GATEWAY in server.databases():
-            raise CommitConflict("back up", server.name, "a gateway was started during the backup", "Retry.")
-        return
-    with closing(Postgres(ledger_url, "warm PostgreSQL")) as ledger, ExitStack() as locks:
-        for _ in range(LOCK_ATTEMPTS):
-            with suppress(LeaseHeld):
-                locks.enter_context(ledger.lock_operation("adopt", server.name, ""))
-                break
-        else:
-            raise CommitConflict("back up", server.name, "`tiering adopt` or a trim is still running", "Retry.")
-        yield

@@ -13,7 +13,6 @@ from typing import Any
 from uuid import UUID
 
 from tiering import errors
-from tiering.hooks.registry import trading_names
 from tiering.ingest import documents
 from tiering.ingest.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.files.plan.documents import build_document, parse_instant, parse_value
@@ -23,6 +22,7 @@ from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import bad_rows_error
 from tiering.model import Dataset, TimeFormat
 from tiering.model.text import plural
+from tiering.policy import trading_names
 from tiering.policy.spans import merge_ranges, overlaps_any
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.opening import Stores

@@ -23,7 +23,6 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.context.suite_files import load_suite
-from tiering.hooks.registry import dataset_traits
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
 from tiering.lifecycle.lake.key_ranges import measure_key_ranges
 from tiering.lifecycle.move_context import (
@@ -39,6 +38,7 @@ from tiering.lifecycle.plan.storage_class import first_class, nearest_class
 from tiering.model import Column, Dataset, Fingerprint, Form, Span, State, StorageClass, Tier, Unit
 from tiering.model.table_time import time_axis
 from tiering.policy.spans import due_time, unit_bounds
+from tiering.policy.traits import dataset_traits
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.key_ranges import put_key_ranges

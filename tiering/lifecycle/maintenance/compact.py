@@ -18,7 +18,6 @@ from datetime import datetime
 import pyarrow as pa
 
 from tiering import errors
-from tiering.hooks.registry import dataset_traits
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import sum_fingerprints
 from tiering.lifecycle.integrity import marks
@@ -37,6 +36,7 @@ from tiering.lifecycle.plan.compact import (
 from tiering.lifecycle.schema.columns import read_layout, record_layout
 from tiering.lifecycle.schema.defaults import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
+from tiering.policy.traits import dataset_traits
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns

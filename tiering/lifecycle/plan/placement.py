@@ -18,7 +18,6 @@ from fractions import Fraction
 from functools import lru_cache
 from math import ceil, floor
 
-from tiering.hooks.registry import trading_names
 from tiering.model import (
     Dataset,
     Heat,
@@ -37,6 +36,7 @@ from tiering.model import (
 )
 from tiering.model.table_time import off_clock
 from tiering.model.text import format_time, plural
+from tiering.policy import trading_names
 from tiering.policy.spans import LATEST, add_span, due_time, subtract_span, unit_bounds
 
 HOT_ABOVE = 100.0

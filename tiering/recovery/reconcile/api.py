@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Protocol, cast
 
 from tiering import errors
-from tiering.hooks.registry import reconcile_platform
+from tiering.hooks.loader import load_platform
 from tiering.lifecycle import install_schemas, invalidate_cache, retry_patiently
 from tiering.lifecycle.compliance import reapply_holds
 from tiering.lifecycle.definitions import require_definition
@@ -68,6 +68,7 @@ def run_reconciliation(
         TieringError: a store is unreachable, or another reconciliation is running. Moves stay paused.
     """
     stores = replace(stores, is_reconciling=True)
+    platform = load_platform()
     _require_owner(stores, dry_run=dry_run)
     with stores.warm.lock_operation("reconcile", "the stores", "Wait until the other reconciliation has finished."):
         divergences = find_divergences(stores)
@@ -82,7 +83,7 @@ def run_reconciliation(
             repairs += _as_repairs(erase_again(stores, now, actor, dry_run=True))
             if dry_run or not repairs:
                 unrepaired_datasets = {repair.dataset for repair in repairs}
-                losses += reconcile_platform(stores, now, dry_run=dry_run, unrepaired_datasets=unrepaired_datasets)
+                losses += platform.reconcile(stores, now, dry_run=dry_run, unrepaired_datasets=unrepaired_datasets)
                 return Reconciled(texts, tuple(repairs), tuple(losses))
 
         divergences = _pause_moves(stores, is_diverged=bool(divergences))
@@ -90,7 +91,7 @@ def run_reconciliation(
         hold_repairs = _as_repairs(reapply_holds(stores, actor))
         repairs, losses = _repair_datasets(stores, now, actor, divergences, False, accept_loss, progress)
         repairs += [*hold_repairs, *_as_repairs(erase_again(stores, now, actor))]
-        losses += reconcile_platform(stores, now, dry_run=False)
+        losses += platform.reconcile(stores, now, dry_run=False)
         result = Reconciled(texts, tuple(repairs), tuple(losses))
         _resume_moves(stores, actor, divergences, result)
     log.info("reconciled repairs=%d lost_rows=%d", len(repairs), result.lost_rows)

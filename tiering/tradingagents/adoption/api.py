@@ -18,6 +18,7 @@ from tiering.ingest import NOT_SAME
 from tiering.lifecycle import install_dataset, install_tables
 from tiering.lifecycle.planning import read_grid, require_dataset
 from tiering.model.text import plural
+from tiering.policy.trading_names import ORIGINALS
 from tiering.query import quote_identifier
 from tiering.query.api import query
 from tiering.stores.ledger.compliance import server_time
@@ -36,7 +37,6 @@ from tiering.tradingagents.originals.retention import discard_unused, expire_sup
 from tiering.tradingagents.originals.slices import SliceLimits
 from tiering.tradingagents.originals.store import Originals, has_originals
 from tiering.tradingagents.originals.stores.ledger import followed_until, put_followed_until
-from tiering.tradingagents.plan.originals import ORIGINALS
 
 log = logging.getLogger(__name__)
 

@@ -35,7 +35,8 @@ from tiering.tradingagents.gateway.stores.state import (
 from tiering.tradingagents.gateway.traffic import RunningCommands
 from tiering.tradingagents.gateway.trim_proposals import propose_stubs
 from tiering.tradingagents.gateway.window_check import window_problem
-from tiering.tradingagents.originals.store import Originals, lock_originals
+from tiering.tradingagents.originals.lock import lock_originals
+from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.stubs.compare import compare_collection, find_mismatches, require_matching
 from tiering.tradingagents.stubs.plan.manifest import manifest_of
 from tiering.tradingagents.stubs.stores.record import StubRecord

@@ -10,11 +10,11 @@ from tiering.backup.api import read_strategy
 from tiering.model import Tier
 from tiering.model.backup import StoreName
 from tiering.policy.spans import EPOCH
+from tiering.policy.trading_names import ORIGINALS
 from tiering.settings import Settings
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
-from tiering.tradingagents.plan.originals import ORIGINALS
 
 
 @dataclass(frozen=True, slots=True, order=True)

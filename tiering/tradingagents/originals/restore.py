@@ -15,10 +15,11 @@ from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 from tiering.stores.scratch_database import scratch_database
 from tiering.tradingagents.originals import table
+from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.mirror import CATALOG, load_index, read_catalog, uuids_of
 from tiering.tradingagents.originals.plan import DELETED, WITHHELD, batch_by_size, digest_of, size_of
 from tiering.tradingagents.originals.retention import require_unexpired
-from tiering.tradingagents.originals.store import Originals, lock_originals
+from tiering.tradingagents.originals.store import Originals
 from tiering.tradingagents.originals.stores.index import VersionIndex
 from tiering.tradingagents.originals.stores.server import SourceServer
 from tiering.tradingagents.stubs.plan.manifest import MICROSECOND

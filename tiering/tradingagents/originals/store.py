@@ -8,11 +8,8 @@ retention.py expires the superseded versions that no stub names.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from functools import cache
-
-from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 
 from tiering import errors
 from tiering.context.schemas import SHIPPED
@@ -22,6 +19,7 @@ from tiering.lifecycle.integrity import require_reconciled
 from tiering.lifecycle.plan import ErasureRegistry
 from tiering.model import Policies
 from tiering.model.text import plural
+from tiering.policy.trading_names import ORIGINALS, is_originals
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.tradingagents.originals import table
@@ -38,7 +36,6 @@ from tiering.tradingagents.originals.plan import (
 )
 from tiering.tradingagents.originals.stores import ledger
 from tiering.tradingagents.originals.stores.documents import identity_of, try_decode
-from tiering.tradingagents.plan.originals import ORIGINALS, is_originals
 
 HOW_TO_ADD = f"Copy the dataset `{ORIGINALS}` from {SHIPPED.parent / 'policies.yaml'} into the policy file."
 
@@ -46,18 +43,6 @@ HOW_TO_ADD = f"Copy the dataset `{ORIGINALS}` from {SHIPPED.parent / 'policies.y
 def has_originals(policies: Policies) -> bool:
     """Return whether a policy has the dataset. Those of earlier releases do not."""
     return any(is_originals(dataset.name, dataset.key) for dataset in policies.datasets)
-
-
-@contextmanager
-def lock_originals(stores: Stores, wait_seconds: float = 0) -> Iterator[None]:
-    """Hold the lock that admits one of follow, trim and restore at a time. Raises LeaseHeld if it stays taken."""
-    hint = "Try again when the running `tiering adopt` or trim has finished."
-    is_held = retry_if_exception_type(errors.LeaseHeld)
-    with ExitStack() as locks:
-        for attempt in Retrying(retry=is_held, stop=stop_after_delay(wait_seconds), reraise=True):
-            with attempt:
-                locks.enter_context(stores.warm.lock_operation("adopt", "the platform's database", hint))
-        yield
 
 
 class Originals:

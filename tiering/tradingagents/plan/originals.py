@@ -1,13 +1,10 @@
-"""The dataset that stores the originals of another application's documents, and the names of their versions."""
+"""The originals of another application's documents, and the names of their versions."""
 
 from __future__ import annotations
 
 import hashlib
 from datetime import datetime
 from typing import NamedTuple
-
-ORIGINALS = "originals"
-KEY = ("namespace", "series", "ts", "id", "version")
 
 DELETED = "deleted"
 WITHHELD = "withheld"
@@ -42,8 +39,3 @@ class Original(NamedTuple):
 def digest_of(document: bytes) -> str:
     """Return the version of a document that is not confidential."""
     return hashlib.md5(document, usedforsecurity=False).hexdigest()
-
-
-def is_originals(name: str, key: object) -> bool:
-    """Return whether a dataset is that one, and not a user's own with the same name."""
-    return name == ORIGINALS and isinstance(key, list | tuple) and set(map(str, key)) == set(KEY)

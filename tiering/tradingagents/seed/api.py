@@ -21,7 +21,6 @@ from pyarrow import csv
 
 from tiering import errors
 from tiering.context.schemas import trading_datasets
-from tiering.hooks.interface import SeedResult
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import create_units, invalidate_cache
 from tiering.model import Dataset, Form, Unit
@@ -30,6 +29,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, identifier
 from tiering.tradingagents.seed import documents, plan, samples, users
+from tiering.tradingagents.seed.result import SeedResult
 
 SYMBOLS_PER_CHUNK = 250
 """Symbols per chunk. This bounds memory at any scale, to about 100,000 rows or 20 MB."""

@@ -8,46 +8,44 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
-from typing_extensions import override
-
-from tiering.hooks.interface import SampleData, SeedResult
 from tiering.lifecycle.plan import subject_path
 from tiering.model import Dataset, Form, Unit
 from tiering.stores.opening import Stores
 from tiering.tradingagents.seed import documents, users
 from tiering.tradingagents.seed.api import SEEDABLE, SeedScale, seed, units_to_seed
+from tiering.tradingagents.seed.result import SeedResult
 from tiering.tradingagents.seed.samples import SHAPES, user_name
 
 
 @dataclass(frozen=True)
-class TradingSampleData(SampleData):
+class TradingSampleData:
     """The data of `tiering seed` at one scale."""
 
     scale: SeedScale
 
-    @override
     def load(self, stores: Stores, now: datetime, data_class: str) -> list[SeedResult]:
+        """Write the data of one class into the hot tier."""
         return seed(stores, now, self.scale, data_class=data_class)
 
-    @override
     def has_history(self, dataset: Dataset) -> bool:
+        """Return whether it has units for a tiered dataset."""
         return dataset.name in SEEDABLE
 
-    @override
     def units(self, dataset: Dataset, now: datetime) -> list[Unit]:
+        """List a dataset's units, oldest first."""
         return units_to_seed(dataset, now, self.scale)
 
-    @override
     def user_names(self) -> set[str]:
+        """Return all users. Each has rows in the state tables."""
         return {user_name(number) for number in range(self.scale.users)}
 
-    @override
     def users_in_unit(self, dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
+        """Return the users who have rows in a unit."""
         # A past unit no longer depends on `now`, so its cached result can be reused.
         return _users_in_unit(dataset, unit, min(now, unit.end), self.scale)
 
-    @override
     def files_per_unit(self, dataset: Dataset) -> int:
+        """Return the number of files in each unit of a files dataset."""
         return documents.FILES[dataset.name][1]
 
 

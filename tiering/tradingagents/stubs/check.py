@@ -13,8 +13,9 @@ from tiering.context import open_current_stores
 from tiering.lifecycle.plan import FindingCode, FsckFinding
 from tiering.model.reconcile import Loss
 from tiering.model.text import plural
+from tiering.policy.trading_names import ORIGINALS, is_originals
 from tiering.stores.opening import Stores
-from tiering.tradingagents.plan.originals import ORIGINALS, VersionReference, is_originals
+from tiering.tradingagents.plan.originals import VersionReference
 from tiering.tradingagents.stubs.compare import find_mismatches, require_matching
 from tiering.tradingagents.stubs.plan.comparison import Document
 from tiering.tradingagents.stubs.plan.manifest import Manifest

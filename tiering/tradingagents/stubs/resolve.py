@@ -12,11 +12,12 @@ from tiering.lifecycle.compliance import read_registry
 from tiering.lifecycle.plan import ErasureRegistry
 from tiering.lifecycle.planning import require_dataset
 from tiering.policy.spans import EPOCH
+from tiering.policy.trading_names import ORIGINALS
 from tiering.query import BoundFilter
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import relation_exists
 from tiering.tradingagents.original_rows import VALUES_LISTED_MAX, VERSION, select_rows
-from tiering.tradingagents.plan.originals import DELETED, ORIGINALS, WITHHELD, Original, VersionReference, digest_of
+from tiering.tradingagents.plan.originals import DELETED, WITHHELD, Original, VersionReference, digest_of
 from tiering.tradingagents.stubs.plan.manifest import (
     MASK,
     MICROSECOND,

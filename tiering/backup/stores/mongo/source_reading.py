@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
@@ -10,12 +9,10 @@ from typing import Any
 from tiering.backup.plan.losses import is_content_collection
 from tiering.backup.plan.source_inventory import SourceItem, SourceReading, describe_names
 from tiering.errors import AccessDenied, TieringError
+from tiering.hooks.loader import load_platform
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, is_user_collection
 from tiering.stores.mongo.server.inventory import list_collections
-
-GATEWAY = "tiering_gateway"
-"""The database in which the gateway records the documents that it has trimmed."""
 
 COUNTED_MAX = 10_000
 """Smaller collections are counted, because the stored count stays wrong after an unclean shutdown."""
@@ -27,7 +24,8 @@ def read_collections(server: MongoServer, *, has_oplog: bool, recounted: Collect
     with suppress(AccessDenied):
         listings[ADMIN_DATABASE] = list_collections(server, ADMIN_DATABASE)
     reading = SourceReading()
-    totals = _count_trimmed(server) if GATEWAY in listings else Counter[str]()
+    # Trimmed documents are content, so that the first trim is no loss.
+    totals = load_platform().count_trimmed(server, listings)
     unread_names = []
     for database, collections in listings.items():
         for name, listing in collections.items():
@@ -47,19 +45,6 @@ def read_collections(server: MongoServer, *, has_oplog: bool, recounted: Collect
         reading.content.setdefault(database, (total, total))
     reading.unread += describe_names("collections that could not be counted", unread_names)
     return reading
-
-
-def _count_trimmed(server: MongoServer) -> Counter[str]:
-    """Count the trimmed documents by database. They are content, so that the first trim is no loss."""
-    pipeline: list[dict[str, Any]] = [
-        {"$match": {"state": "trimmed"}},
-        {"$group": {"_id": "$ns", "count": {"$sum": "$count"}}},
-    ]
-    totals = Counter[str]()
-    with map_errors("count", GATEWAY):
-        for group in server.database(GATEWAY)["stubs"].aggregate(pipeline):
-            totals[str(group["_id"]).partition(".")[0]] += group["count"]
-    return totals
 
 
 def _read_collection(

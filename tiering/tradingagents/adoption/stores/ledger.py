@@ -13,12 +13,12 @@ from tiering.stores.ledger.adopted import delete_adopted_value
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
 from tiering.tradingagents.adoption.stores.mongo import Watermark
-from tiering.tradingagents.originals import store
+from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.originals.stores.ledger import ALL, put_value, read_value
 
 SUBJECT = "the platform's database"
 
-lock_migration = store.lock_originals
+lock_migration = lock_originals
 """The migration lock, which admits one writer at a time."""
 
 

@@ -11,6 +11,7 @@ The collection `tiering_trimmed` of a database has two kinds of documents:
 from __future__ import annotations
 
 import secrets
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Protocol
@@ -29,6 +30,7 @@ from tiering.tradingagents.stubs.plan.comparison import (
     PROPOSED,
     RECALLED,
     STATE_DATABASE,
+    TRIMMED,
     CollectionEvidence,
     CollectionUuids,
     Document,
@@ -55,6 +57,19 @@ def open_stubs(url: SecretStr) -> Iterator[ServerStubs]:
     """Open the stubs of a server."""
     with closing(MongoServer(url)) as server:
         yield ServerStubs(server)
+
+
+def count_trimmed(server: MongoServer) -> Counter[str]:
+    """Count the trimmed documents by database."""
+    pipeline: list[dict[str, Any]] = [
+        {"$match": {"state": TRIMMED}},
+        {"$group": {"_id": "$ns", "count": {"$sum": "$count"}}},
+    ]
+    totals = Counter[str]()
+    with map_errors("count", STATE_DATABASE):
+        for group in server.database(STATE_DATABASE)["stubs"].aggregate(pipeline):
+            totals[str(group["_id"]).partition(".")[0]] += group["count"]
+    return totals
 
 
 def new_stub_id() -> ObjectId:

@@ -11,6 +11,10 @@ PLATFORM_BARS = "index_bars"
 PLATFORM_MARKET = "CN"
 """The dataset of the daily bars that are adopted from TradingAgents-CN, and their exchange."""
 
+ORIGINALS = "originals"
+_ORIGINALS_KEY = ("namespace", "series", "ts", "id", "version")
+"""The dataset that stores the platform's documents byte for byte."""
+
 USER_TABLES = ("user_activity", "user_configurations", "positions", "alert_triggers")
 """Cache warming also reads these tables, which one script creates."""
 
@@ -35,3 +39,8 @@ TRADING_SUITES = (
 def has_trading_hours(dataset: Dataset) -> bool:
     """Return whether a dataset is the shipped table of price bars, which gets no rows while exchanges are closed."""
     return dataset.name == BARS and MARKET_COLUMN in dataset.key
+
+
+def is_originals(name: str, key: object) -> bool:
+    """Return whether a dataset is the shipped `originals`, and not a user's own with the same name."""
+    return name == ORIGINALS and isinstance(key, list | tuple) and set(map(str, key)) == set(_ORIGINALS_KEY)

@@ -1,0 +1,27 @@
+"""The one place in which the engine gets its `Platform`."""
+
+from __future__ import annotations
+
+from functools import cache
+from pkgutil import resolve_name
+
+from tiering.errors import PermanentError
+from tiering.hooks.interface import Platform
+
+IMPLEMENTATION = "tiering.tradingagents.hooks:TradingPlatform"
+
+
+@cache
+def load_platform() -> Platform:
+    """Return the implementation, which is imported on the first call.
+
+    Raises:
+        PermanentError: it is missing, or lacks a method.
+    """
+    try:
+        platform: Platform = resolve_name(IMPLEMENTATION)()
+    except (ImportError, AttributeError, TypeError) as exc:
+        cause = f"deletions, erasures, backups and recoveries need its safety checks ({exc})"
+        hint = "The installation is incomplete. Reinstall Tiering, and restart its processes."
+        raise PermanentError("load", IMPLEMENTATION, cause, hint) from exc
+    return platform

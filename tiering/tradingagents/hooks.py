@@ -1,0 +1,96 @@
+"""Implement the engine's hooks. Every deletion and backup may load this module, so it calls through the lazy doors."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from typing_extensions import override
+
+from tiering.errors import CommitConflict
+from tiering.hooks.interface import Platform
+from tiering.policy.trading_names import ORIGINALS, is_originals
+from tiering.tradingagents import gateway, originals, stubs
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from pydantic import SecretStr
+
+    from tiering.model import Dataset, Unit
+    from tiering.model.reconcile import Loss
+    from tiering.model.watched import Sample
+    from tiering.settings import Settings
+    from tiering.stores.mongo.server.connection import MongoServer
+    from tiering.stores.opening import Stores
+
+
+class TradingPlatform(Platform):
+    """TradingAgents-CN, with its gateway."""
+
+    @override
+    def require_deletable_rows(
+        self, stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime
+    ) -> None:
+        if keys and is_originals(dataset.name, dataset.key):
+            stubs.require_untrimmed(stores, dataset, keys, now)
+
+    @override
+    def wait_for_adoption(self, stores: Stores, wait_seconds: float) -> None:
+        with originals.lock_originals(stores, wait_seconds):
+            pass
+
+    @override
+    @contextmanager
+    def lock_out_trims(self, server: MongoServer, ledger_url: SecretStr) -> Iterator[None]:
+        if stubs.STATE_DATABASE in server.databases():
+            with originals.lock_for_backup(ledger_url, server.name):
+                yield
+            return
+        yield
+        # No lock was held, so a gateway that has appeared meanwhile may have trimmed documents.
+        if stubs.STATE_DATABASE in server.databases():
+            raise CommitConflict("back up", server.name, "a gateway was started during the backup", "Retry.")
+
+    @override
+    def is_gateway_database(self, database: str) -> bool:
+        return database == stubs.STATE_DATABASE
+
+    @override
+    def count_trimmed(self, server: MongoServer, databases: Collection[str]) -> Counter[str]:
+        return stubs.count_trimmed(server) if stubs.STATE_DATABASE in databases else Counter()
+
+    @override
+    def verify_restored_mongo(self, url: SecretStr, backup_id: str, now: datetime) -> None:
+        with stubs.open_stubs(url) as server_stubs:
+            if server_stubs.namespaces():  # a backup without stubs needs no query engine
+                stubs.require_resolvable(server_stubs, backup_id, now)
+
+    @override
+    def postgres_recovery_warnings(self, at: datetime) -> list[str]:
+        return gateway.warn_of_later_originals(at)
+
+    @override
+    def before_postgres_recovery(self, settings: Settings, stack_dir: Path | None, at: datetime) -> None:
+        gateway.recall_later_originals(settings, stack_dir, at)
+
+    @override
+    def reconcile(
+        self, stores: Stores, now: datetime, *, dry_run: bool, unrepaired_datasets: Collection[str] = ()
+    ) -> list[Loss]:
+        if ORIGINALS in unrepaired_datasets:
+            return []  # the pending repair may bring the missing originals back
+        return stubs.reconcile_stubs(stores, now, dry_run=dry_run)
+
+    @override
+    def followed_until(self, stores: Stores) -> datetime | None:
+        return originals.followed_until(stores)
+
+    @override
+    def open_gateway_collector(
+        self, settings: Settings, stores: Stores
+    ) -> AbstractContextManager[Callable[[], Sample]]:
+        return gateway.open_collector(settings, stores)

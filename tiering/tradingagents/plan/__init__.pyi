@@ -1,2 +1,0 @@
-from .originals import ORIGINALS as ORIGINALS
-from .originals import is_originals as is_originals

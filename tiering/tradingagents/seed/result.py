@@ -1,0 +1,11 @@
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class SeedResult:
+    """What seeding added to one dataset."""
+
+    dataset: str
+    units: int
+    units_left_alone: int
+    rows: int
