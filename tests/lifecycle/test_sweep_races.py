@@ -17,6 +17,7 @@ from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import trash
 from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Transition, Unit
+from tiering.model.document_location import Side
 from tiering.policy.parser import parse_policies
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.partitions import relation_exists
@@ -39,7 +40,7 @@ def hold_one_hour(world, unit_begin):
 
 def trash_warm_range(news):
     """Record the unit's range of the warm collection as trash, as an undo does."""
-    location = trash_location(warm_collection(news.stores, news.dataset), "warm", UNIT)
+    location = trash_location(warm_collection(news.stores, news.dataset), Side.WARM, UNIT)
     with news.stores.warm.transaction("record", "trash") as connection:
         news.stores.ledger.put_trash(connection, UNIT, "documents", location, 1, NOW, None)
 

@@ -40,6 +40,7 @@ from tiering.lifecycle.lake import is_deep_archived, publish_object, require_rea
 from tiering.lifecycle.schema import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
+from tiering.model.document_location import Side
 from tiering.model.document_time import Filter, TimeField
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.query import connect_to_files, map_errors, open_engine, quote_literal
@@ -99,7 +100,7 @@ class DocumentDeletion(DeletionEffects):
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:
         """Return the store and the location of the unit's deleted documents."""
         return "documents", trash_location(
-            _trash_collection(context), "hot", None if plan.is_undated(context.unit) else context.unit
+            _trash_collection(context), Side.HOT, None if plan.is_undated(context.unit) else context.unit
         )
 
     def measure_trash(self, stores: Stores, dataset: Dataset, items: Sequence[TrashRecord]) -> int:
@@ -192,7 +193,7 @@ class DocumentDeletion(DeletionEffects):
         if hot_collection_of(context).count(context.unit):
             return False
         if warm.count(context.unit):
-            context.record_trash(connection, "documents", trash_location(warm, "warm", context.unit))
+            context.record_trash(connection, "documents", trash_location(warm, Side.WARM, context.unit))
         return True
 
     def restore_deleted_rows(self, connection: Connection, family: Sequence[TrashedRows]) -> list[int]:

@@ -21,6 +21,7 @@ from tiering.lifecycle.plan import subject_path
 from tiering.lifecycle.planning import read_grid
 from tiering.model import Dataset, Tier
 from tiering.model.conflicts import CONFLICTS_COMMAND
+from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.document_time import time_field
 from tiering.model.subjects import SubjectColumn
 from tiering.model.text import plural
@@ -42,12 +43,12 @@ class DocumentErasure:
         """Find the collections of a dataset that contain the people's documents, and count them per unit."""
         dataset = column.dataset
         places = []
-        for store, documents in list_servers(stores):
+        for side, documents in list_servers(stores):
             for collection in _dataset_collections(stores, documents, dataset):
                 for person in erasure_mongo.find_candidates(documents, collection, column, locator.people):
                     times = filter(person.covers, _document_times(documents, collection, column, person))
                     if counts := Counter(at and unit_bounds(at, dataset.unit)[0] for at in times):
-                        place = f"{store}:{collection}"
+                        place = str(DocumentLocation(side, collection))
                         places.append(PersonRows("documents", place, dataset.name, dict(counts), person, column.name))
         return places
 
@@ -80,11 +81,11 @@ class DocumentErasure:
         self, stores: Stores, column: SubjectColumn, places: Sequence[PersonRows], locator: RowLocator, until: datetime
     ) -> Iterator[tuple[DataSubject, datetime]]:
         """Yield the times of the people's documents in these places that are dated after `until`."""
-        by_store = dict(list_servers(stores))
+        by_side = dict(list_servers(stores))
         for item in places:
             if item.store == "documents":
-                store, collection = item.place.split(":", 1)
-                times = _document_times(by_store[store], collection, column, item.person)
+                location = DocumentLocation.parse_whole(item.place)
+                times = _document_times(by_side[location.side], location.collection, column, item.person)
                 yield from ((item.person, at) for at in times if at and at > until)
 
     def erase(
@@ -102,12 +103,12 @@ class DocumentErasure:
         Raises:
             LeaseHeld: a unit is being moved; the caller retries.
         """
-        by_store = dict(list_servers(stores))
+        by_side = dict(list_servers(stores))
         dataset = column.dataset
         spared_begins = {begin for begin, _ in spared_ranges}
         grid = read_grid(stores, dataset)
         for item in places:
-            store, collection = item.place.split(":", 1)
+            location = DocumentLocation.parse_whole(item.place)
             begins = sorted(begin for begin in item.counts if begin is not None and begin not in spared_begins)
             if not begins and None not in item.counts:
                 continue
@@ -116,11 +117,11 @@ class DocumentErasure:
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
                 removed_count = erasure_mongo.remove_documents(
-                    by_store[store], collection, column, item.person, time_field(dataset), spared_ranges
+                    by_side[location.side], location.collection, column, item.person, time_field(dataset), spared_ranges
                 )
-                if collection == f"warm_{dataset.name}":
-                    _recount_warm_units(stores, dataset, by_store[store], collection, begins)
-                recount_rehydrated(ledger, collection, removed_count)
+                if location.collection == f"warm_{dataset.name}":
+                    _recount_warm_units(stores, dataset, by_side[location.side], location.collection, begins)
+                recount_rehydrated(ledger, location.collection, removed_count)
                 erasure_ledger.record_outcome(
                     ledger, erasures[item.person].erasure_id, item.place, {"removed": removed_count}
                 )
@@ -132,12 +133,12 @@ def _document_times(
     return erasure_mongo.document_times(documents, collection, column, person, time_field(column.dataset))
 
 
-def list_servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:
+def list_servers(stores: Stores) -> list[tuple[Side, MongoDatabase]]:
     """List the configured MongoDB databases; one that serves both tiers is listed once."""
-    databases = [("hot", stores.hot_documents), ("warm", stores.warm_documents)]
+    databases = [(Side.HOT, stores.hot_documents), (Side.WARM, stores.warm_documents)]
     if databases[0][1].url.get_secret_value() == databases[1][1].url.get_secret_value():
         databases = databases[:1]
-    return [(store, documents) for store, documents in databases if documents.url.get_secret_value()]
+    return [(side, documents) for side, documents in databases if documents.url.get_secret_value()]
 
 
 def _dataset_collections(stores: Stores, documents: MongoDatabase, dataset: Dataset) -> list[str]:

@@ -46,6 +46,7 @@ from tiering.erasure.tables import list_databases
 from tiering.erasure.witness import query_people
 from tiering.lifecycle.schema import survey_subjects
 from tiering.model import Dataset, Form
+from tiering.model.document_location import DocumentLocation
 from tiering.model.text import plural
 from tiering.stores.ledger import erasures as erasure_ledger
 from tiering.stores.mongo.documents import MongoDatabase
@@ -140,10 +141,10 @@ class TraceSearch:
         """Scan, and return the proof of each person."""
         table_count = sum(self._scan_database(database) for _, database in list_databases(self._stores))
         collection_count = 0
-        for store, documents in list_servers(self._stores):
+        for side, documents in list_servers(self._stores):
             for collection in documents.collections():
                 collection_count += 1
-                self._scan_collection(f"{store}:{collection}", documents, collection)
+                self._scan_collection(str(DocumentLocation(side, collection)), documents, collection)
         object_count = self._scan_buckets(skipped_regions)
         key_count, key_mentions = erasure_redis.scan_mentions(self._stores.heat, self._finder)
         for (person, kind), count in key_mentions.items():

@@ -14,7 +14,7 @@ from functools import partial
 from tiering import errors
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
-from tiering.lifecycle.documents.trash import parse_trash_location
+from tiering.lifecycle.documents.trash import database_of
 from tiering.lifecycle.documents.unknown import find_emptied_units, find_unknown_documents
 from tiering.lifecycle.fsck_deep import check_warm_contents, start_cold_checks
 from tiering.lifecycle.held_ranges import read_holds
@@ -367,10 +367,9 @@ class _DatasetCheck:
             return item.location in listing
         if has_deleted_rows(item.location):
             return True  # it is recorded before it is made, and a delete may find nothing to put there
-        if item.store == "documents":
+        if location := item.document_location:
             # Check only the collection: a cold unit's range holds just the late changes and may have been empty.
-            database, collection, _ = parse_trash_location(self.stores, item.location)
-            return database.exists(collection)
+            return database_of(self.stores, location).exists(location.collection)
         if item.store == "hot":
             return True  # after a crash the hot copy may still have its old name; TWO_COPIES reports that
         with self.stores.warm.transaction("check", item.location, read_only=True) as connection:

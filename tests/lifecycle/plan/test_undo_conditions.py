@@ -25,11 +25,13 @@ def trash(move_id, store, location="tier_trash.bars_old"):
 
 FIRST_MOVE = move(1, "hot-to-warm")
 HOT_COPY = trash(1, "hot")
+DAY = f"{WARM.unit.begin.isoformat()}/{WARM.unit.end.isoformat()}"
+MERGE_TRASH = (f"hot:a@{DAY}", f"warm:b@{DAY}", "warm:replaced")
 
 
 @pytest.mark.parametrize(("form", "items"), [
     (Form.TABLE, [trash(2, "hot"), trash(2, "warm")]),
-    (Form.DOCUMENTS, [trash(2, "documents", location) for location in ("hot:a@day", "warm:b@day", "warm:replaced")]),
+    (Form.DOCUMENTS, [trash(2, "documents", location) for location in MERGE_TRASH]),
 ])  # fmt: skip
 def test_a_merge_is_undone_only_with_all_of_its_trash(form, items):
     moves = [FIRST_MOVE, move(2, "merge", trash_collections={"hot": "a", "warm": "b"}, has_replaced_documents=True)]

@@ -30,6 +30,7 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.lake.contents import as_raw_batch
 from tiering.lifecycle.move_context import MoveContext, copy_step_details, verify_copy
 from tiering.model import Fingerprint, State, Transition
+from tiering.model.document_location import Side
 from tiering.stores.bson.batches import (
     RawBatch,
     document_digests,
@@ -310,5 +311,5 @@ def trash_superseded(context: MoveContext, connection: Connection) -> bool:
     """
     trash = trash_collection(context)
     if has_any := trash.documents.exists(trash.collection):
-        context.record_trash(connection, "documents", trash_location(trash, "warm"))
+        context.record_trash(connection, "documents", trash_location(trash, Side.WARM))
     return has_any

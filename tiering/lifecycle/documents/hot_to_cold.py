@@ -20,6 +20,7 @@ from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold, write_d
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Transition
+from tiering.model.document_location import Side
 from tiering.policy.spans import subtract_span
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.ledger.move_details import MoveDetails
@@ -64,7 +65,7 @@ class DocumentHotToCold(DocumentWarmToCold):
             record = lake_file.publish_object(context, connection, replaces=None)
             for action in ("hot-to-warm", "warm-to-cold"):
                 context.audit(connection, action, rows=record.row_count, object=record.target)
-            sources = record_source(context, connection, "hot", size_bytes)
+            sources = record_source(context, connection, Side.HOT, size_bytes)
             details = MoveDetails(has_unretired_source=True, trash_collections=sources)
             context = context.with_record(record)
             return context.advance(connection, State.COMMITTED, bytes_before=size_bytes, details=details)

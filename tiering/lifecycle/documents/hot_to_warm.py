@@ -16,6 +16,7 @@ from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
+from tiering.model.document_location import Side
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import is_in_trash
@@ -94,7 +95,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
             is_separate_server = (
                 context.stores.hot_documents.url.get_secret_value() != warm.documents.url.get_secret_value()
             )
-            sources = record_source(context, connection, "hot", record.bytes_before) if is_separate_server else {}
+            sources = record_source(context, connection, Side.HOT, record.bytes_before) if is_separate_server else {}
             details = MoveDetails(has_unretired_source=True, trash_collections=sources)
             return context.advance(connection, State.COMMITTED, details=details)
 
@@ -132,7 +133,7 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
 
 def has_undone_copy(context: MoveContext) -> bool:
     """Return whether the unit's warm range still has the copy of a move that was undone."""
-    location = trash_location(collections.warm_collection_of(context), "warm", context.unit)
+    location = trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
     with context.stores.warm.transaction("find trash of", str(context.unit), read_only=True) as connection:
         return is_in_trash(connection, "documents", location)
 

@@ -19,6 +19,7 @@ from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
+from tiering.model.document_location import Side
 from tiering.stores.bson.batches import RawBatch, document_keys, hash_batches
 from tiering.stores.key_set import KeySet
 from tiering.stores.ledger.move_details import MoveDetails
@@ -90,7 +91,7 @@ class DocumentMerge(CheckedTransitionEffects):
         record = context.record
         hot = collections.hot_collection_of(context)
         warm = collections.warm_collection_of(context)
-        sides = {"hot": hot, "warm": warm} if old_copy.tier is Tier.COLD else {"hot": hot}
+        sides = {Side.HOT: hot, Side.WARM: warm} if old_copy.tier is Tier.COLD else {Side.HOT: hot}
         sizes = {
             side: source.documents.size_bytes(source.collection, source.count(context.unit))
             for side, source in sides.items()

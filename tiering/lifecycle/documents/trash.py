@@ -5,8 +5,6 @@
 moves share them, one time range each, so that moving thousands of units does not create thousands of collections.
 `trash_<dataset>_<delete>_deleted` has the documents that one delete removed, with one time range per unit.
 
-A *side* is the database that holds a collection: "hot" or "warm".
-
 Documents cannot be renamed into the trash, so a server-side `$merge` copies them there, which slows a move by a tenth.
 Up to 256 moves share a trash collection. Hot-to-warm needs none within one database, which is restored as a whole.
 
@@ -21,13 +19,14 @@ Rejected alternatives:
 from __future__ import annotations
 
 import re
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.model import Dataset, Unit
+from tiering.model.document_location import DocumentLocation, Side, range_pattern
 from tiering.model.document_time import time_field
 from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.stores.ledger import trash
@@ -48,25 +47,18 @@ def is_trash_collection(collection: str, dataset: str) -> bool:
     return bool(re.fullmatch(TRASH_COLLECTION.format(dataset=dataset), collection))
 
 
-def trash_location(place: DatasetCollection, side: str, unit: Unit | None = None) -> str:
+def trash_location(place: DatasetCollection, side: Side, unit: Unit | None = None) -> str:
     """Build the trash location of a whole collection, or of a unit's range in it."""
-    return _format_location(side, place.collection, unit)
+    location = DocumentLocation(side, place.collection)
+    return str(location.range_of(unit) if unit else location)
 
 
-def _format_location(side: str, collection: str, unit: Unit | None) -> str:
-    return f"{side}:{collection}" + (f"@{unit.begin.isoformat()}/{unit.end.isoformat()}" if unit else "")
+def database_of(stores: Stores, location: DocumentLocation) -> MongoDatabase:
+    """Return the database that has a location."""
+    return stores.hot_documents if location.side is Side.HOT else stores.warm_documents
 
 
-def parse_trash_location(stores: Stores, location: str) -> tuple[MongoDatabase, str, tuple[datetime, datetime] | None]:
-    """Parse a `trash_location` into the store, the collection and the range (None for the whole collection)."""
-    side, _, rest = location.partition(":")
-    collection, _, bounds = rest.partition("@")
-    begin, _, end = bounds.partition("/")
-    span = (datetime.fromisoformat(begin), datetime.fromisoformat(end)) if bounds else None
-    return (stores.hot_documents if side == "hot" else stores.warm_documents), collection, span
-
-
-def record_source(context: MoveContext, connection: Connection, side: str, size_bytes: int) -> dict[str, str]:
+def record_source(context: MoveContext, connection: Connection, side: Side, size_bytes: int) -> dict[str, str]:
     """Record, in the commit's transaction, where the unit's documents of the hot or warm collection will be kept.
 
     Returns:
@@ -74,18 +66,19 @@ def record_source(context: MoveContext, connection: Connection, side: str, size_
     """
     name = context.dataset.name
     move_id = context.record.move_id
-    collection = f"trash_{name}_{move_id}_{side}"
-    pattern = f"^{side}:(trash_{name}_([0-9]+)_{side})@"
+    location = DocumentLocation(side, f"trash_{name}_{move_id}_{side}").range_of(context.unit)
+    pattern = range_pattern(side, f"(trash_{name}_([0-9]+)_{side})")
     # The lock keeps the sweep from dropping the shared collection before this move's item is committed.
     newest_location = trash.lock_newest_matching(connection, name, pattern, context.now - SHARED_GAP_MAX)
     if match := re.match(pattern, newest_location or ""):
         shared_collection, first_move_id = match.groups()
+        shared_location = DocumentLocation(side, shared_collection).range_of(context.unit)
         # Two moves of one unit cannot share a collection, because their documents would be in the same range.
-        is_taken = trash.is_in_trash(connection, "documents", _format_location(side, shared_collection, context.unit))
+        is_taken = trash.is_in_trash(connection, "documents", str(shared_location))
         if abs(move_id - int(first_move_id)) < SHARED_MOVES_MAX and not is_taken:
-            collection = shared_collection
-    context.record_trash(connection, "documents", _format_location(side, collection, context.unit), size_bytes)
-    return {side: collection}
+            location = shared_location
+    context.record_trash(connection, "documents", str(location), size_bytes)
+    return {side.value: location.collection}
 
 
 def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> DatasetCollection | None:
@@ -93,8 +86,9 @@ def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> DatasetCo
 
     The time index is built only now, because most trash is dropped without ever being read.
     """
-    documents, collection, _ = parse_trash_location(stores, item.location)
-    if not documents.exists(collection):
+    location = DocumentLocation.parse(item.location)
+    documents = database_of(stores, location)
+    if not documents.exists(location.collection):
         return None
-    documents.prepare_collection(collection, time_field(dataset))
-    return DatasetCollection(documents, collection, time_field(dataset), stores.scratch_dir)
+    documents.prepare_collection(location.collection, time_field(dataset))
+    return DatasetCollection(documents, location.collection, time_field(dataset), stores.scratch_dir)

@@ -23,6 +23,7 @@ from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.conflicts import conflict_cause, conflict_hint
+from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.key_set import KeySet, key_chunks
@@ -39,7 +40,7 @@ class DocumentUndo:
     def trash_exists(self, stores: Stores, dataset: Dataset, item: TrashRecord, move: MoveRecord) -> bool:
         """Return whether a trash item has documents, or its move has not yet taken them from the warm collection."""
         place = trash.open_trash(stores, dataset, item)
-        if place and (place.count(move.unit) or "@" not in item.location):
+        if place and (place.count(move.unit) or DocumentLocation.parse(item.location).span is None):
             return True
         is_export = move.transition is Transition.WARM_TO_COLD
         return is_export and locations.warm_collection(stores, dataset).count(move.unit) >= move.row_count
@@ -49,7 +50,7 @@ class DocumentUndo:
         withdraw_cancelled_copies(context)
         place = collections.trash_collection(context)
         if place.documents.exists(place.collection):
-            side = "hot" if context.record.transition is Transition.EXPIRE else "warm"
+            side = Side.HOT if context.record.transition is Transition.EXPIRE else Side.WARM
             context.record_trash(connection, "documents", trash.trash_location(place, side))
 
     def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
@@ -105,13 +106,13 @@ class DocumentUndo:
                     collections.without_ids(batch, warm.documents.find_keys(warm.collection, document_keys(batch)))
                     for batch in batches
                 )
-            _insert_missing(hot if item.location.startswith("hot:") else warm, batches)
+            _insert_missing(hot if item.is_in_hot_mongo else warm, batches)
         return len(late_ids - excluded_ids)
 
     def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
         """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
         if plan.tier in (Tier.HOT, Tier.EXPIRED):
-            location = trash.trash_location(collections.warm_collection_of(context), "warm", context.unit)
+            location = trash.trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
             context.record_trash(connection, "documents", location, plan.present.size_bytes)
 
     def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
@@ -125,7 +126,8 @@ class DocumentUndo:
             for batch in _read_merged_documents(context, late_ids):
                 warm.documents.remove_unchanged(warm.collection, batch, warm.time_field)
         for item in filter(None, (plan.copy, plan.replaced)):
-            if item.location != trash.trash_location(warm, "warm", unit):  # expired documents never left the collection
+            # Expired documents never left the collection.
+            if item.location != trash.trash_location(warm, Side.WARM, unit):
                 _insert_missing(
                     warm, (collections.without_ids(batch, moved_ids) for batch in _read_trash(context, item))
                 )
@@ -155,7 +157,7 @@ class DocumentUndo:
         elif plan.tier is not Tier.EXPIRED:
             clear_superseded(connection, context.unit)
         if plan.tier in (Tier.WARM, Tier.COLD):  # its range of the warm collection is visible again
-            remove_from_trash(connection, [item for item in items if item.location.startswith("warm:warm_")])
+            remove_from_trash(connection, [item for item in items if item.is_warm_range])
 
     def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
         """Count the warm documents, which a merge or a delete changes before its commit."""

@@ -8,9 +8,10 @@ from datetime import datetime
 
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.ownership import read_ownership
-from tiering.lifecycle.documents.trash import is_trash_collection, parse_trash_location
+from tiering.lifecycle.documents.trash import is_trash_collection
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Dataset, State, Tier, Unit
+from tiering.model.document_location import DocumentLocation
 from tiering.model.text import plural
 from tiering.policy.spans import merge_ranges, unit_bounds
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
@@ -23,14 +24,14 @@ def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFin
     moves = stores.ledger.moves(dataset.name, (*OPEN_STATES, State.COMMITTED))
     records = stores.ledger.units(dataset.name, fingerprints=False)
     items = (item for item in stores.ledger.trash(dataset.name) if item.store == "documents")
-    trash = [parse_trash_location(stores, item.location)[1:] for item in items]
+    trash = [DocumentLocation.parse(item.location) for item in items]
     warm = locations.warm_collection(stores, dataset)
     units = [*(move.unit for move in moves), *(record.unit for record in records if record.tier is not Tier.EXPIRED)]
-    spans = [span for collection, span in trash if span and collection == warm.collection]
+    spans = [location.span for location in trash if location.span and location.collection == warm.collection]
     yield from _find_outside_units(warm, dataset, merge_ranges([*spans, *((unit.begin, unit.end) for unit in units)]))
 
     known_names = {
-        *(collection for collection, _ in trash),
+        *(location.collection for location in trash),
         *(f"trash_{dataset.name}_{move.move_id}" for move in moves),
     }
     for name in sorted({name for _, name in read_ownership(stores, dataset).own} - known_names):

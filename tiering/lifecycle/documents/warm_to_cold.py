@@ -17,6 +17,7 @@ from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
+from tiering.model.document_location import Side
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.bson.typed import to_lake_batch
@@ -62,7 +63,7 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
         with context.commit() as connection:
             record = lake_file.publish_object(context, connection, replaces=None)
             context.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
-            sources = record_source(context, connection, "warm", record.bytes_before)
+            sources = record_source(context, connection, Side.WARM, record.bytes_before)
             details = MoveDetails(has_unretired_source=True, trash_collections=sources)
             return context.with_record(record).advance(connection, State.COMMITTED, details=details)
 

@@ -9,6 +9,7 @@ from enum import Enum, auto
 
 from tiering.model import Form, Tier, Transition
 from tiering.model.buckets import is_object_url
+from tiering.model.document_location import DocumentLocation, without_range
 from tiering.model.trash_name import SHORT_TAG
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord, UnitRecord
 
@@ -81,22 +82,22 @@ class UndoPlan:
 
 def has_deleted_rows(location: str) -> bool:
     """Return whether a trash location is the table or collection in which a delete keeps the rows that it removed."""
-    return bool(re.search(rf"_(m?\d+|{SHORT_TAG})_deleted$", location.partition("@")[0]))
+    return bool(re.search(rf"_(m?\d+|{SHORT_TAG})_deleted$", without_range(location)))
 
 
 def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     """Classify one of a move's trash items, by the names that its transition gives them."""
-    name, _, span = item.location.partition("@")
     if item.store in ("lake", "files"):
         return TrashRole.COPY
     if has_deleted_rows(item.location):
         return TrashRole.OTHER
-    if item.store == "hot" or name.startswith("hot:"):
+    if item.store == "hot" or item.is_in_hot_mongo:
         return TrashRole.COPY if move.is_direct_export else TrashRole.LATE
     if item.store == "warm":
-        return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(name.rpartition("_")[2], TrashRole.COPY)
+        purpose = item.location.rpartition("_")[2]
+        return {"stage": TrashRole.RESULT, "late": TrashRole.OTHER}.get(purpose, TrashRole.COPY)
     # What remains is in warm MongoDB. A location without a time range is a collection of replaced versions.
-    if not span:
+    if DocumentLocation.parse(item.location).span is None:
         return TrashRole.REPLACED
     if move.transition is Transition.MERGE:
         return TrashRole.LATE

@@ -24,6 +24,7 @@ from tiering.lifecycle.planning.survey import list_relatives
 from tiering.lifecycle.read_copies import ReadCopies
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.model import Dataset, Move, Plan, State, Tier, Transition
+from tiering.model.document_location import Side
 from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
@@ -134,10 +135,12 @@ class DocumentExpiry(UnitExpiry):
         if unit.tier in (Tier.COLD, Tier.WARM):
             # Also for a cold unit: documents that changed during its export may still be in the warm collection.
             warm = collections.warm_collection_of(context)
-            context.record_trash(connection, "documents", trash_location(warm, "warm", context.unit), unit.size_bytes)
+            context.record_trash(
+                connection, "documents", trash_location(warm, Side.WARM, context.unit), unit.size_bytes
+            )
         else:
             trash = collections.trash_collection(context)
-            context.record_trash(connection, "documents", trash_location(trash, "hot"), context.record.bytes_before)
+            context.record_trash(connection, "documents", trash_location(trash, Side.HOT), context.record.bytes_before)
         return MoveDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
 
 

@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import locations
-from tiering.lifecycle.documents.trash import parse_trash_location
+from tiering.lifecycle.documents.trash import database_of
 from tiering.lifecycle.held_ranges import read_holds
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.sweep.restore_window import find_needed_by_backups, has_database_backups, restorable_until
@@ -19,6 +19,7 @@ from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.successors import check_successors
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, State, Tier, Unit
+from tiering.model.document_location import DocumentLocation
 from tiering.model.document_time import time_field
 from tiering.model.text import format_time
 from tiering.policy.spans import subtract_span, unit_bounds
@@ -97,7 +98,7 @@ def _incomplete_copy_reason(run: SweepRun, dataset: Dataset, item: TrashRecord, 
     purpose, so this ends after `UNUSUAL_KEEP`.
     """
     until = item.trashed_at + UNUSUAL_KEEP
-    if not item.location.startswith("hot:") or record is None or record.tier is not Tier.WARM or until <= run.now:
+    if not item.is_in_hot_mongo or record is None or record.tier is not Tier.WARM or until <= run.now:
         return ""
     count = locations.warm_collection(run.stores, dataset).count(record.unit)
     text = f"until {format_time(until)}, because {record.unit.name} has {count:,} of {record.row_count:,} documents"
@@ -108,7 +109,7 @@ def destruction_jobs(
     run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
 ) -> Iterator[Callable[[], list[SweepResult]]]:
     """Yield one job for each table, each unit of files and each collection."""
-    by_collection: dict[str, list[TrashRecord]] = {}
+    by_collection: dict[DocumentLocation, list[TrashRecord]] = {}
     for item in due_items:
         if run.dry_run and item.store != "lake":
             yield partial(_to_sweep_results, [item])
@@ -116,11 +117,11 @@ def destruction_jobs(
             yield partial(_drop_table, run, item)
         elif item.store == "files":
             yield partial(_drop_files, run, dataset, item)
-        elif item.location.startswith(f"warm:warm_{dataset.name}@"):
+        elif item.is_warm_range:
             yield partial(_drop_warm_range, run, dataset, item)
-        elif item.store == "documents":
-            by_collection.setdefault(item.location.partition("@")[0], []).append(item)
-    yield from (partial(_drop_collection, run, dataset, name, items) for name, items in by_collection.items())
+        elif location := item.document_location:
+            by_collection.setdefault(location.whole, []).append(item)
+    yield from (partial(_drop_collection, run, dataset, whole, items) for whole, items in by_collection.items())
 
 
 def _to_sweep_results(items: Sequence[TrashRecord]) -> list[SweepResult]:
@@ -163,7 +164,8 @@ def _drop_hot_table(run: SweepRun, item: TrashRecord) -> None:
 
 def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
     """Destroy a unit's range of the warm collection, unless readers use it again or a move is writing to it."""
-    documents, collection, span = parse_trash_location(run.stores, item.location)
+    location = DocumentLocation.parse(item.location)
+    span = location.span
     assert span is not None, "the warm collection is trashed by range"
     with run.claim_trash([item]) as (connection, claimed_items):
         if not claimed_items:
@@ -176,24 +178,26 @@ def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list
         # A move records its target before it writes. Without a target, it has nothing in the range yet.
         if open_move and run.stores.ledger.read_move(open_move).target:
             return [SweepResult.kept(item.store, item.location, "a move is writing to this range")]
-        documents.remove_range(collection, time_field(dataset), *span)
+        database_of(run.stores, location).remove_range(location.collection, time_field(dataset), *span)
         clear_superseded(connection, Unit(dataset.name, *span))
         return record_reclaimed(run, connection, claimed_items)
 
 
-def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence[TrashRecord]) -> list[SweepResult]:
+def _drop_collection(
+    run: SweepRun, dataset: Dataset, location: DocumentLocation, items: Sequence[TrashRecord]
+) -> list[SweepResult]:
     """Drop a trash collection or, while other units still need it, delete the ranges of these items."""
-    documents, collection, _ = parse_trash_location(run.stores, name)
+    documents = database_of(run.stores, location)
+    collection = location.collection
     with run.claim_trash(items) as (connection, claimed_items):
-        take_advisory_lock(connection, f"tiering.sweep.{name}")
+        take_advisory_lock(connection, f"tiering.sweep.{location}")
         # Several moves share a collection. It can be dropped only if this sweep has claimed all of their items.
-        if len(claimed_items) == trash.count_collection_items(connection, name) > 0:
+        if len(claimed_items) == trash.count_collection_items(connection, str(location)) > 0:
             documents.drop(collection)
             return record_reclaimed(run, connection, claimed_items)
         spans = {}
         for item in claimed_items:
-            _, _, span = parse_trash_location(run.stores, item.location)
-            if span:
+            if span := DocumentLocation.parse(item.location).span:
                 spans[item] = span
         if spans and documents.exists(collection):
             # A trash collection is created without the time index that deleting a range needs.

@@ -25,6 +25,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.stores.untier_journal import InsertJournal, forget_journal, has_entries
 from tiering.lifecycle.untier.effects import CommitRecall, Handover, UntierEffects, verify_returned_rows
 from tiering.model import Dataset, State, Tier, Transition, Unit
+from tiering.model.document_location import Side
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.ledger.records import UnitRecord
@@ -135,5 +136,5 @@ def _last_hot_move_id(stores: Stores, unit: Unit) -> int:
 def trash_warm_range(context: MoveContext, connection: Connection) -> None:
     """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
     context.record_trash(
-        connection, "documents", trash_location(collections.warm_collection_of(context), "warm", context.unit)
+        connection, "documents", trash_location(collections.warm_collection_of(context), Side.WARM, context.unit)
     )

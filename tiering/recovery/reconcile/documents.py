@@ -33,6 +33,7 @@ from tiering.lifecycle.documents import (
 from tiering.lifecycle.lake import is_deep_archived, require_readable
 from tiering.lifecycle.plan import HOT_MONGO, WARM_MONGO, has_deleted_rows
 from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
+from tiering.model.document_location import DocumentLocation, Side
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_bounds
@@ -57,20 +58,20 @@ class TrashedDocuments:
 
     Attributes:
         move_id: of the collection's first move.
-        origin: "hot" or "warm" for documents that a move took from there; empty for versions that it replaced.
+        origin: the side from which a move took the documents; None for versions that it replaced.
     """
 
     place: DatasetCollection
     unit: Unit
     move_id: int
-    origin: str
+    origin: Side | None
     location: str
     is_unknown: bool
 
     @property
     def rank(self) -> tuple[int, int]:
         """Greater for later versions. Within a move, hot ones superseded warm ones."""
-        return self.move_id, ("", "warm", "hot").index(self.origin)
+        return self.move_id, (None, Side.WARM, Side.HOT).index(self.origin)
 
     def read(self) -> Iterator[RawBatch]:
         """Read the documents. First builds the time index, which a trash collection does not have."""
@@ -121,8 +122,7 @@ class DocumentReconcileRun(ReconcileRun):
 
         existing = {copy.location for copies in trashed.values() for copy in copies}
         # Trash that is a range of the warm collection is in no trash collection, and must not be recorded as gone.
-        warm_range = f"warm:{warm_collection(self.stores, self.dataset).collection}@"
-        warm_trash = {location for _, location in self.trashed if location.startswith(warm_range)}
+        warm_trash = {text for text, location in _ever_trashed(self) if location.is_warm_range(self.dataset.name)}
         self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
 
     def stored_columns(self) -> tuple[Column, ...]:
@@ -147,6 +147,11 @@ def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -
     return repair.in_warm
 
 
+def _ever_trashed(run: ReconcileRun) -> list[tuple[str, DocumentLocation]]:
+    """List the locations of documents that the ledger has superseded, each as stored and parsed."""
+    return [(text, DocumentLocation.parse(text)) for store, text in run.trashed if store == "documents"]
+
+
 def _keep_delete_trash(run: ReconcileRun) -> set[str]:
     """Record the trash of unknown deletes for the sweep, and return the known trash of deletes that still exists.
 
@@ -154,17 +159,16 @@ def _keep_delete_trash(run: ReconcileRun) -> set[str]:
     """
     name = run.dataset.name
     existing = {
-        f"hot:{collection}"
+        DocumentLocation(Side.HOT, collection)
         for collection in run.stores.hot_documents.collections()
-        if is_trash_collection(collection, name)
+        if is_trash_collection(collection, name) and has_deleted_rows(collection)
     }
-    existing = set(filter(has_deleted_rows, existing))
-    recorded = {location for _, location in run.trashed if location.partition("@")[0] in existing}
-    for location in sorted(existing - {location.partition("@")[0] for location in recorded}):
+    recorded = {text: location.whole for text, location in _ever_trashed(run) if location.whole in existing}
+    for location in sorted(existing - set(recorded.values()), key=str):
         if run.report_repair(None, f"kept {location} in the trash for two weeks"):
             with run.transaction() as connection:
-                run.put_in_trash(connection, Unit(name, EPOCH, EPOCH), "documents", location)
-    return recorded
+                run.put_in_trash(connection, Unit(name, EPOCH, EPOCH), "documents", str(location))
+    return set(recorded)
 
 
 def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
@@ -198,18 +202,19 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     stores = run.stores
     name = run.dataset.name
     # Keyed by URL, so that a database that serves both tiers is listed once.
-    servers = {stores.hot_documents.url.get_secret_value(): ("hot", stores.hot_documents)}
-    servers[stores.warm_documents.url.get_secret_value()] = ("warm", stores.warm_documents)
+    servers = {stores.hot_documents.url.get_secret_value(): (Side.HOT, stores.hot_documents)}
+    servers[stores.warm_documents.url.get_secret_value()] = (Side.WARM, stores.warm_documents)
     by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
     for side, server in servers.values():
         for collection in server.collections():
             if not is_trash_collection(collection, name) or has_deleted_rows(collection):
                 continue
             place = DatasetCollection(server, collection, time_field(run.dataset))
-            number, _, origin = collection.removeprefix(f"trash_{name}_").partition("_")
+            number, _, suffix = collection.removeprefix(f"trash_{name}_").partition("_")
+            origin = Side(suffix) if suffix else None
             for unit in _units_in(run, place):
                 # The name of a collection of replaced versions has no tier, so the ledger may have it under either.
-                sides = [origin] if origin else [side, "hot"]
+                sides = [origin] if origin else [side, Side.HOT]
                 names = [trash_location(place, tier, unit if origin else None) for tier in sides]
                 recorded = [location for location in names if ("documents", location) in run.trashed]
                 by_unit[unit.begin].append(
@@ -232,7 +237,7 @@ class _UnitRepair:
         self.warm = warm_collection(run.stores, run.dataset)
         record = run.units.get(begin)
         self.unit = record.unit if record else Unit(run.dataset.name, *unit_bounds(begin, run.dataset.unit))
-        self.warm_range = trash_location(self.warm, "warm", self.unit)
+        self.warm_range = trash_location(self.warm, Side.WARM, self.unit)
 
     @property
     def record(self) -> UnitRecord | None:
@@ -416,7 +421,9 @@ class _UnitRepair:
             return
         # The trash of a hot-to-warm move is skipped: the warm documents may have been updated in place since.
         first_sources = self.run.first_sources
-        sources = [copy.read() for copy in self.trashed if copy.origin == "hot" and copy.location not in first_sources]
+        sources = [
+            copy.read() for copy in self.trashed if copy.origin is Side.HOT and copy.location not in first_sources
+        ]
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
             sources = [self._read_lake_file(record)]
         count = 0

@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
 from tiering.model.buckets import is_object_url
+from tiering.model.document_location import DocumentLocation, Side
 from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.ledger.move_details import MoveDetails, SupersededCopy
 
@@ -104,6 +105,23 @@ class TrashRecord:
     size_bytes: int
     trashed_at: datetime
     keep_until: datetime | None = None
+
+    @property
+    def document_location(self) -> DocumentLocation | None:
+        """The parsed location; None unless the copy is in MongoDB."""
+        return DocumentLocation.parse(self.location) if self.store == "documents" else None
+
+    @property
+    def is_in_hot_mongo(self) -> bool:
+        """Whether the copy is in the hot tier's MongoDB database."""
+        location = self.document_location
+        return location is not None and location.side is Side.HOT
+
+    @property
+    def is_warm_range(self) -> bool:
+        """Whether the copy is documents that have not left the warm collection."""
+        location = self.document_location
+        return location is not None and location.is_warm_range(self.dataset)
 
 
 def fingerprint_to_json(fingerprint: Fingerprint) -> dict[str, Any]:
