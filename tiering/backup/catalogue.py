@@ -576,4 +576,16 @@ def _placeholder_backup(listed: ListedBackup) -> Backup:
     """Build a placeholder from the id of a backup whose record is not read."""
     start_time = parse_start_time(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])
-    return Backup(listed.backup_id, listed.store, listed.source, kind, None, "", start_time, start_time, "", "", ())
+    return Backup(
+        backup_id=listed.backup_id,
+        store=listed.store,
+        source=listed.source,
+        kind=kind,
+        parent_id=None,
+        incarnation="",
+        began_at=start_time,
+        ended_at=start_time,
+        begins="",
+        ends="",
+        objects=(),
+    )

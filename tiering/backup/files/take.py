@@ -99,9 +99,20 @@ def take_snapshot(
         if left_out := stream.list_left_out():
             facts["left_out"] = left_out
         snapshot = Backup(
-            backup_id, store, source, BackupKind.FULL, None, "files", now, max(now, datetime.now(UTC)), "", "",
-            parts, facts, ChunkTotals.of(writer.table),
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=store,
+            source=source,
+            kind=BackupKind.FULL,
+            parent_id=None,
+            incarnation="files",
+            began_at=now,
+            ended_at=max(now, datetime.now(UTC)),
+            begins="",
+            ends="",
+            objects=parts,
+            facts=facts,
+            chunks=ChunkTotals.of(writer.table),
+        )
         snapshot = save_source_inventory(catalogue.vault, snapshot, before, after)
         catalogue.publish(snapshot)
     return snapshot

@@ -118,9 +118,20 @@ def take_inventory(
             objects = plural(len(uncopied_names), "archived or unreadable object")
             facts["left_out"] = describe_names(objects, uncopied_names)
         new_backup = Backup(
-            backup_id, StoreName.LAKE, source, BackupKind.FULL, None, "lake", now, max(now, datetime.now(UTC)), "", "",
-            parts + change_parts, facts, ChunkTotals.of(inventory.table),
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=StoreName.LAKE,
+            source=source,
+            kind=BackupKind.FULL,
+            parent_id=None,
+            incarnation="lake",
+            began_at=now,
+            ended_at=max(now, datetime.now(UTC)),
+            begins="",
+            ends="",
+            objects=parts + change_parts,
+            facts=facts,
+            chunks=ChunkTotals.of(inventory.table),
+        )
         new_backup = save_source_inventory(vault, new_backup, before, after)
         catalogue.publish(new_backup)
     return new_backup

@@ -86,9 +86,19 @@ def take_backup(
         objects = (shapes_object, *(part for dump in dumps for part in dump.objects))
         begins, ends = (str(OplogPosition(int(at.timestamp()), at.microsecond // 1000)) for at in (began_at, ended_at))
         new_backup = Backup(
-            backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, TIMELINE, now, max(ended_at, now),
-            begins, ends, objects, facts,
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=StoreName.MONGODB,
+            source=source,
+            kind=BackupKind.FULL,
+            parent_id=None,
+            incarnation=TIMELINE,
+            began_at=now,
+            ended_at=max(ended_at, now),
+            begins=begins,
+            ends=ends,
+            objects=objects,
+            facts=facts,
+        )
         new_backup = save_source_inventory(catalogue.vault, new_backup, before, after)
         catalogue.publish(new_backup)
     return new_backup

@@ -116,9 +116,19 @@ def take_mongo_backup(
             "fork": dict(incarnation.fork),
         }
         new_backup = Backup(
-            backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, incarnation.name, now, max(last or now, now),
-            str(begins), str(ends), (head, *(part for dump in dumps for part in dump.objects), *tail), facts,
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=StoreName.MONGODB,
+            source=source,
+            kind=BackupKind.FULL,
+            parent_id=None,
+            incarnation=incarnation.name,
+            began_at=now,
+            ended_at=max(last or now, now),
+            begins=str(begins),
+            ends=str(ends),
+            objects=(head, *(part for dump in dumps for part in dump.objects), *tail),
+            facts=facts,
+        )
         new_backup = save_source_inventory(catalogue.vault, new_backup, before, after)
         catalogue.publish(new_backup)
     return new_backup

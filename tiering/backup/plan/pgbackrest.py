@@ -59,9 +59,19 @@ def parse_backups(info: Mapping[str, Any], source: str, server_facts: Mapping[st
         backup_id = f"{format_time(began_at, TimeStyle.ID_SECOND)}-{kind}-{digest[:6]}{PGBACKREST_SUFFIX}"
         parent = by_label.get(item["prior"])
         by_label[item["label"]] = Backup(
-            backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, "", began_at, ended_at,
-            item["lsn"]["start"], item["lsn"]["stop"], (), facts,
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=StoreName.POSTGRESQL,
+            source=source,
+            kind=kind,
+            parent_id=parent.backup_id if parent else None,
+            incarnation="",
+            began_at=began_at,
+            ended_at=ended_at,
+            begins=item["lsn"]["start"],
+            ends=item["lsn"]["stop"],
+            objects=(),
+            facts=facts,
+        )
     return list(by_label.values())
 
 

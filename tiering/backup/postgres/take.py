@@ -131,9 +131,19 @@ def _stream_base_backup(
     ended_at = now + timedelta(seconds=time.monotonic() - started_at)
     facts |= {"timeline": wal_range.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
     new_backup = Backup(
-        backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, position.system_id, now,
-        ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (manifest_object, *parts), facts,
-    )  # fmt: skip
+        backup_id=backup_id,
+        store=StoreName.POSTGRESQL,
+        source=source,
+        kind=kind,
+        parent_id=parent.backup_id if parent else None,
+        incarnation=position.system_id,
+        began_at=now,
+        ended_at=ended_at,
+        begins=lsn_text(wal_range.begins),
+        ends=lsn_text(wal_range.ends),
+        objects=(manifest_object, *parts),
+        facts=facts,
+    )
     new_backup = save_configuration(catalogue.vault, new_backup, configuration)
     # A server that has just gone down must not cost the finished backup, which is then listed as not compared.
     with suppress(StoreUnavailable):

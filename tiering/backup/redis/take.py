@@ -96,10 +96,19 @@ def take_redis_backup(
         if (before.masters, before.epoch) != (after.masters, after.epoch):
             raise CommitConflict("back up", f"redis/{source}", "masters or slots changed during the backup", "Retry.")
         new_backup = Backup(
-            backup_id, StoreName.REDIS, source, kind, None, "cluster" if before.is_cluster else "single",
-            now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
-            {**_backup_facts(before, parts, min(moments)), "database": database_number(url)},
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=StoreName.REDIS,
+            source=source,
+            kind=kind,
+            parent_id=None,
+            incarnation="cluster" if before.is_cluster else "single",
+            began_at=now,
+            ended_at=max(now, datetime.now(UTC)),
+            begins="",
+            ends="",
+            objects=tuple(stored for part in parts for stored in part.objects),
+            facts={**_backup_facts(before, parts, min(moments)), "database": database_number(url)},
+        )
         new_backup = save_source_inventory(catalogue.vault, new_backup, keys_before, keys_after)
         catalogue.publish(new_backup)
     return new_backup

@@ -95,9 +95,19 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
         objects = (catalogue.vault.put(f"{prefix}manifest", manifest_to_json(manifest)), *parts)
         ended_at = now + timedelta(seconds=time.monotonic() - started_at)
         new_backup = Backup(
-            backup_id, StoreName.POSTGRESQL, source, BackupKind.FULL, None, "", snapshot_at, ended_at, "", "", objects,
-            facts,
-        )  # fmt: skip
+            backup_id=backup_id,
+            store=StoreName.POSTGRESQL,
+            source=source,
+            kind=BackupKind.FULL,
+            parent_id=None,
+            incarnation="",
+            began_at=snapshot_at,
+            ended_at=ended_at,
+            begins="",
+            ends="",
+            objects=objects,
+            facts=facts,
+        )
         new_backup = save_source_inventory(catalogue.vault, new_backup, reading, reading)
         catalogue.publish(new_backup)
     return new_backup
