@@ -15,6 +15,7 @@ from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import read_unit
+from tiering.stores.objects.errors import is_class_refused
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
@@ -45,7 +46,7 @@ def cancel_if_class_is_refused(context: MoveContext) -> Iterator[None]:
         yield
     except errors.Unsupported as exc:
         move = context.record
-        if move.transition is Transition.ARCHIVE and "InvalidStorageClass" in exc.cause:
+        if move.transition is Transition.ARCHIVE and is_class_refused(exc):
             with context.stores.warm.transaction("cancel", str(move)) as connection:
                 context.advance(connection, move.state)  # fails if the lease was lost
                 takeover.mark_undone(connection, [move.move_id], move.unit.generation)

@@ -28,6 +28,7 @@ from tiering.stores.bson.edit import DOCUMENT
 from tiering.stores.bson.text import format_id, parse_key, relaxed_text
 from tiering.stores.bson.versions import combine_versions, has_path, missing_paths
 from tiering.stores.ledger import conflicts as ledger
+from tiering.stores.ledger.records import Remedy
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.mongo.versions import replace_unchanged
 from tiering.stores.opening import Stores
@@ -139,7 +140,7 @@ def check_collection(
         ledger.forget_resolutions(connection, dataset.name, unused_digests)
     hot = hot_collection(stores, dataset)
     for move in stores.ledger.moves(dataset.name, [State.QUARANTINED]):
-        if CONFLICTS_COMMAND in move.problem and open_keys.isdisjoint(hot.read_ids(move.unit)):
+        if move.awaits(Remedy.RESOLVE_CONFLICTS) and open_keys.isdisjoint(hot.read_ids(move.unit)):
             with suppress(errors.NotFound):  # another run has released it
                 stores.ledger.release(move.unit.name, dataset.name, move.unit.begin, actor, move.forced_because)
     return len(open_keys)

@@ -1,6 +1,6 @@
 """Where documents are in MongoDB, as the trash and an erasure's records store it: `side:collection[@begin/end]`.
 
-The ledger's SQL also reads this text, in stores/ledger/trash.py and reconciliation.py.
+Some statements in stores/ledger also read this text.
 """
 
 from __future__ import annotations

@@ -246,10 +246,11 @@ def _reasons_to_keep(
         reasons[backup_id].append(_PRECEDES_LOSS.format(strategy.store))
 
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
+    linked_ids: set[str] = set()
     # Newest first: a parent that is kept for a child's sake keeps its own parent.
     for entry in reversed(entries):
         if reasons[entry.backup.backup_id]:
-            _keep_chain(entry.backup.backup_id, parents, reasons)
+            _keep_chain(entry.backup.backup_id, parents, reasons, linked_ids)
     return reasons
 
 
@@ -271,11 +272,14 @@ def _is_in_repository(strategy: StoreStrategy, backup: Backup) -> bool:
     return (backup.facts.get("stanza"), backup.facts.get("repo")) == (rules.stanzas.get(backup.source), rules.repo)
 
 
-def _keep_chain(backup_id: str, parents: Mapping[str, str | None], reasons: dict[str, list[str]]) -> None:
+def _keep_chain(
+    backup_id: str, parents: Mapping[str, str | None], reasons: dict[str, list[str]], linked_ids: set[str]
+) -> None:
     child = backup_id
     parent = parents[backup_id]
     # The walk ends at a link that is already recorded, which also ends it if the parents form a cycle.
-    while parent in reasons and not any(reason.startswith(f"{child} ") for reason in reasons[parent]):
+    while parent in reasons and child not in linked_ids:
+        linked_ids.add(child)
         reasons[parent].append(f"{child} depends on it")
         child = parent
         parent = parents[parent]

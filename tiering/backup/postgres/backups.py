@@ -68,6 +68,8 @@ log = logging.getLogger(__name__)
 
 BEATS_MAX = 200_000
 
+_RUNNING_SERVER = "a PostgreSQL data directory with a running server"
+
 
 class PostgresBackups(StoreBackups):
     """The backups of one PostgreSQL server. Destinations are data directories."""
@@ -166,8 +168,8 @@ class PostgresBackups(StoreBackups):
 
     @override
     def require_replaceable(self, place: str) -> None:
-        if "running" in (contents := self.describe_contents(place)):
-            raise HeldError("recover", place, contents, "Stop the server first.")
+        if _has_running_server(Path(place)):
+            raise HeldError("recover", place, _RUNNING_SERVER, "Stop the server first.")
         directories.require_replaceable(Path(place))
 
     @override
@@ -177,8 +179,7 @@ class PostgresBackups(StoreBackups):
             return ""
         if not (directory / "PG_VERSION").exists():
             return "files that are not a PostgreSQL data directory"
-        is_running = (directory / "postmaster.pid").exists()
-        return "a PostgreSQL data directory" + (" with a running server" if is_running else "")
+        return _RUNNING_SERVER if _has_running_server(directory) else "a PostgreSQL data directory"
 
     @override
     @contextmanager
@@ -361,3 +362,7 @@ def _inspect_and_warn(url: SecretStr) -> InspectionFindings:
 
 def _connect(restored: RestoredStore, database: str) -> closing[Postgres]:
     return closing(Postgres(with_database(restored.url, database), "restored PostgreSQL"))
+
+
+def _has_running_server(directory: Path) -> bool:
+    return (directory / "PG_VERSION").exists() and (directory / "postmaster.pid").exists()

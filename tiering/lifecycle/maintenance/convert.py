@@ -44,7 +44,7 @@ from tiering.model import Column, Dataset, Form, LakeColumn, State, Tier
 from tiering.model.migration import ChangeKind, Conversion, MigrationState
 from tiering.stores.ledger import table_evidence, takeover
 from tiering.stores.ledger.columns import known_columns, put_columns
-from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.records import OPEN_STATES, Remedy, UnitRecord
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -122,7 +122,7 @@ def convert_dataset(
             install_dataset(stores, dataset)  # a new table gets its triggers only now
         for name in {dataset.name, dataset.root.name}:  # a child's change also stops the topmost table
             for move in stores.ledger.moves(name, [State.QUARANTINED]):
-                if "tiering convert" in move.problem:
+                if move.awaits(Remedy.CONVERT):
                     lifecycle.release_unit(stores, move.unit, actor)
         return units
 

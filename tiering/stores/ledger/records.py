@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from enum import Enum
 from typing import Any, TypedDict
 
 from tiering.model import ColumnPrint, Fingerprint, State, StorageClass, Tier, Transition, Unit
 from tiering.model.buckets import is_object_url
+from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_location import DocumentLocation, Side
 from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.ledger.move_details import MoveDetails, SupersededCopy
@@ -18,6 +20,13 @@ STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMIT
 
 UNUSUAL_KEEP = timedelta(weeks=2)
 """How long trash is kept that a person should review first, such as that of an unusual expiry."""
+
+
+class Remedy(Enum):
+    """A command that releases the moves that were quarantined for what it repairs."""
+
+    CONVERT = "tiering convert"
+    RESOLVE_CONFLICTS = CONFLICTS_COMMAND
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +61,13 @@ class MoveRecord:
     def final_transition(self) -> Transition:
         """The transition that it is reported and undone as. A direct export does two at once."""
         return Transition.WARM_TO_COLD if self.is_direct_export else self.transition
+
+    def awaits(self, remedy: Remedy) -> bool:
+        """Return whether its quarantine asks for a remedy.
+
+        The ledger has only the message. A wrong match loses nothing, because a released move repeats the failed step.
+        """
+        return remedy.value in self.problem
 
     def has_reached(self, state: State) -> bool:
         """Return whether the move is at or past `state`; always False for a quarantined move."""

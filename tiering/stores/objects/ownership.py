@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from tiering import errors
 from tiering.stores.objects.client import is_aws
+from tiering.stores.objects.errors import is_in_other_region
 from tiering.stores.ports import Bucket
 
 UNKNOWN_OWNER = "it has a default name and an unknown owner"
@@ -38,7 +39,7 @@ def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
     try:
         bucket.require_bucket()
     except errors.PermanentError as exc:
-        if not is_named and exc.cause.startswith("301"):
+        if not is_named and is_in_other_region(exc):
             raise errors.NotFound("use bucket", bucket.bucket, "it is in another region", hint) from exc
         if bucket.owner and isinstance(exc, errors.AccessDenied):
             cause = f"the account {bucket.owner} does not own it, or access is denied"
