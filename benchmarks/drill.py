@@ -7,10 +7,9 @@ from dataclasses import replace
 
 from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import Group, Row, at_most
-from tests.support.setups.drill import open_drill_world
+from tests.support.setups.drill import open_drill_world, run_drill
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident
-from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import failure_codes
 from tiering.tradingagents.seed.api import SeedScale
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from prefect._internal.versioning import get_inferred_version_info
 from prefect.client.schemas.schedules import CronSchedule
 from prefect.flows import Flow, load_flow_from_entrypoint
 from prefect.workers.process import ProcessWorker
@@ -350,7 +349,7 @@ class DeployPlan:
 
     def deployment_changes(self) -> list[ServerChange]:
         """Create and update the deployments of a plain document. A new one's body lacks the id of its flow."""
-        version = asyncio.run(get_inferred_version_info())  # the commit, if the project is a Git repository
+        version = _infer_version()
         changes = []
         for name, entry in self.entries.items():
             flow = load_flow(entry["entrypoint"])
@@ -359,7 +358,7 @@ class DeployPlan:
             definition = entry | {"parameters": merged.parameters}
             spec = definitions.describe_deployment(definition, flow, self.project, self.document.get("pull"))
             spec |= self.describe_form(name, spec["parameters"])
-            spec |= {"version": version.version} if version else {}
+            spec |= {"version": version} if version else {}
             if deployment is None:
                 schedules = [
                     definitions.describe_schedule(schedule) | {"active": schedule.get("active") is not False}
@@ -491,3 +490,13 @@ class DeployPlan:
     def _find_our_automation(self, definition: Entry) -> Entry | None:
         namesakes = (rule for rule in self.found.automations if rule["name"] == definition["name"])
         return next((rule for rule in namesakes if ownership.is_our_automation(rule, definition)), None)
+
+
+def _infer_version() -> str | None:
+    """Return the commit, if the project is a Git repository. It is only a label, so its private module may be gone."""
+    try:
+        from prefect._internal.versioning import get_inferred_version_info
+    except ImportError:
+        return None
+    info = asyncio.run(get_inferred_version_info())
+    return info.version if info else None

@@ -75,11 +75,6 @@ class DerivedDeployments:
     notes: Sequence[str]
 
 
-def wanted_document(project: Path, pool: str = POOL) -> Entry:
-    """Return the deployments of a project, in the format of prefect.yaml. See `derive`."""
-    return derive(project, pool).document
-
-
 def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> DerivedDeployments:
     """Derive the deployments from a project's policy file, settings and prefect.yaml.
 

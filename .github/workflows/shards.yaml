@@ -29,3 +29,18 @@ jobs:
           path: ~/.cache/tiering
           key: servers-${{ hashFiles('tiering/embedded/install/locks/*.json') }}
       - run: make test-all SHARD=${{ matrix.shard }} # with a fresh seed, which it prints
+
+  # tiering/stores/objects/headers.py uses private attributes, and an installation may get any botocore 1.x.
+  newest-botocore:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make .venv/.installed-tests
+      - run: .venv/bin/python -m uv pip install --upgrade boto3 botocore
+      - run: make test-all T=tests/stores/objects/test_objects.py

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from deployments.derive import derive_shipped, wanted_document
+from deployments.derive import derive, derive_shipped
 from deployments.export import render
 from tests.deployments.projects import PROJECT, PROTECTED, RELEASES, SHIPPED, TELEMETRY, by_name, crons, load, released
 from tiering.context import lint_policies
@@ -66,7 +66,7 @@ def test_the_platform_is_followed_where_its_url_is_set(derived, monkeypatch):
 def test_document_does_not_depend_on_the_working_directory(derived, tmp_path, monkeypatch):
     derived(TELEMETRY)
     monkeypatch.chdir(PROJECT)
-    found = by_name(wanted_document(tmp_path, "theirs"))
+    found = by_name(derive(tmp_path, "theirs").document)
     assert (found.keys(), {one["work_pool"]["name"] for one in found.values()}) == (MINIMAL, {"theirs"})
 
 

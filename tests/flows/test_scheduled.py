@@ -4,7 +4,7 @@ import importlib
 
 import pytest
 
-from deployments.derive import wanted_document
+from deployments.derive import derive
 from tests.deployments.projects import SHIPPED, TELEMETRY, by_name
 from tests.support.setups.flow_runs import environment
 from tiering.cli.commands import run
@@ -60,7 +60,7 @@ def test_no_scheduled_run_fails(prefect, fresh_settings, tmp_path, monkeypatch, 
     assert run(["install", "--class", data_class]) == 0
 
     states = {}
-    for name, entry in choose_deployments(by_name(wanted_document(tmp_path)), expected).items():
+    for name, entry in choose_deployments(by_name(derive(tmp_path).document), expected).items():
         module, _, function = entry["entrypoint"].rpartition(".")
         states[name] = getattr(importlib.import_module(module), function)(**entry["parameters"], return_state=True)
 

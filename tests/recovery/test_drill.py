@@ -19,7 +19,7 @@ from pymongo import MongoClient
 from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import check_planted, run_planted
 from tests.support.logins import make_logins_cheap
-from tests.support.setups.drill import KEY, POLICIES, DrillPlatform, open_drill_world
+from tests.support.setups.drill import KEY, POLICIES, DrillPlatform, open_drill_world, run_drill
 from tests.support.setups.postgres_backup import drop_spare_databases
 from tests.support.wait import wait_until
 from tiering.backup.interface import RestoredStore
@@ -29,7 +29,6 @@ from tiering.model.recovery import Incident, Pick, ProbeQuery
 from tiering.monitor.recovery import check_probes
 from tiering.policy.recovery import parse_objectives
 from tiering.query.api import query
-from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import document_of, failure_codes, markdown_of
 from tiering.recovery.probes import RestoredPlatform, run_probe, run_probe_query
 from tiering.recovery.run import DrillKit

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -234,22 +234,6 @@ class RecoveryDrill:
         times = ", ".join(f"{point.pick} {format_time(point.at, TimeStyle.SECOND)}" for point in self._points)
         outcome = StageOutcome(f"{plural(len(self._points), 'recovery point')}: {times}", tuple(defects))
         return DrillPlan(sources, self._points, self._run.scope.components, outcome)
-
-
-def run_drill(
-    kit: DrillKit,
-    tier: int,
-    incident: Incident,
-    *,
-    seed: int,
-    incident_at: datetime | None = None,
-    check: Check | None = None,
-    is_quick: bool = False,
-) -> DrillReport:
-    """Run one `RecoveryDrill` and return its report, whether it passed or not."""
-    drill = RecoveryDrill(kit, tier, incident, seed=seed, incident_at=incident_at, check=check, is_quick=is_quick)
-    with closing(drill):
-        return run_stages(drill)
 
 
 def run_stages(drill: RecoveryDrill) -> DrillReport:

@@ -12,6 +12,7 @@ from pydantic import SecretStr
 
 from tests.backup.mongo.orders import MONGODB, ORDERS, copy, now, write, write_archived
 from tests.faults.recovery.mongo_pitr import Archiver
+from tests.support.mongo_databases import drop_user_databases
 from tests.support.setups.flow_runs import environment
 from tests.support.wait import wait_until
 from tiering import errors
@@ -28,7 +29,6 @@ from tiering.model.backup import BackupKind, BackupState, BackupStrategy, StoreS
 from tiering.recovery.plan.drill import choose_points
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow

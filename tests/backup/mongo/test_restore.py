@@ -11,6 +11,7 @@ import pytest
 
 from tests.backup.mongo.changes import CHANGES, contents
 from tests.faults.recovery.mongo_pitr import Archiver
+from tests.support.mongo_databases import drop_user_databases
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.mongo.backups import MongoBackups
@@ -20,7 +21,6 @@ from tiering.backup.mongo.window import PART_BYTES
 from tiering.backup.stores.mongo.layout import shapes_to_json
 from tiering.model.backup import BackupState
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
-from tiering.stores.mongo.server.dump import drop_user_databases
 
 pytestmark = pytest.mark.slow
 

@@ -14,11 +14,11 @@ import bson
 import pytest
 
 from tests.backup.mongo.changes import contents
+from tests.support.mongo_databases import drop_user_databases
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.restore import restore_server
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import join_entries, merge_entries, parse_entry
 
 

@@ -14,6 +14,7 @@ from pymongo import MongoClient
 
 from tests.backup.mongo.changes import contents
 from tests.support.commands import environment
+from tests.support.mongo_databases import drop_user_databases
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tiering import errors
 from tiering.backup import api
@@ -27,7 +28,7 @@ from tiering.model.backup import BackupKind, BackupState
 from tiering.recovery.api import backed_up_sources
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS, drop_user_databases
+from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS
 from tiering.tradingagents.originals.lock import lock_originals
 from tiering.tradingagents.stubs import STATE_DATABASE
 

@@ -10,6 +10,7 @@ import pytest
 from tests.backup.mongo.orders import ORDERS, now, write, write_archived
 from tests.backup.mongo.orders import copy as copy_collections
 from tests.faults.recovery.mongo_pitr import Archiver
+from tests.support.mongo_databases import drop_user_databases
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
@@ -18,7 +19,6 @@ from tiering.backup.mongo.oplog import needs_backup
 from tiering.backup.mongo.take import take_mongo_backup
 from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow

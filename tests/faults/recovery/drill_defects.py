@@ -337,7 +337,7 @@ def histories_differ(p: Planting) -> None:
     beat = first_beat("f0f0f0f0", datetime.now(UTC) + timedelta(hours=1))
     ledger = next(lane.ledger for lane in p.world.heart.lanes if isinstance(lane.ledger, MongoBeats))
     ledger.append([beat, next_beat(beat, beat.at)])
-    documents = ledger.database._collection("tiering_heartbeat")
+    documents = ledger.database.collection("tiering_heartbeat")
     p.undo.callback(documents.delete_many, {"chain": "f0f0f0f0"})
 
 

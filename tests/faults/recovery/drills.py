@@ -20,10 +20,9 @@ from typing import TypeVar
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect, Planting
 from tests.faults.rows import OUT, merge
-from tests.support.setups.drill import DrillPlatform, open_drill_world
+from tests.support.setups.drill import DrillPlatform, open_drill_world, run_drill
 from tiering.embedded import Stack
 from tiering.model.recovery import DrillReport, Incident
-from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import failure_codes
 
 CASES = [(tier, incident) for tier in (1, 2, 3) for incident in Incident]

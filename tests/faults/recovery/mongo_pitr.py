@@ -18,6 +18,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 
 from tests.faults.recovery.mongo_load import Load, State, differences, state_of
+from tests.support.mongo_databases import drop_user_databases
 from tests.support.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog
@@ -28,7 +29,6 @@ from tiering.backup.stores.mongo.staging import StagedRestore
 from tiering.embedded import Stack
 from tiering.model.backup import Backup
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import OplogPosition
 
 Client = MongoClient[dict[str, Any]]

@@ -7,7 +7,7 @@ import logging
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -29,8 +29,11 @@ from tiering.embedded import Stack
 from tiering.lifecycle import install
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
+from tiering.model.recovery import DrillReport, Incident
 from tiering.policy.parser import parse_policies
 from tiering.recovery import api, baseline
+from tiering.recovery.corruption import Check
+from tiering.recovery.drill import RecoveryDrill, run_stages
 from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, Settings
@@ -181,3 +184,19 @@ def _archiving(world: DrillPlatform) -> Iterator[None]:
 
 def _now() -> datetime:
     return datetime.now(UTC)
+
+
+def run_drill(
+    kit: DrillKit,
+    tier: int,
+    incident: Incident,
+    *,
+    seed: int,
+    incident_at: datetime | None = None,
+    check: Check | None = None,
+    is_quick: bool = False,
+) -> DrillReport:
+    """Run one `RecoveryDrill` and return its report, whether it passed or not."""
+    drill = RecoveryDrill(kit, tier, incident, seed=seed, incident_at=incident_at, check=check, is_quick=is_quick)
+    with closing(drill):
+        return run_stages(drill)

@@ -37,7 +37,7 @@ def _time_values(
     documents: MongoDatabase, collection: str, column: SubjectColumn, person: DataSubject, time_field: TimeField
 ) -> list[Any]:
     with map_errors("find a person in", collection):
-        cursor = documents._collection(collection).find(_people_filter(column, [person]), time_field.projection)
+        cursor = documents.collection(collection).find(_people_filter(column, [person]), time_field.projection)
         with closing(cursor):
             return [time_field.value_in(document) for document in cursor]
 
@@ -60,7 +60,7 @@ def iter_subjects(
     group = {"$group": {"_id": key, "at": {"$min": time}}}
     with (
         map_errors("list the subjects of", collection),
-        closing(documents._collection(collection).aggregate([group], allowDiskUse=True, collation=_BYTEWISE)) as cursor,
+        closing(documents.collection(collection).aggregate([group], allowDiskUse=True, collation=_BYTEWISE)) as cursor,
     ):
         for row in cursor:
             subject = row["_id"].get("subject")
@@ -96,7 +96,7 @@ def read_raw_batches(documents: MongoDatabase, collection: str) -> Iterator[byte
     """Yield a whole collection as batches of BSON."""
     with (
         map_errors("scan", collection),
-        closing(documents._collection(collection).find_raw_batches(batch_size=1000)) as cursor,
+        closing(documents.collection(collection).find_raw_batches(batch_size=1000)) as cursor,
     ):
         yield from iter_raw_batches(cursor)
 
@@ -108,9 +108,7 @@ def find_candidates(
     if len(people) == 1:
         return people
     with map_errors("find a person in", collection):
-        values = documents._collection(collection).distinct(
-            subject_path(column.dataset), _people_filter(column, people)
-        )
+        values = documents.collection(collection).distinct(subject_path(column.dataset), _people_filter(column, people))
     ids = set(identify_value(values, column.space))
     if ids.difference(*(person.ids for person in people)):  # a collation has found a new spelling
         return people

@@ -34,7 +34,7 @@ def write_to_postgres(database: Postgres) -> int:
 def write_to_mongo(database: MongoDatabase) -> str:
     """Write, read and drop one document, and list the collections."""
     with map_errors("write to", database.name):
-        probe = database._collection("tiering_drill_probe")
+        probe = database.collection("tiering_drill_probe")
         probe.insert_one({"_id": "probe"})
         count = probe.count_documents({})
         probe.drop()

@@ -104,14 +104,15 @@ class MongoDatabase:
         except PyMongoError:
             raise bad_url_error(self.name) from None
 
-    def _collection(self, collection: str) -> Collection[dict[str, Any]]:
+    def collection(self, collection: str) -> Collection[dict[str, Any]]:
+        """Return the driver's collection, without the write guard. To change data, use `writable_collection`."""
         return self.database[collection]
 
     def writable_collection(self, collection: str, *, is_deletion: bool = False) -> Collection[dict[str, Any]]:
         """Return the driver's collection for a change, if the guard allows one."""
         if self.guard:
             self.guard(is_deletion)
-        return self._collection(collection)
+        return self.collection(collection)
 
     def pace(self, collection: str, count: int, size_bytes: int = 0) -> None:
         """Wait until the replica set can take a write of `count` documents. A delete has no `size_bytes`."""
@@ -123,7 +124,7 @@ class MongoDatabase:
         self, collection: str, operation: str, seconds: float | None
     ) -> Iterator[Collection[dict[str, Any]]]:
         """Yield the driver's collection, with its errors mapped and a timeout for the whole block."""
-        handle = self._collection(collection)
+        handle = self.collection(collection)
         with map_errors(operation, self.name), timeout(seconds):
             yield handle
 
@@ -198,7 +199,7 @@ class MongoDatabase:
         """Return whether a collection has a validator that our user may bypass. The role `readWrite` may not."""
         if (self.collection_options(collection) or {}).get("validator"):
             with suppress(AccessDenied), map_errors("query", collection):
-                self._collection(collection).replace_one({"_id": {"$in": []}}, {}, bypass_document_validation=True)
+                self.collection(collection).replace_one({"_id": {"$in": []}}, {}, bypass_document_validation=True)
                 return True
         return False
 
@@ -221,7 +222,7 @@ class MongoDatabase:
     def indexes(self, collection: str) -> list[dict[str, Any]]:
         """List the specifications of a collection's indexes."""
         with map_errors("list indexes of", collection):
-            return [dict(index) for index in self._collection(collection).list_indexes()]
+            return [dict(index) for index in self.collection(collection).list_indexes()]
 
     def copy_indexes(self, collection: str, indexes: Sequence[dict[str, Any]]) -> None:
         """Create those of another collection's `indexes` that are missing, for lookups only.
@@ -268,13 +269,13 @@ class MongoDatabase:
         fields = time_field.projection
         order = [(time_field.name, direction)]
         with map_errors("query", collection):
-            document = self._collection(collection).find_one(query, fields, sort=order)
+            document = self.collection(collection).find_one(query, fields, sort=order)
         return time_field.value_in(document)
 
     def _read_times(self, collection: str, time_field: TimeField, query: Filter) -> Iterator[int]:
         """Read the times of the matching documents, in microseconds since 1970."""
         fields = time_field.projection
-        with map_errors("query", collection), closing(self._collection(collection).find(query, fields)) as cursor:
+        with map_errors("query", collection), closing(self.collection(collection).find(query, fields)) as cursor:
             for document in cursor:
                 if (micros := time_field.micros(time_field.value_in(document))) is not None:
                     yield micros
@@ -282,12 +283,12 @@ class MongoDatabase:
     def count(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
         """Count the documents of `[begin, end)`."""
         with map_errors("count", collection):
-            return self._collection(collection).count_documents(time_field.filter(begin, end))
+            return self.collection(collection).count_documents(time_field.filter(begin, end))
 
     def estimated_count(self, collection: str) -> int:
         """Return the number of documents according to the collection's metadata, without a scan."""
         with map_errors("count", collection):
-            return self._collection(collection).estimated_document_count()
+            return self.collection(collection).estimated_document_count()
 
     def count_by_hour(
         self, collection: str, time_field: TimeField, begin: datetime, end: datetime
@@ -300,7 +301,7 @@ class MongoDatabase:
             {"$group": {"_id": {"$floor": {"$divide": [since_1970, _HOUR // _MS]}}, "count": {"$sum": 1}}},
         ]
         with map_errors("count", collection):
-            hours = Counter({int(h["_id"]): h["count"] for h in self._collection(collection).aggregate(pipeline)})
+            hours = Counter({int(h["_id"]): h["count"] for h in self.collection(collection).aggregate(pipeline)})
         length = _HOUR // _TICK
         for query in other_filters:
             hours.update(micros // length for micros in self._read_times(collection, time_field, query))
@@ -309,7 +310,7 @@ class MongoDatabase:
     def count_undated(self, collection: str, time_field: TimeField) -> int:
         """Count the documents that belong to no unit, because their field has no time."""
         with map_errors("count", collection):
-            return self._collection(collection).count_documents(time_field.undated_filter())
+            return self.collection(collection).count_documents(time_field.undated_filter())
 
     def read(
         self, collection: str, time_field: TimeField, begin: datetime, end: datetime, *, batch_bytes: int = _BATCH_BYTES
@@ -343,9 +344,9 @@ class MongoDatabase:
 
         with map_errors("read", collection):
             if collection not in self._mean_bytes:
-                self._mean_bytes[collection] = mean_document_bytes(self._collection(collection)) or _ASSUMED_BYTES
+                self._mean_bytes[collection] = mean_document_bytes(self.collection(collection)) or _ASSUMED_BYTES
             size = batch_bytes // self._mean_bytes[collection]
-            cursor = self._collection(collection).find_raw_batches(
+            cursor = self.collection(collection).find_raw_batches(
                 query,
                 fields or None,
                 sort=[(order, ASCENDING)] if order else None,
@@ -377,7 +378,7 @@ class MongoDatabase:
         from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
 
         with map_errors("read", collection):
-            source = self._collection(collection)
+            source = self.collection(collection)
             for group in id_groups(ids):
                 cursor = source.find_raw_batches(ids_filter(group), fields or None, batch_size=len(group) + 1)
                 with closing(cursor):
@@ -493,7 +494,7 @@ class MongoDatabase:
     def size_bytes(self, collection: str, count: int | None = None) -> int:
         """Estimate the uncompressed size of `count` documents (None: all) from their mean size."""
         with map_errors("measure", collection):
-            source = self._collection(collection)
+            source = self.collection(collection)
             if count is None:
                 count = source.estimated_document_count()
             return count * (mean_document_bytes(source) or _ASSUMED_BYTES) if count else 0

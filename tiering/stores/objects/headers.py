@@ -9,16 +9,29 @@ from __future__ import annotations
 from http.client import HTTPResponse, RemoteDisconnected
 from typing import IO, TYPE_CHECKING, Any
 
+import botocore
 from botocore import awsrequest
 from typing_extensions import override
+
+from tiering.errors import Unsupported
 
 if TYPE_CHECKING:
     from botocore.client import BaseClient
 
 
 def reject_truncated_headers(client: BaseClient) -> None:
-    """Make a botocore client treat truncated headers as a lost connection, which it retries."""
-    client._endpoint.http_session._pool_classes_by_scheme.update(http=_Pool, https=_TlsPool)
+    """Make a botocore client treat truncated headers as a lost connection, which it retries.
+
+    Raises:
+        Unsupported: botocore has renamed the private attributes that this needs.
+    """
+    try:
+        pool_classes = client._endpoint.http_session._pool_classes_by_scheme
+    except AttributeError as exc:
+        cause = f"with botocore {botocore.__version__}, a truncated response would pass for a whole one ({exc})"
+        hint = "Upgrade Tiering, or install the version of botocore that its constraints.txt names."
+        raise Unsupported("connect to", "S3", cause, hint) from exc
+    pool_classes.update(http=_Pool, https=_TlsPool)
 
 
 class _CompleteLines:

@@ -143,7 +143,7 @@ class MongoBeats:
         """Return the newest heartbeats, oldest first."""
         with map_errors("read heartbeat", self.name):
             order = [("at", DESCENDING), ("seq", DESCENDING)]
-            documents = list(self.database._collection(COLLECTION).find().sort(order).limit(limit))
+            documents = list(self.database.collection(COLLECTION).find().sort(order).limit(limit))
         # The client returns dates as milliseconds, to support those beyond Python's range of years.
         return [_parse_beat(document, COLLECTION) for document in reversed(documents)]
 

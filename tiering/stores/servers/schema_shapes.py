@@ -69,7 +69,7 @@ def mongo_shape(database: MongoDatabase) -> dict[str, str]:
     with map_errors("describe", database.name):
         for name in database.collections():
             shape[f"collection {name}"] = ""
-            for index in database._collection(name).list_indexes():
+            for index in database.collection(name).list_indexes():
                 spec = {key: index[key] for key in ("key", "unique", "sparse") if key in index}
                 shape[f"index {name}.{index['name']}"] = _shorten_text(json.dumps(spec, default=str))
                 if "expireAfterSeconds" in index:

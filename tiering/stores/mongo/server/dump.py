@@ -151,12 +151,6 @@ def drop_database(server: MongoServer, name: str) -> None:
         server.client.drop_database(name)
 
 
-def drop_user_databases(server: MongoServer) -> None:
-    """Drop every user database."""
-    for name in server.databases():
-        drop_database(server, name)
-
-
 def rename_collection(server: MongoServer, old: str, new: str) -> None:
     """Rename a collection, possibly into another database, replacing any collection with the new name."""
     with map_errors("rename", old):
