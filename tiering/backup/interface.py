@@ -190,8 +190,8 @@ class StoreBackups(ABC):
         return self.restore(RestoreRequest(at.isoformat(), place, at, is_approved))
 
     @abstractmethod
-    def describe_contents(self, place: str) -> str:
-        """Describe the data at a destination, for example "3 collections"; return "" if it is empty."""
+    def describe_contents(self, place: str) -> str | None:
+        """Describe the data at a destination, for example "3 collections"; return None if it is empty."""
 
     def redact(self, place: str) -> str:
         """Return a destination without its credentials."""

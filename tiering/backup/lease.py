@@ -187,7 +187,7 @@ def retry_when_released(
         except LeaseHeld as exc:
             if exc.subject != subject:
                 raise
-            holder = exc.cause
+            holder: str | None = exc.cause
 
         log.warning("waiting for the lease of %s: %s", subject, holder)
         pause_seconds = 0.1
@@ -231,26 +231,26 @@ def _free_epoch(epochs: EpochLog, expires_after: timedelta, outage_max: timedelt
     return epoch + 1
 
 
-def _await_late_renewal(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
-    """Poll an expired lease for three renewal intervals. Describe its holder if it is renewed, or else return ""."""
+def _await_late_renewal(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str | None:
+    """Poll an expired lease for three renewal intervals. Describe its holder if it is renewed, or else return None."""
     log.warning("the lease of %s has expired; waiting to see whether its holder is back", epochs.subject)
     for _ in range(3 * _POLLS_PER_EXPIRY // _RENEWALS_PER_EXPIRY):
         time.sleep(expires_after.total_seconds() / _POLLS_PER_EXPIRY)
         if holder := _find_holder(epochs, epoch, expires_after):
             return holder
-    return ""
+    return None
 
 
-def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
-    """Describe an epoch's holder; return "" if the epoch is closed or has expired, or if the holder has exited."""
+def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str | None:
+    """Describe an epoch's holder; return None if the epoch is closed or has expired, or if the holder has exited."""
     state = epochs.read_state(epoch)
     silent_for = state.time_since_renewal()
     if silent_for is None or CLOSED in state.objects or silent_for >= expires_after:
-        return ""
+        return None
     try:
         holder = epochs.read(epoch, HELD)
     except KeyMissing:
         return "a process with another backup key holds it"
     if has_exited(str(holder.get("process", ""))):
-        return ""
+        return None
     return f"{holder.get('owner')} has held it since {holder.get('since')}"

@@ -15,7 +15,9 @@ from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 
 
-def find_hold_reason(holds: DatasetHolds, dataset: Dataset, begin: datetime | None, grid: UnitGrid | None) -> str:
+def find_hold_reason(
+    holds: DatasetHolds, dataset: Dataset, begin: datetime | None, grid: UnitGrid | None
+) -> str | None:
     """Return why the rows that were counted under a start are held. Those of a moved unit's copy need no `grid`."""
     if begin is None or grid is None:
         return holds.reason_for_copy(begin)

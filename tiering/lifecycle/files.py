@@ -78,7 +78,7 @@ def survey_files(stores: Stores, dataset: Dataset) -> tuple[list[Residence], dat
                 move_state=move.state if move else None,
                 move_transition=move.transition if move else None,
                 quarantine=move.problem if move and move.state is State.QUARANTINED else "",
-                hold=holds.reason_for(residence.unit),
+                hold=holds.reason_for(residence.unit) or "",
                 lease_owner=leases.get(move.move_id, "") if move else "",
                 written_at=max((record.created_at for record in objects.get(begin, [])), default=None),
                 backed_up_at=backed_up_at(dataset, residence.tier, backup_times),

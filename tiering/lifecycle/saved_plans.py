@@ -448,8 +448,8 @@ def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now
     return changes
 
 
-def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdict: Move | Stay | None) -> str:
-    """Describe how a unit has changed since the plan was made. Return an empty string if it has not."""
+def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdict: Move | Stay | None) -> str | None:
+    """Describe how a unit has changed since the plan was made. Return None if it has not."""
     unit = _parse_unit(row)
     if residence is None or verdict is None:
         return f"{unit.name} no longer has rows"
@@ -466,7 +466,7 @@ def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdic
         return f"{unit.name}: {row['transition']} is not due, {verdict.reasons[0].code}: {verdict.reasons[0].text}"
     if (verdict.transition, verdict.unit) != (row["transition"], unit):
         return f"{unit.name}: {verdict.transition} of generation {verdict.unit.generation} comes first"
-    return ""
+    return None
 
 
 def _begin_moves(

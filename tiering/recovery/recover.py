@@ -156,7 +156,7 @@ def plan_recovery(
             backups.store,
             backups.source,
             backups.redact(place),
-            backups.describe_contents(place),
+            backups.describe_contents(place) or "",
             backups.newest_entry(at if backups.is_logical else None).backup.backup_id,
             cluster=backups.cluster,
         )

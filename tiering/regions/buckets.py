@@ -103,10 +103,10 @@ def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -
             yield BucketPair("backups", region, source, target, ("lease/",))
 
 
-def unmirrored_reason(name: str, origin: RegionSettings, remote: RegionSettings) -> str:
-    """Return why `remote` has no mirror of a bucket; "" if both regions share backups at a separate endpoint."""
+def unmirrored_reason(name: str, origin: RegionSettings, remote: RegionSettings) -> str | None:
+    """Return why `remote` has no mirror of a bucket; None if both regions share backups at a separate endpoint."""
     if name == "backups" and remote.backup_dir:
         return "its backup location is a directory, to which the mirror cannot copy"
     if name == "backups" and is_same_location(open_backup_location(origin), open_backup_location(remote)):
-        return "" if origin.backup_s3_url not in (None, origin.s3_url) else "its bucket is the primary's"
+        return None if origin.backup_s3_url not in (None, origin.s3_url) else "its bucket is the primary's"
     return "the bucket does not exist, or may be another account's: see `tiering doctor`"

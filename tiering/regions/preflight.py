@@ -97,7 +97,7 @@ def _check_files_writable(region: RegionSettings) -> None:
     records.discard([f"{MIRROR_PREFIX}probe"])
 
 
-def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_planned: bool) -> str:
+def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_planned: bool) -> str | None:
     with closing(Postgres(url, source)) as database:
         with database.transaction("inspect", source, read_only=True) as connection:
             [(user, may_insert, is_fenced)] = fetch(connection, _TARGET)
@@ -108,10 +108,12 @@ def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_plann
         if is_fenced and (cause := postgres_fence(region, source, url).fencing_obstacle()):
             return f"it has a fence that could not be lifted: {cause}"
         promoter = open_promoter(region, source)
-        return promoter.promotion_obstacle(is_planned=True) if promoter and is_planned and is_standby(database) else ""
+        return (
+            promoter.promotion_obstacle(is_planned=True) if promoter and is_planned and is_standby(database) else None
+        )
 
 
-def _check_secondary(url: SecretStr, is_planned: bool) -> str:
+def _check_secondary(url: SecretStr, is_planned: bool) -> str | None:
     with closing(RegionMembers(url, "MongoDB")) as members:
         member = members.most_advanced()
         if is_planned and not members.has_remote_members(member):
@@ -122,7 +124,7 @@ def _check_secondary(url: SecretStr, is_planned: bool) -> str:
         return denial_reason(member, {"insert"}, "verify it: grant the role readWrite")
 
 
-def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str:
+def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str | None:
     if source not in postgres_servers(target):
         return "the other region has no replica of it"
     with closing(Postgres(url, source)) as database:
@@ -135,11 +137,11 @@ def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: 
     return postgres_fence(region, source, url).fencing_obstacle()
 
 
-def _check_members(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str:
+def _check_members(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str | None:
     if source not in mongo_servers(target):
         return "the other region has no replica of it"
     if "mongodb" in region.manual_promotion:
         is_manual = "mongodb" in target.manual_promotion
-        return "" if is_manual else "it is not fenced, so TIERING_MANUAL_PROMOTION must name it in both regions"
+        return None if is_manual else "it is not fenced, so TIERING_MANUAL_PROMOTION must name it in both regions"
     with closing(RegionMembers(url, source)) as members:
         return members.fencing_obstacle()

@@ -53,8 +53,8 @@ class _ManualPromoter(Promoter):
 
     streams_log: bool
 
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
-        return ""
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
+        return None
 
     def promote(self, *, is_planned: bool = False) -> None:
         """Do nothing: the person has already promoted the server."""
@@ -67,7 +67,7 @@ class _OutOfReach(Promoter):
     error: errors.SettingsError
     streams_log: bool = True
 
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
         return str(self.error)
 
     def promote(self, *, is_planned: bool = False) -> None:

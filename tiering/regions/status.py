@@ -130,13 +130,13 @@ def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False)
             name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed"
         )
     role = Role.PRIMARY if member.is_primary else Role.COPY
-    problem = "" if member.is_primary or is_manual else election_obstacle(member)
+    problem = "" if member.is_primary or is_manual else election_obstacle(member) or ""
     if member.is_primary and not members.has_remote_members(member) and _was_fed_by_follower(member.server):
         role = Role.COPY
         problem = "it is an earlier release's copy: run `tiering stack up --regions 2`"
     with closing(MongoDatabase(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
-        return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem)
+        return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem or "")
 
 
 def _was_fed_by_follower(server: MongoServer) -> bool:
@@ -155,7 +155,7 @@ def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> 
         return None
     role, problem = (Role.COPY, group.promotion_obstacle()) if group and group.is_secondary() else redis.role()
     ledger = RegionRedisBeats(name, redis)
-    return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem)
+    return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem or "")
 
 
 def open_lag_collector(settings: Settings, exit_stack: ExitStack) -> Callable[[], Sample] | None:

@@ -167,21 +167,21 @@ class TableInspection:
                 keys = plural(selection.count_flagged(REUSED), "key")
                 yield f"{keys} of {table} may have been used again: {evidence}. {_REUSED_HINT}"
 
-    def _flag_reused_keys(self, selection: RowSelection, references: Sequence[Reference]) -> str:
-        """Return the evidence, or "" if no row was flagged."""
+    def _flag_reused_keys(self, selection: RowSelection, references: Sequence[Reference]) -> str | None:
+        """Return the evidence, or None if no row was flagged."""
         shape = selection.shape
         side = self.comparison.side.hot
         for reference in references:
             if set(reference.key.referenced) != set(shape.key) and self._flag_taken_values(reference):
                 return f"another row has the value that {reference.key.table} refers to"
         if not selection.has_other_versions():
-            return ""
+            return None
         earlier_positions = catalog.read_sequence_positions(side, shape.name)
         for column, position in catalog.read_sequence_positions(self.comparison.stores.hot, shape.name).items():
             if column in shape.key and selection.flag_reissued(column, position, earlier_positions.get(column)):
                 return f"the sequence of {column} was restarted"
         if all(column.pg_type == "uuid" for column in shape.columns if column.name in shape.key):
-            return ""
+            return None
         derived = {trigger.stamped_column for trigger in self._read_triggers(selection)}
         for reference in references:
             for trigger in self._read_triggers(reference.child):
@@ -189,7 +189,7 @@ class TableInspection:
         unique_keys = catalog.read_unique_keys(side, shape.name)
         children = [link.key.table for link in references if link.flag_doubtful_parents(unique_keys, derived)]
         return (
-            f"today's row has other values, and none of them ties it to the rows of {children[0]}" if children else ""
+            f"today's row has other values, and none of them ties it to the rows of {children[0]}" if children else None
         )
 
     def _flag_taken_values(self, reference: Reference) -> int:

@@ -127,9 +127,9 @@ class TableWriter:
                 break
         return count
 
-    def _find_lasting_cause(self) -> str:
+    def _find_lasting_cause(self) -> str | None:
         causes = self._recent_causes
-        return causes[-1] if causes and causes.count(causes[-1]) >= REFUSALS_MAX else ""
+        return causes[-1] if causes and causes.count(causes[-1]) >= REFUSALS_MAX else None
 
     def _write_batch(self, selection: RowSelection, rows: Sequence[SelectedRow], cycle: Sequence[Reference]) -> int:
         if self._find_lasting_cause():

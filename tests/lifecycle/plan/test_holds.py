@@ -27,10 +27,10 @@ def test_a_copy_has_the_length_of_its_unit_even_if_its_key_lacks_the_minutes():
     holds = held(100, 101, {hour(18.5): hour(700)})
     assert holds.reason_for_copy(hour(18.5)) == "a case"
     assert holds.reason_for_copy(hour(18)) == "a case"
-    assert holds.reason_for_copy(hour(0)) == ""
+    assert holds.reason_for_copy(hour(0)) is None
 
 
 def test_only_a_hold_on_the_dataset_covers_rows_without_a_time():
-    assert held(0, 1, {}).reason_for_copy(None) == ""
+    assert held(0, 1, {}).reason_for_copy(None) is None
     whole = DatasetHolds((Hold("events", None, "a case", "counsel"),), Span(days=1), {})
     assert whole.reason_for_copy(None) == "a case"

@@ -104,7 +104,7 @@ def test_only_an_aurora_failover_allows_data_loss_and_it_skips_the_old_region(aw
     rds = aws.client("rds")
     rds.create_global_cluster(GlobalClusterIdentifier="world", Engine=ENGINE)
     east, west = (create_cluster(aws.client("rds", at), GlobalClusterIdentifier="world")[1] for at in (EAST, WEST))
-    assert open_postgres_operator(west).promotion_obstacle() == ""
+    assert open_postgres_operator(west).promotion_obstacle() is None
     assert "reports it as the primary" in open_postgres_operator(east).promotion_obstacle()
     open_postgres_operator(east).promote()
     (database,) = [
@@ -207,7 +207,7 @@ def test_obstacles_of_aurora_are_found_in_advance(aws):
         with answering(SimulatePrincipalPolicy=lambda _, body=body: Answer(200, body)):
             operator = open_postgres_operator(arn)
             reasons = operator.promotion_obstacle(is_planned=True), operator.fencing_obstacle()
-        assert ["lacks the permission rds:" in reason for reason in reasons] == [decision != "allowed"] * 2
+        assert ["lacks the permission rds:" in str(reason) for reason in reasons] == [decision != "allowed"] * 2
 
 
 def test_cancelled_switchover_is_not_under_way():

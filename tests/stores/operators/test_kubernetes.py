@@ -133,7 +133,7 @@ def test_a_replica_cluster_is_promoted_in_its_own_notation(api, cluster, followi
     source = {"source": "west"}
     assert "is not a replica cluster" in promoter.promotion_obstacle()
     api.patch(cluster, spec={"replica": following | source})
-    assert promoter.promotion_obstacle() == ""
+    assert promoter.promotion_obstacle() is None
     assert api.spec(cluster)["replica"] == following | source, "the check is a dry run"
     for _ in range(2):
         promoter.promote()
@@ -147,7 +147,7 @@ def test_non_superuser_fences_through_the_operator(api, cluster, servers):
     url = f"postgresql://%s:p@127.0.0.1:{servers.state.port('postgres')}/trading"
     fence = postgres_fence(RegionSettings(hot_pg_operator=POSTGRES), "main", SecretStr(url % "guard"))
     before = api.spec(cluster)
-    assert (fence.fencing_obstacle(), api.spec(cluster)) == ("", before)
+    assert (fence.fencing_obstacle(), api.spec(cluster)) == (None, before)
     assert "forbidden" in open_postgres_operator(POSTGRES.replace("east", "stranger")).fencing_obstacle()
     with closing(psycopg2.connect(url % "app")) as application, ThreadPoolExecutor() as pool:
         application.cursor().execute("CREATE TEMP TABLE begun_before ()")

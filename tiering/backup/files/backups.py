@@ -124,9 +124,9 @@ class FileBackups(StoreBackups):
         directories.require_replaceable(Path(place))
 
     @override
-    def describe_contents(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str | None:
         count = len(list(Path(place).iterdir())) if Path(place).is_dir() else 0
-        return f"a directory with {plural(count, 'entry', 'entries')}" if count else ""
+        return f"a directory with {plural(count, 'entry', 'entries')}" if count else None
 
     @override
     @contextmanager

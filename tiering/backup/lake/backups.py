@@ -128,12 +128,12 @@ class LakeBackups(StoreBackups):
         return text + (f"; {result.missing} more in no backup" if result.missing else "")
 
     @override
-    def describe_contents(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str | None:
         if place == IN_PLACE:  # only missing objects are written without approval
-            return ""
+            return None
         buckets = _open_recorded_buckets(self.newest_entry().backup, _parse_endpoint(place))
         used_buckets = [bucket.bucket for bucket in buckets.values() if _has_objects(bucket)]
-        return f"buckets with objects: {', '.join(used_buckets)}" if used_buckets else ""
+        return f"buckets with objects: {', '.join(used_buckets)}" if used_buckets else None
 
     @override
     @contextmanager

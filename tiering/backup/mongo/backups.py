@@ -178,7 +178,7 @@ class MongoBackups(StoreBackups):
         return at.isoformat()
 
     @override
-    def describe_contents(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str | None:
         with MongoServer(SecretStr(place), "destination MongoDB") as server:
             return replacement.describe_server_contents(server)
 

@@ -34,13 +34,13 @@ SPACE_FACTOR = 3
 _IF_INTERRUPTED = f"the server's data is kept until the restore is verified; after a crash, {ABORT_COMMAND} returns it"
 
 
-def describe_server_contents(server: MongoServer) -> str:
-    """Describe the applications' data on a server; return "" if there is none."""
+def describe_server_contents(server: MongoServer) -> str | None:
+    """Describe the applications' data on a server; return None if there is none."""
     with suppress(AccessDenied):  # the user may be limited to the application's databases
         if read_restore_phase(server) is RestorePhase.SWAPPING:
             return "the collections of an unfinished restore"
     names = read_inventory(server).namespaces
-    return f"{plural(len(names), 'collection')}, including {names[0]}" if names else ""
+    return f"{plural(len(names), 'collection')}, including {names[0]}" if names else None
 
 
 def describe_ended_restore(phase: RestorePhase | None) -> str:

@@ -56,7 +56,7 @@ class OplogWindow:
         self.objects: list[StoredObject] = []
         self.count = 0
         self.written_at: datetime | None = None
-        self.obstacle = ""
+        self.obstacle: str | None = None
 
     def __enter__(self) -> OplogWindow:
         self._read_entries()  # a missing privilege fails here, not after the dump

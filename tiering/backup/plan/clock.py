@@ -25,15 +25,15 @@ def detect_clock_jump(
     max_retention: timedelta,
     since: datetime,
     scheduled_gap: timedelta = timedelta(),
-) -> str:
-    """Return why the clock may be ahead, or "".
+) -> str | None:
+    """Return why the clock may be ahead, or None.
 
     `max_retention` is the longest retention period. A *silence* is a period of over `SILENCE_MAX` in which nothing
     was stored. Silences that ended before `since` are ignored, because expiry creates them too. The limits grow
     with `scheduled_gap`, the longest time between two scheduled backups, if that exceeds a day.
     """
     if not entries:
-        return ""
+        return None
     times = sorted(stored_times(entries, logs))
     allowance = max(timedelta(), scheduled_gap - timedelta(days=1))
     if now - times[-1] > CLOCK_AHEAD_MAX + allowance:
@@ -50,7 +50,7 @@ def detect_clock_jump(
         if since < after and now < resumes_at:
             silence = f"nothing was stored from {format_time(before)} to {format_time(after)}"
             return f"{silence}, so the clock may have jumped; retention resumes on {format_time(resumes_at)}"
-    return ""
+    return None
 
 
 def _irregular_gaps(times: Sequence[datetime], silence_max: timedelta) -> list[tuple[datetime, datetime]]:

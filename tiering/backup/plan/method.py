@@ -7,8 +7,8 @@ from tiering.model.servers import PostgresFacts
 PHYSICAL_VERSION_MIN = 15
 
 
-def find_physical_obstacle(facts: PostgresFacts) -> str:
-    """Return why physical backups are impossible, or "".
+def find_physical_obstacle(facts: PostgresFacts) -> str | None:
+    """Return why physical backups are impossible, or None.
 
     A temporary condition, such as a lack of WAL senders, is no obstacle: it must not switch a source to logical
     backups.
@@ -29,4 +29,4 @@ def find_physical_obstacle(facts: PostgresFacts) -> str:
         return "wal_level is minimal"
     if facts.tablespaces:
         return "it has additional tablespaces"
-    return ""
+    return None

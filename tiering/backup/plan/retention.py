@@ -478,14 +478,14 @@ def _reason_to_keep_range(
     floor: str | None,
     backup_ranges: Sequence[tuple[str, str, str, str]],
     window_start: datetime | None,
-) -> str:
+) -> str | None:
     if window_start is not None and span.log.stored_at >= window_start:
         return "inside the PITR window"
     if floor is not None and span.ends > floor:
         return "needed to reach the PITR window"
     backup_ids = (backup_id for backup_id, _, first, last in backup_ranges if span.begins < last and span.ends > first)
     backup_id = next(backup_ids, None)
-    return f"{backup_id} needs it to become consistent" if backup_id else ""
+    return f"{backup_id} needs it to become consistent" if backup_id else None
 
 
 def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
@@ -498,14 +498,14 @@ def _consistency_range(backup: Backup) -> tuple[str, str, str, str]:
     return backup.backup_id, backup.incarnation, encode_position(lsn_text(begins)), encode_position(ends)
 
 
-def _reason_to_keep_all(entries: Sequence[CatalogueEntry], reasons: Mapping[str, Sequence[str]]) -> str:
-    """Return the reason why nothing may expire, or ""."""
+def _reason_to_keep_all(entries: Sequence[CatalogueEntry], reasons: Mapping[str, Sequence[str]]) -> str | None:
+    """Return the reason why nothing may expire, or None."""
     if not entries:
         return "there is no backup"
     for entry in restorable_entries(entries):
         is_proven_full = entry.state is BackupState.PROVEN and entry.backup.kind is not BackupKind.INCREMENTAL
         if is_proven_full and reasons[entry.backup.backup_id]:
-            return ""
+            return None
     return "no full backup is proven"
 
 

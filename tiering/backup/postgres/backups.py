@@ -173,10 +173,10 @@ class PostgresBackups(StoreBackups):
         directories.require_replaceable(Path(place))
 
     @override
-    def describe_contents(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str | None:
         directory = Path(place)
         if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
-            return ""
+            return None
         if not (directory / "PG_VERSION").exists():
             return "files that are not a PostgreSQL data directory"
         return _RUNNING_SERVER if _has_running_server(directory) else "a PostgreSQL data directory"

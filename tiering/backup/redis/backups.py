@@ -86,9 +86,9 @@ class RedisBackups(StoreBackups):
         return RestoreResult(f"{plural(keys, 'key')} as of {backup_time}, from {backup.backup_id}")
 
     @override
-    def describe_contents(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str | None:
         keys = count_keys(SecretStr(place))
-        return plural(keys, "key") if keys else ""
+        return plural(keys, "key") if keys else None
 
     @override
     def redact(self, place: str) -> str:

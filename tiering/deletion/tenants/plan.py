@@ -165,8 +165,8 @@ def index_tenants(index: TenantIndex, unit: Unit, tenants: Iterable[str]) -> Non
         index.ranges[tenant] = min(begin, unit.begin), max(end, unit.end)
 
 
-def explain_wait(dataset: Dataset, residence: Residence) -> str:
-    """Say what would keep a unit from expiring as a whole, and so keeps its tenants' rows too; otherwise ""."""
+def explain_wait(dataset: Dataset, residence: Residence) -> str | None:
+    """Say what would keep a unit from expiring as a whole, and so keeps its tenants' rows too; otherwise None."""
     if residence.hold:
         return f"under legal hold: {residence.hold}"
     if residence.is_kept:
@@ -175,12 +175,12 @@ def explain_wait(dataset: Dataset, residence: Residence) -> str:
         return "in quarantine"
     if dataset.wait_for_backup and (residence.backed_up_at or EARLIEST) < (residence.written_at or residence.unit.end):
         return "no backup contains it yet"
-    return ""
+    return None
 
 
-def explain_unusual(due_units: Sequence[DueUnit], residences: Sequence[Residence]) -> str:
-    """Say so if too large a share of the dataset has come due suddenly; otherwise ""."""
+def explain_unusual(due_units: Sequence[DueUnit], residences: Sequence[Residence]) -> str | None:
+    """Say so if too large a share of the dataset has come due suddenly; otherwise None."""
     row_counts = {residence.unit.begin: residence.row_count for residence in residences}
     row_counts |= {due.unit.begin: due.row_count for due in due_units}  # counted, where the survey estimates
     share = sum(due.sudden_count for due in due_units) / max(1, sum(row_counts.values()))
-    return f"the retention of tenants suddenly takes {share:.0%} of the dataset" if share > SHARE_MAX else ""
+    return f"the retention of tenants suddenly takes {share:.0%} of the dataset" if share > SHARE_MAX else None

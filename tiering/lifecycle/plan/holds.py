@@ -14,7 +14,7 @@ from tiering.policy.spans import add_span
 
 @dataclass(frozen=True, slots=True)
 class DatasetHolds:
-    """The holds that protect a dataset. Each `reason_…` method returns "" for what is not held.
+    """The holds that protect a dataset. Each `reason_…` method returns None for what is not held.
 
     Attributes:
         unit_ends: for the start of each unit that has ever moved, the latest end that it has had.
@@ -38,18 +38,18 @@ class DatasetHolds:
                 ranged_holds.append(hold)
         return replace(empty, holds=tuple(ranged_holds))
 
-    def reason_for(self, unit: Unit) -> str:
+    def reason_for(self, unit: Unit) -> str | None:
         """Return why a unit is held."""
         return self.reason_between(unit.begin, unit.end)
 
-    def reason_between(self, begin: datetime, end: datetime) -> str:
+    def reason_between(self, begin: datetime, end: datetime) -> str | None:
         """Return why any time in `[begin, end)` is held. The reason of a range comes before that of the dataset."""
         for hold in self.holds:
             if hold.begin and hold.overlaps(begin, end):
                 return hold.reason
         return self.reason_for_dataset()
 
-    def reason_for_copy(self, begin: datetime | None) -> str:
+    def reason_for_copy(self, begin: datetime | None) -> str | None:
         """Return why a copy is held, of whose unit only the start is recorded, as in the trash or an object's key."""
         if begin is None:
             return self.reason_for_dataset()
@@ -57,9 +57,9 @@ class DatasetHolds:
             begin = next((known for known in self.unit_ends if known.replace(minute=0) == begin), begin)
         return self.reason_between(begin, self._end_of(begin))
 
-    def reason_for_dataset(self) -> str:
+    def reason_for_dataset(self) -> str | None:
         """Return why the whole dataset is held. Only such a hold covers rows without a time."""
-        return next((hold.reason for hold in self.holds if hold.begin is None), "")
+        return next((hold.reason for hold in self.holds if hold.begin is None), None)
 
     def _end_of(self, begin: datetime) -> datetime:
         return self.unit_ends.get(begin) or add_span(begin, self.unit_length)

@@ -214,8 +214,8 @@ class TableComparison:
         change = find_text_change(field_id, old, new) if old and new else None
         return change is not None and change.is_relabelling
 
-    def _explain_values(self, column: Column) -> str:
-        """Say why a column's moved values are in doubt; empty if they are not."""
+    def _explain_values(self, column: Column) -> str | None:
+        """Say why a column's moved values are in doubt; None if they are not."""
         field_id = column.field_id
         before = self.state.facts
         old = before.columns.get(field_id)
@@ -231,25 +231,25 @@ class TableComparison:
         if old is None:
             is_filled = len(values.changed) >= max(GROUP_ROWS_MIN, len(self.pairs) / 2) or values.is_bulk_update
             is_known = column.unknown_until and self.facts.columns[field_id].has_default
-            return "was added and filled" if is_filled and not is_known else ""
+            return "was added and filled" if is_filled and not is_known else None
 
         if self._is_relabelled(field_id) and values.keeps_distinctions:
-            return ""
+            return None
         if self._is_rewritten(field_id):
             has_lost_keys = column.name in self.key and self.sample_size and before.identity == self.facts.identity
             if not self.pairs and (has_lost_keys or (self._has_new_type(field_id) and field_id not in self.retyped)):
                 return "was rewritten, and no sampled row shows how"
-            return "was rewritten with other values" if values.is_systematic(0.5) else ""
+            return "was rewritten with other values" if values.is_systematic(0.5) else None
 
         is_watched = self.watches_updates and field_id not in self.state.ignored
         # A value whose text changed although its row was not written has only been relabelled.
         is_written = all(self.pairs[position][0].xmin != self.pairs[position][1].xmin for position in values.changed)
         if not (is_watched and is_written and values.is_bulk_update):
-            return ""
+            return None
         # Whole rows are left out, because triggers and generated columns follow the reference.
         detached_rows = self._find_detached_rows()
         other_cells = [cell for position, cell in enumerate(values.cells) if position not in detached_rows]
-        return "was updated throughout the table" if ColumnComparison(other_cells).is_bulk_update else ""
+        return "was updated throughout the table" if ColumnComparison(other_cells).is_bulk_update else None
 
     def _find_detached_rows(self) -> set[int]:
         """Return the positions of the rows that have lost a reference, as they do when the referenced row is deleted.

@@ -221,7 +221,7 @@ def _join_ledger(
             "move_state": move.state if move else None,
             "move_transition": move.transition if move else None,
             "quarantine": move.problem if move and move.state is State.QUARANTINED else "",
-            "hold": holds.reason_for(residence.unit),
+            "hold": holds.reason_for(residence.unit) or "",
             "lease_owner": leases.get(move.move_id, "") if move else "",
             "is_kept": overlaps_any(begin, residence.unit.end, kept),
             "rehydrated_until": copies.get(begin),

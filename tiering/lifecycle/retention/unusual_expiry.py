@@ -106,18 +106,18 @@ def _note_overdue_arrivals(stores: Stores, plan: Plan) -> None:
 
 def _overdue_arrival_reason(
     connection: Connection, dataset: Dataset, moves: Sequence[Move], expired_begins: Collection[datetime], now: datetime
-) -> str:
+) -> str | None:
     """Say so if these expiries take rows that arrived past their retention, as did the units in `expired_begins`."""
     arrivals = expiries.overdue_arrivals(connection, dataset.name, [move.unit.begin for move in moves])
     arrivals |= dict.fromkeys(expired_begins, now)
     count = count_overdue_arrivals(dataset, [(move.unit, arrivals.get(move.unit.begin)) for move in moves])
-    return f"rows of {plural(count, 'unit')} were already past their retention when they arrived" if count else ""
+    return f"rows of {plural(count, 'unit')} were already past their retention when they arrived" if count else None
 
 
 def _large_share_reason(
     stores: Stores, connection: Connection, dataset: Dataset, moves: Sequence[Move], at: datetime
-) -> tuple[datetime, str]:
-    """Return since when the expiries, including these, have taken an unusual share, and say so; or `at` and ""."""
+) -> tuple[datetime, str | None]:
+    """Return since when the expiries, including these, have taken an unusual share, and say so; or `at` and None."""
     row_counts = {move.unit.begin: move.row_count for move in moves}
     runs = [ExpiryRun(*row) for row in expiries.list_recent_runs(connection, dataset.name, at - 2 * UNUSUAL_KEEP)]
     earlier_runs = [run for run in runs if run.at <= at]
@@ -128,12 +128,12 @@ def _large_share_reason(
         None,
     )
     if excess is None:
-        return at, ""
+        return at, None
     residences = [residence for residence in survey_dataset(stores, dataset)[0] if residence.tier is not Tier.EXPIRED]
     remaining_counts = [residence.row_count for residence in residences if residence.unit.begin not in row_counts]
     share = expired_share(excess, ExpiryRun(at, len(remaining_counts), sum(remaining_counts)))
     if share <= SHARE_MAX:
-        return at, ""
+        return at, None
     since = f" since {excess.at:%Y-%m-%d}" if excess.at < at else ""
     return excess.at, f"it takes {share:.0%} of the dataset{since}, in {plural(excess.units, 'unit')}"
 

@@ -70,8 +70,8 @@ def require_rewritable(connection: Connection, table: str) -> None:
         raise errors.PermanentError("shrink", table, "pg_repack is rewriting it, or was killed while it did", hint)
 
 
-def find_repack_obstacle(connection: Connection, table: str) -> str:
-    """Say why pg_repack cannot rewrite a table; empty if it can."""
+def find_repack_obstacle(connection: Connection, table: str) -> str | None:
+    """Say why pg_repack cannot rewrite a table; None if it can."""
     if not fetch(connection, "SELECT FROM pg_extension WHERE extname = 'pg_repack'"):
         return "the database lacks the extension pg_repack"
     if not _find_repack(connection):
@@ -81,7 +81,7 @@ def find_repack_obstacle(connection: Connection, table: str) -> str:
     if table.startswith("_timescaledb"):
         return "pg_repack is not used on hypertables"
     has_key = fetch(connection, "SELECT FROM repack.primary_keys WHERE indrelid = %s::regclass", (regclass(table),))
-    return "" if has_key else "pg_repack needs a primary key"
+    return None if has_key else "pg_repack needs a primary key"
 
 
 def _find_repack(connection: Connection) -> str | None:

@@ -53,16 +53,16 @@ def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitR
     """
     buckets: Mapping[str, Bucket] = {"": stores.objects, **stores.open_mirrors()}
 
-    def object_problem(location: str, size_bytes: int | None = None, sha256: str = "") -> str:
+    def object_problem(location: str, size_bytes: int | None = None, sha256: str = "") -> str | None:
         for region, bucket in buckets.items():
             if problem := _object_problem(region, bucket, location, stores.key(location), size_bytes, sha256):
                 return problem
-        return ""
+        return None
 
     with ThreadPoolExecutor(LANES, "sweep") as pool:
         table_problem = _build_table_check(stores, dataset, object_problem, pool)
 
-        def find_problem(record: UnitRecord) -> str:
+        def find_problem(record: UnitRecord) -> str | None:
             problem = object_problem(record.location, record.size_bytes, record.sha256)
             # An object in deep archive is not part of the Iceberg table.
             if problem or is_deep_archived(record):
@@ -74,11 +74,11 @@ def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitR
 
 
 def _build_table_check(
-    stores: Stores, dataset: Dataset, object_problem: Callable[..., str], pool: ThreadPoolExecutor
-) -> Callable[[str], str]:
+    stores: Stores, dataset: Dataset, object_problem: Callable[..., str | None], pool: ThreadPoolExecutor
+) -> Callable[[str], str | None]:
     """Read the Iceberg table once, and return a function that says why an object cannot be read through it."""
     try:
-        problem = next(filter(None, pool.map(object_problem, stores.lake.current_metadata(dataset.name))), "")
+        problem = next(filter(None, pool.map(object_problem, stores.lake.current_metadata(dataset.name))), None)
         published = {file.location for file in stores.lake.files(dataset.name)}
     except NotFound as exc:
         problem = f"the Iceberg table cannot be read ({exc.subject}: {exc.cause})"
@@ -89,7 +89,7 @@ def _build_table_check(
     checks = {file: cache(partial(object_problem, file.location, file.size_bytes, file.sha256)) for file in compacted}
     check_by_part = {part: check for file, check in checks.items() for part in file.parts}
 
-    def find_problem(location: str) -> str:
+    def find_problem(location: str) -> str | None:
         if problem or location in published:
             return problem
         return check_by_part[location]() if location in check_by_part else f"{location} is not in the Iceberg table"
@@ -97,12 +97,14 @@ def _build_table_check(
     return find_problem
 
 
-def _object_problem(region: str, bucket: Bucket, location: str, key: str, size_bytes: int | None, sha256: str) -> str:
-    """Say why a bucket does not have an object with this size and hash; "" if it does. `region` is "" for this one."""
+def _object_problem(
+    region: str, bucket: Bucket, location: str, key: str, size_bytes: int | None, sha256: str
+) -> str | None:
+    """Say why a bucket lacks an object with this size and hash; None if it has it. `region` is "" for this one."""
     missing_text = f"{location} is not in {region} yet" if region else f"{location} is missing"
     try:
         if size_bytes is None:
-            return "" if object_exists(bucket, key) else missing_text
+            return None if object_exists(bucket, key) else missing_text
         stat = bucket.stat(key)
         # An object that another tool has copied lacks the checksum. It is read instead, unless it is archived.
         is_read = bool(sha256) and not stat.sha256 and stat.storage_class != "DEEP_ARCHIVE"
@@ -116,6 +118,6 @@ def _object_problem(region: str, bucket: Bucket, location: str, key: str, size_b
         return f"cannot check whether {region} has {location} ({exc.cause})"
     is_equal = stat.size == size_bytes and (actual_hash == sha256 or not (actual_hash and sha256))
     if is_equal:
-        return ""
+        return None
     in_region = f" in {region}" if region else ""
     return f"{location} has another size or hash{in_region} than the ledger says"

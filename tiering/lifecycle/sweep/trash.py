@@ -57,7 +57,7 @@ def choose_due_trash(run: SweepRun, dataset: Dataset) -> tuple[list[TrashRecord]
     moves = stores.ledger.moves(dataset.name, [State.COMMITTED])
     unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
 
-    def keep_reason(item: TrashRecord) -> str:
+    def keep_reason(item: TrashRecord) -> str | None:
         if item in retained_items:
             return retained_items[item]
         if item.move_id in unretired_ids:
@@ -91,18 +91,20 @@ def _find_retained_items(
     return retained_items
 
 
-def _incomplete_copy_reason(run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:
-    """Return why a warm unit's trashed hot documents are kept, or "" if they are not.
+def _incomplete_copy_reason(
+    run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None
+) -> str | None:
+    """Return why a warm unit's trashed hot documents are kept, or None if they are not.
 
     They are kept if the unit has fewer documents than were moved there. The missing ones may have been deleted on
     purpose, so this ends after `UNUSUAL_KEEP`.
     """
     until = item.trashed_at + UNUSUAL_KEEP
     if not item.is_in_hot_mongo or record is None or record.tier is not Tier.WARM or until <= run.now:
-        return ""
+        return None
     count = locations.warm_collection(run.stores, dataset).count(record.unit)
     text = f"until {format_time(until)}, because {record.unit.name} has {count:,} of {record.row_count:,} documents"
-    return text if count < record.row_count else ""
+    return text if count < record.row_count else None
 
 
 def destruction_jobs(

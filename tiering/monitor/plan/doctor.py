@@ -140,10 +140,10 @@ def _backup_limits(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]
     if facts.provider and obstacle:
         yield obstacle, f"Use its snapshots for PITR. {LOGICAL_REMEDY}"
         return
-    if major < PHYSICAL_VERSION_MIN:
+    if obstacle and major < PHYSICAL_VERSION_MIN:
         yield obstacle, f"Upgrade for PITR. Until then: {LOGICAL_REMEDY}"
         return
-    if facts.is_pooled:
+    if obstacle and facts.is_pooled:
         yield obstacle, f"Connect to the server itself for PITR. Until then: {LOGICAL_REMEDY}"
         return
     yield from _backup_rights(facts)

@@ -97,7 +97,7 @@ def last_rewrite(rewrites: Mapping[str, str | None], key: str) -> str:
     return key
 
 
-def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str:
+def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str | None:
     """Name a column whose values a reader would take for another column's, because its field id has changed.
 
     That happens when a new ledger numbers the columns of a table from which one had been dropped.
@@ -107,7 +107,7 @@ def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, i
         # A dropped column whose name was used again is called `<name>_f<id>`.
         if name in in_ledger and names.get(number, name) not in (name, f"{name[:50]}_f{number}"):
             return name
-    return ""
+    return None
 
 
 def is_past_retention(dataset: Dataset, unit: Unit, now: datetime) -> bool:

@@ -40,9 +40,9 @@ class WriteFence(Protocol):
 
     name: str
 
-    def fencing_obstacle(self) -> str:
-        """Return why the store could not be fenced or unfenced, without doing either; empty if no reason is known."""
-        return ""
+    def fencing_obstacle(self) -> str | None:
+        """Return why the store could not be fenced or unfenced, without doing either; None if no reason is known."""
+        return None
 
     def block_writes(self) -> None:
         """Fence the store. Replicas, which accept no writes anyway, are left unchanged.
@@ -70,13 +70,13 @@ class PostgresFence(WriteFence):
         self._url = url
 
     @override
-    def fencing_obstacle(self) -> str:
+    def fencing_obstacle(self) -> str | None:
         with _open_connection(self.name, self._url) as connection:
             [(alter_setting, is_superuser)] = fetch(connection, _MAY_ALTER)
             if alter_setting == "off":
                 return "allow_alter_system is off: name its operator, or set TIERING_MANUAL_PROMOTION"
             if is_superuser:
-                return ""
+                return None
 
             # Privileges on parameters exist from PostgreSQL 15, and only a superuser can terminate a superuser's
             # session.
@@ -122,7 +122,7 @@ class OperatedFence(WriteFence):
         self._operator = operator
 
     @override
-    def fencing_obstacle(self) -> str:
+    def fencing_obstacle(self) -> str | None:
         with _open_connection(self.name, self._url) as connection:
             return _missing_privileges(connection, _TO_TERMINATE) or self._operator.fencing_obstacle()
 
@@ -151,7 +151,7 @@ class ManualFence(WriteFence):
         self._url = url
 
     @override
-    def fencing_obstacle(self) -> str:
+    def fencing_obstacle(self) -> str | None:
         with _open_connection(self.name, self._url) as connection:
             return _missing_privileges(connection, _TO_TERMINATE)
 
@@ -177,10 +177,10 @@ class ManualFence(WriteFence):
                 raise HeldError("lift the fence of", self.name, "a person has to", hint)
 
 
-def _missing_privileges(connection: Connection, privileges: dict[str, str]) -> str:
+def _missing_privileges(connection: Connection, privileges: dict[str, str]) -> str | None:
     [(user, *flags)] = fetch(connection, f"SELECT quote_ident(current_user), {', '.join(privileges.values())}")
     grants = [f"GRANT {name} TO {user}" for name, is_held in zip(privileges, flags, strict=True) if not is_held]
-    return f"{user} may not fence it: {'; '.join(grants)}" if grants else ""
+    return f"{user} may not fence it: {'; '.join(grants)}" if grants else None
 
 
 @contextmanager

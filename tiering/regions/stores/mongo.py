@@ -93,8 +93,8 @@ class RegionMembers:
         hosts = [*member.hello.get("hosts", ()), *member.hello.get("passives", ())]
         return self._url.get_secret_value().startswith("mongodb:") and len(hosts) > len(direct_urls(self._url))
 
-    def fencing_obstacle(self) -> str:
-        """Return why the configured user could not fence the members; empty if it could."""
+    def fencing_obstacle(self) -> str | None:
+        """Return why the configured user could not fence the members; None if it could."""
         return denial_reason(self.most_advanced(), {"replSetStateChange"}, "fence it: grant the role clusterManager")
 
     def block_writes(self) -> None:
@@ -179,20 +179,20 @@ def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, A
     return {**config, "members": members}
 
 
-def election_obstacle(member: ReplicaSetMember) -> str:
-    """Return why the configured user cannot promote a member; empty if it can."""
+def election_obstacle(member: ReplicaSetMember) -> str | None:
+    """Return why the configured user cannot promote a member; None if it can."""
     return denial_reason(member, RIGHTS, "promote it: grant the role clusterManager")
 
 
-def denial_reason(member: ReplicaSetMember, privileges: Collection[str], purpose: str) -> str:
-    """Return a message if the configured user lacks one of these privilege actions; otherwise an empty string."""
+def denial_reason(member: ReplicaSetMember, privileges: Collection[str], purpose: str) -> str | None:
+    """Return a message if the configured user lacks one of these privilege actions; otherwise None."""
     login = member.command("connectionStatus", showPrivileges=True)["authInfo"]
     actions = {action for right in login.get("authenticatedUserPrivileges", ()) for action in right["actions"]}
 
     # Without a login, the server is taken to run without access control.
     if login["authenticatedUsers"] and not actions.issuperset(privileges):
         return f"{login['authenticatedUsers'][0]['user']} may not {purpose}"
-    return ""
+    return None
 
 
 def _most_advanced_member(members: Sequence[ReplicaSetMember]) -> ReplicaSetMember:

@@ -103,8 +103,8 @@ def read_window(client: MongoClient[Any]) -> OplogWindow:
     return OplogWindow(oldest, newest, int(client.local.command("collStats", oplog.name)["maxSize"]), 3600 * hours)
 
 
-def find_unacknowledged(client: MongoClient[Any], collection: str) -> str:
-    """Wait for all visible members, which needs only `readWrite`. Name those that are behind; "" if none is."""
+def find_unacknowledged(client: MongoClient[Any], collection: str) -> str | None:
+    """Wait for all visible members, which needs only `readWrite`. Name those that are behind; None if none is."""
     hello = client.admin.command("hello")
     members = [*hello.get("hosts", ()), *hello.get("passives", ())]
     database = client.get_default_database(write_concern=WriteConcern(len(members) or 1, _ACKNOWLEDGE_MS))
@@ -117,7 +117,7 @@ def find_unacknowledged(client: MongoClient[Any], collection: str) -> str:
         if all(member in written_at for member in members):
             return f"the member {min(members, key=written_at.__getitem__)}"
         return f"one of the members {', '.join(members)}"
-    return ""
+    return None
 
 
 class OplogMeter:

@@ -48,8 +48,8 @@ def require_own_bucket(bucket: Bucket, setting: str, *, is_named: bool) -> str:
     return "" if is_own else f"the owner of the bucket {bucket.bucket} is not checked. {hint}"
 
 
-def refusal_reason(is_own: bool | None, *, is_named: bool, on_aws: bool) -> str:
-    """Return why a bucket must not be used, given the result of `Bucket.is_in_account`; empty if it may."""
+def refusal_reason(is_own: bool | None, *, is_named: bool, on_aws: bool) -> str | None:
+    """Return why a bucket must not be used, given the result of `Bucket.is_in_account`; None if it may."""
     if is_own is False:
         return "the account of the region's credentials has no such bucket"
-    return UNKNOWN_OWNER if is_own is None and on_aws and not is_named else ""
+    return UNKNOWN_OWNER if is_own is None and on_aws and not is_named else None

@@ -40,7 +40,7 @@ class Aurora(PostgresOperator):
         self._rds = AwsService("rds", name)
         self._cloudwatch = AwsService("cloudwatch", name)
 
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
         """Return why the cluster cannot be promoted, or could not be fenced afterwards."""
         try:
             self._own_parameter_group()
@@ -55,7 +55,7 @@ class Aurora(PostgresOperator):
         if version != database.get("EngineVersion", version):
             return f"it runs version {version} and the global database {database['EngineVersion']}: finish the upgrade"
         if not is_planned:  # a lost primary synchronizes nothing, and IAM may be lost with it
-            return ""
+            return None
         member = next(entry for entry in database["GlobalClusterMembers"] if entry["DBClusterArn"] == self._name.text)
         if (status := member.get("SynchronizationStatus", "connected")) != "connected":
             return f"its synchronization status is {status}"
@@ -81,16 +81,15 @@ class Aurora(PostgresOperator):
         self._rds.wait(pending_reason)
 
     @override
-    def fencing_obstacle(self) -> str:
+    def fencing_obstacle(self) -> str | None:
         try:
             group = f"{self._name.text.partition(':cluster:')[0]}:cluster-pg:{self._own_parameter_group()}"
         except errors.PermanentError as exc:
             return f"Aurora: {exc.cause}"
         permissions = dict.fromkeys(("AddTagsToResource", "RemoveTagsFromResource"), self._name.text)
         permissions["ModifyDBClusterParameterGroup"] = group
-        return "; ".join(
-            filter(None, (denial_reason(self._name, f"rds:{action}", arn) for action, arn in permissions.items()))
-        )
+        denials = [denial_reason(self._name, f"rds:{action}", arn) for action, arn in permissions.items()]
+        return "; ".join(filter(None, denials)) or None
 
     @override
     def is_fenced(self) -> bool:

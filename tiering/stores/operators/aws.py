@@ -101,8 +101,8 @@ class AwsService:
         return self._clients[region]
 
 
-def denial_reason(name: OperatorName, action: str, resource: str) -> str:
-    """Ask IAM's policy simulator about an action, since RDS has no dry run. Empty unless it is clearly denied."""
+def denial_reason(name: OperatorName, action: str, resource: str) -> str | None:
+    """Ask IAM's policy simulator about an action, since RDS has no dry run. None unless it is clearly denied."""
     try:
         iam = AwsService("iam", name)
         caller = AwsService("sts", name).call("get_caller_identity")["Arn"]
@@ -112,8 +112,8 @@ def denial_reason(name: OperatorName, action: str, resource: str) -> str:
         results = iam.call("simulate_principal_policy", **request)["EvaluationResults"]
     except errors.TieringError as exc:
         log.warning("the permission %s was not checked: %s", action, exc)
-        return ""
+        return None
     is_denied = any(
         result["EvalDecision"] != "allowed" and not result.get("MissingContextValues") for result in results
     )
-    return f"{caller} lacks the permission {action}" if is_denied else ""
+    return f"{caller} lacks the permission {action}" if is_denied else None

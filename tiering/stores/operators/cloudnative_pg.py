@@ -32,13 +32,13 @@ class CloudNativePg(PostgresOperator):
         self._cluster = CustomResource(name, KIND)
 
     @override
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
         try:
             promotion = self._promotion_patch()
             self._cluster.patch(promotion, dry_run=True)
         except errors.TieringError as exc:
             return f"CloudNativePG: {exc.cause}"
-        return "" if promotion else f"{self._name.text} is not a replica cluster"
+        return None if promotion else f"{self._name.text} is not a replica cluster"
 
     @override
     def promote(self, *, is_planned: bool = False) -> None:
@@ -56,12 +56,12 @@ class CloudNativePg(PostgresOperator):
         return {"spec": {"replica": {"primary": own_name}}} if replica.get("primary") != own_name else {}
 
     @override
-    def fencing_obstacle(self) -> str:
+    def fencing_obstacle(self) -> str | None:
         try:
             self._cluster.patch(_fencing_patch(True), dry_run=True)
         except errors.PermanentError as exc:
             return f"CloudNativePG: {exc.cause}"
-        return ""
+        return None
 
     @override
     def is_fenced(self) -> bool:

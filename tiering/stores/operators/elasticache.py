@@ -34,11 +34,11 @@ class ElastiCache(Resizer, Promoter):
         return _is_secondary(self._describe_group())
 
     @override
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
         group = self._describe_group()
         if not _datastore_id(group):
             return "it is not in a Global Datastore"
-        return "" if group["Status"] == "snapshotting" else _unavailable_reason(group)
+        return None if group["Status"] == "snapshotting" else _unavailable_reason(group)
 
     def promote(self, *, is_planned: bool = False) -> None:
         """Promote the group, and wait until ElastiCache reports it as the primary."""
@@ -56,7 +56,7 @@ class ElastiCache(Resizer, Promoter):
             return "its cluster mode is off"
         if _datastore_id(group):
             return "a Global Datastore has the same shards in every region"
-        return _unavailable_reason(group)
+        return _unavailable_reason(group) or ""
 
     @override
     def resize(self, nodes: int) -> None:
@@ -93,5 +93,5 @@ def _is_secondary(group: Mapping[str, Any]) -> bool:
     return str(role).lower() == "secondary"
 
 
-def _unavailable_reason(group: Mapping[str, Any]) -> str:
-    return "" if group["Status"] == "available" else f"its ElastiCache status is {group['Status']}"
+def _unavailable_reason(group: Mapping[str, Any]) -> str | None:
+    return None if group["Status"] == "available" else f"its ElastiCache status is {group['Status']}"

@@ -29,13 +29,13 @@ class Patroni(Promoter):
         self._name = f"Patroni of {name}"
 
     @override
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
         try:
             # No cluster has this key, so the request changes nothing and only tests the credentials.
             configuration = self._configuration({"tiering_probe": None})
         except errors.TieringError as exc:
             return f"Patroni: {exc.cause}"
-        return "Patroni is paused: patronictl resume" if configuration.get("pause") else ""
+        return "Patroni is paused: patronictl resume" if configuration.get("pause") else None
 
     def promote(self, *, is_planned: bool = False) -> None:
         """Remove the standby configuration; the leader accepts writes after Patroni's next cycle."""

@@ -35,8 +35,8 @@ class Promoter(Protocol):
     streams_log: bool
     restarts: bool = False
 
-    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
-        """Return why the replica cannot be promoted; empty if it can."""
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str | None:
+        """Return why the replica cannot be promoted; None if it can."""
 
     def promote(self, *, is_planned: bool = False) -> None:
         """Promote the replica; idempotent. `is_planned`: the old primary is up."""
@@ -64,8 +64,8 @@ class Resizer(Protocol):
 class PostgresOperator(Promoter, Resizer, Protocol):
     """Manages a PostgreSQL cluster and owns its configuration."""
 
-    def fencing_obstacle(self) -> str:
-        """Return why `set_fenced` would be refused; empty if no reason is known."""
+    def fencing_obstacle(self) -> str | None:
+        """Return why `set_fenced` would be refused; None if no reason is known."""
 
     def is_fenced(self) -> bool:
         """Return whether our fence, and not an administrator, made the cluster read-only."""

@@ -158,13 +158,13 @@ def _lock_claims(objects: BackupObjects) -> Iterator[None]:
     raise errors.CommitConflict("claim", objects.location(""), "another process is claiming it")
 
 
-def find_nested_installation(bucket: Bucket, installation_id: str) -> str:
-    """Return another installation's location around or inside an unclaimed one; empty if none is found.
+def find_nested_installation(bucket: Bucket, installation_id: str) -> str | None:
+    """Return another installation's location around or inside an unclaimed one; None if none is found.
 
     Outside the prefix nothing is listed: claims are requested by name, and the store may deny that.
     """
     if any(bucket.list(PREFIX)):
-        return ""
+        return None
     segments = bucket.bucket.split("/")
     outer_locations = ["/".join(segments[:length]) for length in range(1, len(segments))]
     claims = {location: _read_claim_by_name(bucket.with_name(location)) for location in outer_locations}
@@ -175,7 +175,7 @@ def find_nested_installation(bucket: Bucket, installation_id: str) -> str:
     for location, claim in claims.items():
         if claim and not claim.is_ended and claim.installation_id != installation_id:
             return location
-    return ""
+    return None
 
 
 def _read_claim_by_name(bucket: Bucket) -> OwnerClaim | None:

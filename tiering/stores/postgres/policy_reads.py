@@ -28,8 +28,8 @@ _USED_OBJECTS = """
     ORDER BY 2 DESC, 1"""
 
 
-def find_tiered_read(connection: Connection, parse_tree: str, tiered_tables: Sequence[str]) -> str:
-    """Say how a policy's condition may read one of the tables; empty if it does not."""
+def find_tiered_read(connection: Connection, parse_tree: str, tiered_tables: Sequence[str]) -> str | None:
+    """Say how a policy's condition may read one of the tables; None if it does not."""
     pending = [(parse_tree, "", "")]
     visited = set()
     while pending:
@@ -49,7 +49,7 @@ def find_tiered_read(connection: Connection, parse_tree: str, tiered_tables: Seq
             if name not in visited:
                 visited.add(name)
                 pending.append((used_tree, used_source, path or f" through {name}"))
-    return ""
+    return None
 
 
 def _list_names(source: str) -> list[str]:

@@ -64,13 +64,13 @@ def read_role(database: Postgres, promoter: Promoter | None = None) -> tuple[Rol
         ((in_recovery, clock, is_fenced),) = fetch(connection, _ROLE)
     problem = ""
     if in_recovery:
-        problem = _promotion_obstacle(database, promoter)
+        problem = _promotion_obstacle(database, promoter) or ""
     elif is_fenced:
         problem = FENCED
     return Role.COPY if in_recovery or is_fenced else Role.PRIMARY, clock.astimezone(UTC), problem
 
 
-def _promotion_obstacle(database: Postgres, promoter: Promoter | None) -> str:
+def _promotion_obstacle(database: Postgres, promoter: Promoter | None) -> str | None:
     if promoter and not promoter.streams_log:
         return promoter.promotion_obstacle()
     with database.transaction("inspect", database.name, read_only=True) as connection:
@@ -83,7 +83,7 @@ def _promotion_obstacle(database: Postgres, promoter: Promoter | None) -> str:
         return "Patroni manages it and must promote it: set TIERING_HOT_PATRONI_URL (or _WARM_) for its region"
     if sync_standbys:
         return f"its commits would wait for {sync_standbys}: ALTER SYSTEM SET synchronous_standby_names = '' there"
-    return "" if may_promote else f"{user} may not promote it: GRANT EXECUTE ON FUNCTION pg_promote TO {user}"
+    return None if may_promote else f"{user} may not promote it: GRANT EXECUTE ON FUNCTION pg_promote TO {user}"
 
 
 def has_patroni(database: Postgres) -> bool:

@@ -85,10 +85,10 @@ class LogicalBackups(StoreBackups):
         return RestoreResult("; ".join(filter(None, [summary, omissions, *remarks])))
 
     @override
-    def describe_contents(self, place: str) -> str:
-        """Return "", or raise if the destination has data: no approval lets a dump overwrite it."""
+    def describe_contents(self, place: str) -> str | None:
+        """Return None, or raise if the destination has data: no approval lets a dump overwrite it."""
         self._require_destinations(place, read_manifest(self.catalogue, self.newest_entry().backup))
-        return ""
+        return None
 
     @override
     def check_recovery(self, at: datetime, place: str) -> list[str]:

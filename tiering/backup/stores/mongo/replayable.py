@@ -27,21 +27,21 @@ def command_name(entry: OplogEntry) -> str:
     return next(iter(entry.change), b"").decode()
 
 
-def find_replay_obstacle(raw: bytes) -> str:
-    """Return why a raw entry cannot be replayed, or "" if it can. Writes of single documents are not parsed."""
+def find_replay_obstacle(raw: bytes) -> str | None:
+    """Return why a raw entry cannot be replayed, or None if it can. Writes of single documents are not parsed."""
     if raw.startswith(_KNOWN_KIND_VALUES, raw.find(_KIND_FIELD) + len(_KIND_FIELD)) and _COMMAND_NAMESPACE not in raw:
-        return ""
-    return next(filter(None, map(describe_unknown, operations_of(parse_entry(raw)))), "")
+        return None
+    return next(filter(None, map(describe_unknown, operations_of(parse_entry(raw)))), None)
 
 
-def describe_unknown(entry: OplogEntry) -> str:
-    """Describe an operation that replay does not support; return "" if it is supported or affects no user data."""
+def describe_unknown(entry: OplogEntry) -> str | None:
+    """Describe an operation that replay does not support; return None if it is supported or affects no user data."""
     if entry.kind in _KNOWN_KINDS or entry.database in UNSAVED_DATABASES:
-        return ""
+        return None
     if entry.kind != "c":
         return f"an entry of the type {entry.kind!r} on {entry.namespace} cannot be replayed"
     if command_name(entry) in _KNOWN_COMMANDS or entry.namespace == "admin.$cmd":
-        return ""
+        return None
     return f"the command {command_name(entry)} on {entry.database} cannot be replayed"
 
 

@@ -77,8 +77,8 @@ def trim_cutoff(now: datetime, window: Span) -> datetime:
     return day.replace(day=1) if window.months else day
 
 
-def trim_obstacle(options: Document, indexes: Iterable[Document]) -> str:
-    """Return why a collection cannot be trimmed, or an empty string."""
+def trim_obstacle(options: Document, indexes: Iterable[Document]) -> str | None:
+    """Return why a collection cannot be trimmed, or None."""
     if "expireAfterSeconds" in options or any("expireAfterSeconds" in index for index in indexes):
         return "it has a TTL index, which would not expire trimmed documents"
     reasons = {
@@ -88,7 +88,7 @@ def trim_obstacle(options: Document, indexes: Iterable[Document]) -> str:
         "encryptedFields": "it uses Queryable Encryption",
         "collation": "it has a default collation",
     }
-    return next((reason for option, reason in reasons.items() if options.get(option)), "")
+    return next((reason for option, reason in reasons.items() if options.get(option)), None)
 
 
 def token_fields(lookups: Iterable[str], indexes: Iterable[Document], time: str) -> list[str]:
