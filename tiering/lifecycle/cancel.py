@@ -15,7 +15,7 @@ from tiering.model.buckets import is_object_url
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.ledger.units import read_unit
-from tiering.stores.objects.errors import is_class_refused
+from tiering.stores.objects.answers import is_class_refused
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 

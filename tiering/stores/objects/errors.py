@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http import HTTPStatus
 
 from botocore import exceptions
 
@@ -127,22 +126,6 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
     return family(operation, subject, cause, hint)
 
 
-def is_class_refused(error: TieringError) -> bool:
-    """Return whether an error of `map_errors` is the answer of a store that lacks the requested storage class."""
-    answer = error.__cause__
-    return isinstance(answer, exceptions.ClientError) and answer.response["Error"].get("Code") == "InvalidStorageClass"
-
-
-def is_in_other_region(error: TieringError) -> bool:
-    """Return whether an error of `map_errors` is a redirect to the bucket's own region."""
-    answer = error.__cause__
-    return isinstance(answer, exceptions.ClientError) and _status_of(answer) == HTTPStatus.MOVED_PERMANENTLY
-
-
-def _status_of(exc: exceptions.ClientError) -> int:
-    return int(exc.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
-
-
 def is_transient(exc: exceptions.ClientError) -> bool:
     """Return whether a request may succeed later, unlike one that the store denies or does not implement."""
     # A store that lacks the request, such as moto, can answer 500 without an S3 error code every time.
@@ -156,7 +139,7 @@ def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError],
     response = exc.response.get("Error", {})
     code = str(response.get("Code", ""))
     message = str(response.get("Message", ""))
-    status = _status_of(exc)
+    status = int(exc.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     cause = f"{status} {code}: {message}"
     if details := response.get("Details"):  # Google Cloud Storage has the reason here
         cause += f" {details}"

@@ -6,8 +6,8 @@ Cloud providers share bucket names between accounts, so a default name such as `
 from __future__ import annotations
 
 from tiering import errors
+from tiering.stores.objects.answers import is_in_other_region
 from tiering.stores.objects.client import is_aws
-from tiering.stores.objects.errors import is_in_other_region
 from tiering.stores.ports import Bucket
 
 UNKNOWN_OWNER = "it has a default name and an unknown owner"

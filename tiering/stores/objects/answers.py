@@ -1,0 +1,23 @@
+"""Classify an error of `map_errors` by the store's answer. Most commands import this, so it imports no botocore."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from tiering.errors import TieringError
+
+
+def is_class_refused(error: TieringError) -> bool:
+    """Return whether the store lacks the requested storage class."""
+    return _answer_field(error, "Error", "Code") == "InvalidStorageClass"
+
+
+def is_in_other_region(error: TieringError) -> bool:
+    """Return whether the store has redirected the request to the bucket's own region."""
+    return _answer_field(error, "ResponseMetadata", "HTTPStatusCode") == HTTPStatus.MOVED_PERMANENTLY
+
+
+def _answer_field(error: TieringError, section: str, name: str) -> object:
+    """Read a field of botocore's `ClientError.response`; None if the error has another cause."""
+    response = getattr(error.__cause__, "response", None)
+    return response.get(section, {}).get(name) if isinstance(response, dict) else None
