@@ -29,7 +29,7 @@ from tests.support.wait import wait_until
 from tiering.backup.stores.postgres.programs import find_programs, major_version
 from tiering.backup.vault.opening import open_bucket
 from tiering.embedded import Stack
-from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
+from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_script, read_version
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 from tiering.settings import Settings
@@ -249,7 +249,7 @@ SERVERS = (
     Server("Redis 8", INSTALLED, find_redis_server, _redis, OF_REDIS),
     Server("Valkey", "valkey-server", partial(_program, "valkey-server"), _redis, OF_REDIS),
     Server("S3 with locks and KMS (moto)", "the extra test", partial(_wheel, "moto"), _moto, OF_S3),
-    Server("SeaweedFS", "the extra embedded", find_weed, _ours, OF_S3),
+    Server("SeaweedFS", "the extra embedded", partial(find_script, "weed"), _ours, OF_S3),
     *(Server(f"MongoDB {major}", "mongodb", partial(_program, "mongod", major), _mongo, OF_MONGO) for major in (6, 7)),
     Server("MongoDB 8", INSTALLED, find_mongod, _mongo, OF_MONGO),
 )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
+from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_script, read_version
 from tiering.embedded.errors import StackError
 from tiering.embedded.install import install_servers
 
@@ -22,7 +22,7 @@ def write_programs(directory, **lines):
 
 
 def test_the_real_programs_report_product_and_version():
-    programs = (find_postgres_bin() / "postgres", find_redis_server(), find_mongod(), find_weed())
+    programs = (find_postgres_bin() / "postgres", find_redis_server(), find_mongod(), find_script("weed"))
     versions = [read_version(program) for program in programs]
     assert [product for product, _ in versions] == ["PostgreSQL", "Redis", "MongoDB", "SeaweedFS"]
     assert all(len(version) >= 2 for _, version in versions)
@@ -47,7 +47,7 @@ def test_path_is_used_only_without_the_locked_programs(mirror, place, monkeypatc
     )
     monkeypatch.setenv("PATH", f"{old}:{new}")
     assert (find_postgres_bin(), find_redis_server().parent, find_mongod().parent) == (new, new, new)
-    assert find_weed().parent == Path(sys.executable).parent
+    assert find_script("weed").parent == Path(sys.executable).parent
     assert mirror.requests == []
     locked = install_servers(lambda *report: None)
     assert (find_postgres_bin(), find_redis_server().parent, find_mongod().parent) == (locked, locked, locked)
