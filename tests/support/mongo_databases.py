@@ -1,3 +1,5 @@
+"""Empty a test's MongoDB server."""
+
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import drop_database
 

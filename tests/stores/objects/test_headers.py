@@ -1,3 +1,5 @@
+"""The protection against truncated headers is never left out in silence."""
+
 import botocore.session
 import pytest
 

@@ -1,3 +1,5 @@
+"""The result of seeding. Unlike api.py, it imports no driver."""
+
 from dataclasses import dataclass
 
 
